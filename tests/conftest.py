@@ -24,6 +24,7 @@ from scripts.wheel_build.environment import CACHE as COMPILED_ENVIRONMENTS
 from tests.authorities import single_ca_bundle
 from tests.ceph import ceph
 from tests.s3 import s3
+from tests.seeds import sample
 from tests.stores import in_ceph, in_radosgw, radosgw, stores
 from tests.waiting import TEST_HANG_S
 
@@ -40,6 +41,9 @@ sys.dont_write_bytecode = False
 # A node's process runs Python between fork and exec. If it collected an earlier test's gRPC channel there, it
 # would wait forever for a thread that only its parent has.
 os.register_at_fork(before=gc.disable, after_in_parent=gc.enable)
+
+# Importing the tests creates millions of objects, and almost no garbage for the collector to find.
+gc.set_threshold(1_000_000)
 
 # Examples have no deadline, because on a shared machine it would measure the load.
 settings.register_profile("default", deadline=None, derandomize=True)
@@ -90,7 +94,10 @@ LONG_FILES = [
 ]
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    if not config.getoption("hypothesis_profile"):
+        settings.register_profile("sampled", settings.get_profile("default"), max_examples=sample(100))
+        settings.load_profile("sampled")
     if Path(sys.prefix).parent.resolve() == COMPILED_ENVIRONMENTS.resolve() and BUILD != "compiled":
         raise pytest.UsageError(
             "scripts/compiled started this run, but it has imported the interpreted build"
@@ -125,6 +132,7 @@ def pytest_collection_finish() -> None:
     """Keeps the collected tests out of later garbage collections, which would each pause a test's node."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,6 +1,6 @@
 """A pytest plugin that decides which tests run.
 
-pytest            the first group: tests that are fast, and need only Python
+pytest            the first group: tests that are fast, and need only Python. Random ones try fewer cases
 pytest --all      also those marked `slow` or `needs`. A test fails if the machine lacks what it needs
 pytest PATH       the same for one folder, file or test, but such a test is skipped
 pytest -m soak    what the expression selects. Soak tests run in no other way
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import needs
+from tests import needs, seeds
 
 TESTS = Path(__file__).parent
 
@@ -30,6 +30,11 @@ FIRST_GROUP_FILES = (
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run slow tests, and those that need more")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    seeds.is_first_group = _is_first_group(config)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -1,12 +1,24 @@
-"""The seeds of a sweep: fixed by default, and fresh when `scripts/soak` sets TEST_FIRST_SEED."""
+"""How many cases a random test tries, and which.
+
+The seeds are fixed by default, and fresh when `scripts/soak` sets TEST_FIRST_SEED.
+"""
 
 from __future__ import annotations
 
+import math
 import os
 
 FIRST_SEED = "TEST_FIRST_SEED"
+FIRST_GROUP_DIVISOR = 5
+
+is_first_group = False  # `groups.py` sets it before any test is imported.
+
+
+def sample(count: int) -> int:
+    """Returns `count`, or a fifth of it in the first group, which is run after every edit."""
+    return math.ceil(count / FIRST_GROUP_DIVISOR) if is_first_group else count
 
 
 def seeds(count: int) -> range:
     first = int(os.environ.get(FIRST_SEED, "1"))
-    return range(first, first + count)
+    return range(first, first + sample(count))

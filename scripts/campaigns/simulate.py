@@ -27,6 +27,7 @@ from __future__ import annotations
 import argparse
 import collections
 import functools
+import gc
 import itertools
 import logging
 import multiprocessing
@@ -63,6 +64,7 @@ def main() -> int:
 
 def _prepare(program: bool, level: int | None) -> None:
     """Runs in each process before it imports raftkv."""
+    gc.set_threshold(200_000)  # Imports and runs create many objects that stay.
     logging.disable(logging.CRITICAL)  # nodes log every fault; the transcript has them all in order
     if program:
         from tests.sim.program import system

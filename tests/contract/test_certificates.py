@@ -55,7 +55,7 @@ class Deployment:
         return token.id
 
 
-@pytest.fixture(params=[False, True], ids=["fast path", "slow path"])
+@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["fast path", "slow path"])
 async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Deployment]:
     """Provides a leader, and a follower with a new secret that the leader does not have yet."""
     certificates = Certificates(tmp_path)

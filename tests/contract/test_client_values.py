@@ -13,6 +13,7 @@ from raftkv.client import LineResult, NotFound, SyncClient
 from raftkv.client.responses import Problem, error_of
 from raftkv.wire.problems import TABLE
 from tests.contract.conftest import client_of_new_node
+from tests.seeds import sample
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +60,7 @@ READERS: dict[str, Callable[[SyncClient], object]] = {
 }
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=sample(25), deadline=None)
 @given(value=st.one_of(st.binary(), st.text().map(str.encode)), reader=st.sampled_from(sorted(READERS)))
 @pytest.mark.parametrize("writer", WRITERS)
 def test_any_bytes_round_trip(client: SyncClient, writer: str, value: bytes, reader: str) -> None:

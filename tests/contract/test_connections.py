@@ -38,6 +38,7 @@ from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import assert_freed
 from tests.contract.plain import DEADLINE_S, Connection, multi_get_request, request
 from tests.fuzz.http import Wire
+from tests.seeds import sample
 from tests.waiting import until
 
 _VOLATILE = re.compile(rb'(?m)(^Date: |^Request-Id: |"request_id":")[^"\r]*')
@@ -512,7 +513,7 @@ async def test_a_connection_continues_or_closes_under_any_event_order(node: Node
     """Every state handles every event, and no request is left pending or counted."""
     loop_errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: loop_errors.append(context))
-    for seed in range(400):
+    for seed in range(sample(400)):
         await run_connection(node, random.Random(seed))
     assert loop_errors == []
 

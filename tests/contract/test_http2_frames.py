@@ -23,6 +23,7 @@ from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.http2.streams import Stream
 from tests.contract.local import LocalConsensus
 from tests.fuzz.http import Wire
+from tests.seeds import sample
 
 
 class Harness:
@@ -129,7 +130,7 @@ requests = st.tuples(
 events = st.sampled_from(["turn", "settle", "pause", "resume", "look"])
 
 
-@settings(max_examples=400)
+@settings(max_examples=sample(400))
 @given(st.lists(st.one_of(known_frame, requests, events, any_frame), max_size=30), st.integers(1, 40_000))
 def test_a_connection_continues_or_closes_on_any_frames(
     harness: Harness, steps: list[bytes | tuple[str, str, tuple[tuple[str, str], ...], bool] | str], size: int
@@ -241,7 +242,7 @@ valid_steps = st.one_of(
 )
 
 
-@settings(max_examples=400)
+@settings(max_examples=sample(400))
 # The body arrives after the handler has returned, while its response waits for the client.
 @example(["pause", ("open", "PUT", "/nothing", (), False), "settle", *[("body", 0, 3000, False)] * 2], 40_000)
 @given(st.lists(valid_steps, max_size=40), st.integers(1, 40_000))
@@ -296,7 +297,7 @@ async def inject(harness: Harness, server_side: Http2Connection, event: str) -> 
         await asyncio.sleep(0)
 
 
-@settings(max_examples=200)
+@settings(max_examples=sample(200))
 @given(st.lists(st.binary(max_size=60), max_size=10), st.booleans())
 def test_a_connection_continues_or_closes_on_any_bytes(
     harness: Harness, chunks: list[bytes], with_preface: bool

@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from cluster.formats import EXPORT_FORMATS
 from raftkv.client import BadRequest
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
+from tests.seeds import sample
 from tests.unit.cluster.commands.test_cli import run
 from tests.unit.cluster.test_import_formats import DATA
 
@@ -31,7 +32,7 @@ def stored(client, prefix=""):
     return {item.key.removeprefix(prefix): item.value for item in client.list(prefix)}
 
 
-@settings(max_examples=12, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=sample(12), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(DATA)
 def test_every_format_round_trips_through_a_node(kv, client, data):
     client.delete_prefix("", all=True)
@@ -273,6 +274,7 @@ def test_a_transaction_file_may_be_utf16_with_comments(kv, client):
 
 
 @pytest.mark.parametrize("format", ["ndjson", "dir"])
+@pytest.mark.slow
 def test_the_largest_value_that_etcds_api_stores_can_be_imported(kv, client, tmp_path, format):
     value = bytes(ETCD_VALUE_BYTES_MAX)  # As text in JSON, it is six times as long.
     client.txn(success=[{"put": {"key": "big", "value": value}}])

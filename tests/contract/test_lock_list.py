@@ -10,6 +10,7 @@ from raftkv.kv import table
 from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put
 from raftkv.service import lock_list
 from tests.contract.conftest import Node
+from tests.seeds import sample
 
 
 def run(node: Node, *commands: Command) -> None:
@@ -23,7 +24,7 @@ def claim(node: Node, name: bytes, lease: int, value: bytes = b"") -> None:
 
 
 @pytest.mark.parametrize("limits", [Limits(), Limits(list_items_max=3), Limits(list_bytes_max=200)])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sample(3)))
 async def test_the_pages_hold_each_lock_once_as_it_shows_itself(
     node: Node, limits: Limits, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def add_multiply(package: Path) -> None:
 
 
 @pytest.mark.interpreted  # Its copy of the source is interpreted anyway.
+@pytest.mark.slow
 def test_a_new_operation_is_available_on_every_path(tmp_path: Path) -> None:
     add_multiply(tmp_path / "raftkv")
     result = subprocess.run(

@@ -41,6 +41,7 @@ def all_schemas() -> Iterator[dict[str, Any]]:
     yield from DOCUMENT["components"]["schemas"].values()
 
 
+@pytest.mark.slow
 def test_every_schema_is_valid() -> None:
     schemas = list(all_schemas())
     assert len(schemas) > 50

@@ -172,6 +172,7 @@ def process() -> Iterator[tuple[int, int]]:
         started.kill()
 
 
+@pytest.mark.slow
 def test_a_paused_process_drops_requests_buffered_in_its_sockets(process: tuple[int, int]) -> None:
     pid, port = process
 

@@ -30,6 +30,7 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, load_machine, verify
 from tests.ceph import Ceph
 from tests.contract.backends import Backend, DirectoryBackend, RadosBackend, S3Backend
+from tests.seeds import sample
 from tests.unit.backup_samples import manifests, open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, dump, publish, random_machine
 
@@ -414,6 +415,7 @@ def workload(bucket: Bucket, local: DirectoryStore, snapshots: list[Manifest], c
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("error", [Killed, unavailable], ids=["killed", "unavailable"])
+@pytest.mark.slow
 def test_a_failure_at_any_operation_leaves_no_partial_snapshot_or_lasting_orphan(
     tmp_path: Path,
     clock: Clock,
@@ -541,7 +543,7 @@ def test_every_flip_and_truncation_is_found_before_data_is_served(
     rng = random.Random(11)
     (attempt,) = remote.catalogue().snapshots
     names = [name for name in attempt.objects() if name != attempt.pin_object]
-    for number in range(rounds):
+    for number in range(sample(rounds)):
         name = names[0] if number % 4 == 0 else rng.choice(names)
         intact = backend.bucket().read(name)
         backend.overwrite(name, corrupt_randomly(rng, intact))

@@ -114,6 +114,7 @@ async def test_a_transactions_writes_count_toward_its_response_size(node: Node) 
     assert node.service.machine.get(b"new") is None
 
 
+@pytest.mark.slow
 async def test_a_batch_reads_large_values_a_few_at_a_time(node: Node) -> None:
     node.consensus.hold()
     lines = [json.dumps({"op": "put", "key": f"{n}", "value": "1", "prev": True}) for n in range(64)]

@@ -24,6 +24,7 @@ from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http
 from tests.contract.tokens import install_token, make_token, revoke
+from tests.seeds import sample
 from tests.waiting import HANG_S, until
 
 LIMIT = 8
@@ -131,7 +132,7 @@ def ceiling(limit: int, divisor: int, owners: int) -> int:
 
 
 @pytest.mark.parametrize("divisor", [1, BYTES_DIVISOR])
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sample(20)))
 def test_only_those_above_an_equal_share_are_refused_and_the_total_is_bounded(
     seed: int, divisor: int
 ) -> None:

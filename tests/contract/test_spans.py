@@ -253,6 +253,7 @@ def test_tracestate_cannot_flood_the_log(collector: Collector, caplog: pytest.Lo
     assert caplog.messages == []
 
 
+@pytest.mark.slow
 def test_a_real_node_flushes_its_spans_on_exit(collector: Collector, tmp_path: Path) -> None:
     with LocalCluster(
         tmp_path,

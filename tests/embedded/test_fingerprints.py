@@ -9,10 +9,12 @@ import sys
 from collections import OrderedDict
 from functools import cached_property
 
+import pytest
 from hypothesis import given, settings
 
 from raftkv.objects.state.fingerprints import fingerprint
 from tests.embedded.test_codec import PLAIN
+from tests.seeds import sample
 
 PROGRAM = """
 from raftkv.objects.state.fingerprints import fingerprint
@@ -27,7 +29,7 @@ print(fingerprint([set(people), dict.fromkeys(people[-1].tags)]))
 """
 
 
-@settings(max_examples=25)
+@settings(max_examples=sample(25))
 @given(PLAIN, PLAIN)
 def test_only_equal_values_have_one_fingerprint(one: object, other: object) -> None:
     assert fingerprint(one) == fingerprint(copy.deepcopy(one))
@@ -40,6 +42,7 @@ def test_order_counts_where_equality_counts_it() -> None:
     assert fingerprint([[[[1]]], [[[2]]]]) != fingerprint([[[[2]]], [[[1]]]])
 
 
+@pytest.mark.slow
 def test_sets_and_cycles_do_not_depend_on_the_hash_seed() -> None:
     outputs = {
         subprocess.check_output([sys.executable, "-c", PROGRAM], env={**os.environ, "PYTHONHASHSEED": seed})

@@ -68,6 +68,7 @@ def test_three_nodes_in_one_process_survive_the_loss_of_their_leader(tmp_path: P
         assert [node.client.incr("count", timeout_s=100).value for node in nodes.values()] == [4, 5]
 
 
+@pytest.mark.slow
 def test_an_embedded_member_joins_standalone_ones_and_learns_of_its_removal(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, base_port=find_base_port(3)) as cluster:
         cluster.start("n1")
@@ -293,10 +294,12 @@ for other in (during, state()):
 
 
 @pytest.mark.needs("linux")
+@pytest.mark.slow
 def test_no_process_wide_state_changes(tmp_path: Path) -> None:
     assert python(HOST_PROGRAM, tmp_path / "data") == ""
 
 
+@pytest.mark.slow
 def test_a_program_can_exit_without_leaving_the_block(tmp_path: Path) -> None:
     python(
         "import sys; from raftkv.embedded import Node; "
@@ -307,6 +310,7 @@ def test_a_program_can_exit_without_leaving_the_block(tmp_path: Path) -> None:
         assert node.client.get("hello").value == b"world"
 
 
+@pytest.mark.slow
 def test_the_pytest_plugin_loads_nothing_until_a_test_uses_it(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["raftkv.testing"]')
     (tmp_path / "test_user.py").write_text("""

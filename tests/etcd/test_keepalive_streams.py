@@ -17,6 +17,7 @@ from raftkv.system.clock import deadline_in
 from raftkv.wire import grpc
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
+from tests.seeds import sample
 from tests.waiting import until
 
 TTLS_S = {1: 100, 2: 200, -3: 300}
@@ -52,7 +53,7 @@ async def counted(node, metric):
     return sum(float(line.split()[-1]) for line in lines if line.startswith(metric) and "KeepAlive" in line)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sample(3)))
 async def test_each_request_gets_its_response_in_order_however_it_arrives(node, client, seed):
     rng, calls = random.Random(seed), 20
     for _ in range(calls):

@@ -35,6 +35,7 @@ from raftkv.server.main import serve
 from raftkv.system.etcd_directory import refuse_unrestored
 from raftkv.values.resolver import Resolver
 from tests.etcd.peers import Caller, real_etcd
+from tests.seeds import sample
 
 KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")
@@ -97,7 +98,7 @@ def test_database_round_trips(buckets):
 
 
 @pytest.mark.interpreted
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sample(5)))
 def test_keys_are_numbered_by_revision_across_piles_and_batches(seed, monkeypatch):
     for name, size in {"PAGE_RECORDS": 7, "_SAMPLE_STEP": 3, "_SAMPLES_PER_PILE": 4}.items():
         monkeypatch.setattr(revision_order, name, size)

@@ -20,7 +20,7 @@ from raftkv.errors import DiskFull, JournalDamaged, JournalFailed
 from raftkv.journal.wal import Wal
 from raftkv.journal.writer import Writer
 from tests.fault.journal_workload import NOTHING_YET, SEGMENT_BYTES, State, open_wal, run, state_of
-from tests.seeds import seeds
+from tests.seeds import sample, seeds
 from tests.sim.disk import Crash, MemoryDisk, sync_at_once
 
 
@@ -85,7 +85,7 @@ SEEDS = seeds(3)
 @pytest.mark.parametrize("preallocates", [True, False])
 def test_a_power_cut_at_every_operation_loses_nothing_acknowledged(seed: int, preallocates: bool) -> None:
     for number, attempt in crashed_runs(seed, preallocates=preallocates):
-        for _ in range(4):
+        for _ in range(sample(4)):
             disk = copy.deepcopy(attempt.disk)
             attempt.disk._rng.random()  # another outcome each time
             disk.power_cut()
@@ -100,6 +100,7 @@ def test_kill_at_every_operation_loses_nothing_acknowledged(seed: int) -> None:
 
 
 @pytest.mark.parametrize("power_cut", [True, False])
+@pytest.mark.slow
 def test_a_crash_at_every_operation_of_recovery_loses_nothing_acknowledged(power_cut: bool) -> None:
     for number, attempt in crashed_runs(4):
         if power_cut:
@@ -127,7 +128,10 @@ def crashed_recoveries(disk: MemoryDisk) -> Iterator[MemoryDisk]:
 
 
 @pytest.mark.parametrize("seed", SEEDS[:2])
-@pytest.mark.parametrize(("code", "error"), [(errno.EIO, JournalFailed), (errno.ENOSPC, DiskFull)])
+@pytest.mark.parametrize(
+    ("code", "error"),
+    [(errno.EIO, JournalFailed), pytest.param(errno.ENOSPC, DiskFull, marks=pytest.mark.slow)],
+)
 def test_a_failure_of_every_operation_is_fatal_and_loses_nothing_acknowledged(
     seed: int, code: int, error: type[JournalFailed]
 ) -> None:

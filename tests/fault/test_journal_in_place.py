@@ -16,6 +16,7 @@ from raftkv.journal.wal import Wal
 from raftkv.journal.writer import Writer
 from raftkv.node.startup import sync
 from tests.fault.journal_workload import KEYS, SEGMENT_BYTES, stage_random_record, state_of
+from tests.seeds import sample
 from tests.sim.disk import Crash, MemoryDisk
 
 ENCRYPTED = DiskKeys(KEYS, encrypts=True)
@@ -73,7 +74,7 @@ def interrupted_starts(disk: MemoryDisk, keys: DiskKeys) -> Iterator[MemoryDisk]
 
 @pytest.mark.parametrize("keys", [NOT_ENCRYPTED, ENCRYPTED], ids=["plain", "encrypted"])
 def test_a_crash_at_every_operation_of_a_start_in_place_loses_nothing(keys: DiskKeys) -> None:
-    for seed in range(12):
+    for seed in range(sample(12)):
         original, allowed = after_an_interrupted_write(seed, keys)
         for number, disk in enumerate(interrupted_starts(original, keys)):
             (disk.kill if (seed + number) % 3 else disk.power_cut)()
@@ -168,7 +169,7 @@ def test_a_snapshot_frees_a_journal_whose_unwritten_entries_do_not_fit(snapshot_
     assert start(disk, full=False)[:] == wal[:]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sample(20)))
 def test_what_is_reported_durable_survives_whatever_was_staged_while_the_disk_was_full(seed: int) -> None:
     rng = random.Random(seed)
     disk = MemoryDisk(rng)

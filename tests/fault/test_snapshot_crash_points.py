@@ -21,6 +21,7 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, manifest_name
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
+from tests.seeds import sample
 from tests.sim.disk import Crash, MemoryDisk
 from tests.unit.snapshot_samples import dump, publish, random_machine
 
@@ -119,14 +120,14 @@ def operations(sent: tuple[Manifest, list[bytes]]) -> int:
     return total
 
 
-@pytest.mark.parametrize("power", [False, True])
+@pytest.mark.parametrize("power", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_crash_at_any_operation_leaves_only_complete_snapshots(
     sent: tuple[Manifest, list[bytes]], power: bool
 ) -> None:
     total = operations(sent)
     assert total > 60
     for at in range(1, total + 1):
-        for seed in range(4):
+        for seed in range(sample(4)):
             run = Run(MemoryDisk(random.Random(seed * 1000 + at)), sent)
             run.disk.crash_at = at
             with pytest.raises(Crash):
@@ -157,7 +158,7 @@ def test_receiving_recovers_from_a_failure_of_any_operation(
     assert failed > 10
 
 
-@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
+@pytest.mark.parametrize("code", [errno.EIO, pytest.param(errno.ENOSPC, marks=pytest.mark.slow)])
 def test_a_failure_of_any_operation_leaves_only_complete_snapshots(
     sent: tuple[Manifest, list[bytes]], code: int
 ) -> None:

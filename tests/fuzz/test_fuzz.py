@@ -9,8 +9,9 @@ import pytest
 from tests.fuzz.mutation import inputs
 from tests.fuzz.targets import TARGETS, Target
 from tests.fuzz.watch import Watch
+from tests.seeds import sample
 
-INPUTS = 2_000  # multiplied by a target's share; scripts/soak tries many more
+INPUTS = sample(2_000)  # multiplied by a target's share; scripts/soak tries many more
 
 
 @pytest.mark.parametrize("target", TARGETS.values(), ids=TARGETS)

@@ -6,6 +6,7 @@ that its annotation excludes.
 
 import pytest
 
+from tests.seeds import sample
 from tests.sim.test_simulation import simulate
 
 SEEDS = {
@@ -18,12 +19,16 @@ SEEDS = {
     "--program --stores": 1,
     "--program --recovery": 2,
 }
-MARKS = {"--large-state": pytest.mark.interpreted}  # It patches the engine.
+MARKS = {
+    "--large-state": (pytest.mark.slow, pytest.mark.interpreted),  # It patches the engine.
+    "--program --stores": pytest.mark.slow,
+    "--program --recovery": pytest.mark.slow,
+}
 
 
 @pytest.mark.parametrize("mode", [pytest.param(mode, marks=MARKS.get(mode, ())) for mode in SEEDS])
 def test_no_seed_breaks_a_guarantee(mode: str) -> None:
-    result = simulate(*mode.split(), "--start", "1000", "--seeds", str(SEEDS[mode]))
+    result = simulate(*mode.split(), "--start", "1000", "--seeds", str(sample(SEEDS[mode])))
 
     assert result.returncode == 0, result.stdout + result.stderr
-    assert f"{SEEDS[mode]} seeds, 0 violations" in result.stdout
+    assert f"{sample(SEEDS[mode])} seeds, 0 violations" in result.stdout

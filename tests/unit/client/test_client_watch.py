@@ -17,6 +17,7 @@ from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Change, OpenWatch, Watching, follow
 from raftkv.model import Item
 from raftkv.wire.responses import envelope
+from tests.seeds import sample
 from tests.unit.client.virtual import Body
 
 
@@ -106,7 +107,7 @@ async def poll(changes, turns: int) -> list[Change]:
     return [] if waiting.cancelled() else [waiting.result()]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sample(20)))
 async def test_timeouts_at_any_moment_lose_and_repeat_nothing(seed: int) -> None:
     random, received = Random(seed), []
     changes = ScriptedClient(stream := Live(5)).watch(initial=True)

@@ -25,6 +25,7 @@ from tests.campaigns.linearizability import (
     Register,
     check,
 )
+from tests.seeds import sample
 
 # Jepsen's histories of etcd, as Porcupine distributes them. They are not part of this repository.
 HISTORIES = os.environ.get("JEPSEN_HISTORIES", "")
@@ -198,7 +199,7 @@ def test_known_cases(operations: list[Operation], linearizable: bool) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=1500, deadline=None)
+@settings(max_examples=sample(1500), deadline=None)
 @given(histories(Register(), REGISTER_CALLS))
 @example(REDUNDANT_PUT_IS_NEEDED_LATER)
 def test_register_agrees_with_brute_force(operations: list[Operation]) -> None:
@@ -206,7 +207,7 @@ def test_register_agrees_with_brute_force(operations: list[Operation]) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=1000, deadline=None)
+@settings(max_examples=sample(1000), deadline=None)
 @given(histories(AppendString(), STRING_CALLS))
 def test_append_string_agrees_with_brute_force(operations: list[Operation]) -> None:
     assert check(AppendString.of(operations), operations).linearizable is brute_force(
@@ -215,7 +216,7 @@ def test_append_string_agrees_with_brute_force(operations: list[Operation]) -> N
 
 
 @pytest.mark.slow
-@settings(max_examples=1000, deadline=None)
+@settings(max_examples=sample(1000), deadline=None)
 @given(histories(AppendString(), GROWING_CALLS))
 def test_growing_string_agrees_with_brute_force(operations: list[Operation]) -> None:
     assert check(AppendString.of(operations), operations).linearizable is brute_force(
@@ -224,7 +225,7 @@ def test_growing_string_agrees_with_brute_force(operations: list[Operation]) -> 
 
 
 @pytest.mark.slow
-@settings(max_examples=1000, deadline=None)
+@settings(max_examples=sample(1000), deadline=None)
 @given(histories(Counter(), COUNTER_CALLS))
 def test_counter_agrees_with_brute_force(operations: list[Operation]) -> None:
     assert check(Counter(), operations).linearizable is brute_force(Counter(), operations)

@@ -16,6 +16,7 @@ from raftkv.journal.disk import NoInodes
 from raftkv.journal.wal import INLINE_BYTES_MAX, Wal
 from raftkv.journal.writer import journal_failure
 from raftkv.node.startup import sync
+from tests.seeds import sample
 from tests.sim.disk import Crash, MemoryDisk, MemoryFile, sync_at_once
 from tests.unit.core_bench import Clock
 
@@ -196,7 +197,7 @@ def test_only_small_frames_write_zeros_ahead_and_never_beyond_the_segment(
     assert sorted(set(zeroed)) == ends  # Without the kernel's sync, the thread writes each frame again.
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sample(4)))
 def test_a_power_cut_while_zeros_are_written_loses_no_synced_entry(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

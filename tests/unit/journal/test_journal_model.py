@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from raftkv.journal.batch import Batch
 from raftkv.journal.wal import Wal
 from tests.fault.journal_workload import open_wal, state_of, write_without_thread
+from tests.seeds import sample
 from tests.sim.disk import MemoryDisk, sync_at_once
 
 
@@ -50,7 +51,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=200)
+@settings(max_examples=sample(200))
 @given(steps)
 def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
     disk = MemoryDisk(random.Random(0))

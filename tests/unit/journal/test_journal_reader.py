@@ -11,6 +11,7 @@ from raftkv.journal import reader
 from raftkv.journal.record import Unreadable
 from raftkv.journal.wal import Wal
 from raftkv.node.startup import sync
+from tests.seeds import sample
 from tests.sim.disk import MemoryDisk
 
 
@@ -25,7 +26,7 @@ def read_evicted(wal: Wal, bytes_max: int) -> list[tuple[bytes, int, int]]:
 
 
 @pytest.mark.parametrize("keys", [NOT_ENCRYPTED, DiskKeys((b"k" * 32,), encrypts=True)], ids=["plain", "key"])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sample(5)))
 def test_the_log_is_read_back_without_the_entries_that_were_truncated(
     seed: int, keys: DiskKeys, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ from raftkv.journal.segment_header import (
     segment_name,
 )
 from raftkv.journal.wal import Wal
+from tests.seeds import sample
 from tests.sim.disk import MemoryDisk
 
 Files = dict[str, bytes]
@@ -52,7 +53,9 @@ ENCRYPTED = DiskKeys((b"k" * 32,), encrypts=True)
 disk_keys = NOT_ENCRYPTED  # for every journal here
 
 
-@pytest.fixture(params=[NOT_ENCRYPTED, ENCRYPTED], ids=["plain", "encrypted"])
+@pytest.fixture(
+    params=[NOT_ENCRYPTED, pytest.param(ENCRYPTED, marks=pytest.mark.slow)], ids=["plain", "encrypted"]
+)
 def plain_and_encrypted(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the test with unencrypted journals and again with encrypted ones."""
     monkeypatch.setitem(globals(), "disk_keys", request.param)
@@ -211,7 +214,7 @@ Contents = st.lists(
 
 
 @pytest.mark.slow
-@settings(max_examples=300)
+@settings(max_examples=sample(300))
 @given(st.integers(0, 600), Contents, st.data())
 def test_torn_tail_is_cut_and_bit_flip_is_rejected_for_any_payload(
     padding: int, content: bytes, data: st.DataObject

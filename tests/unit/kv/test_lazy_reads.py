@@ -14,6 +14,7 @@ from raftkv.kv.operations.operation import ALL_KEYS, Incoming
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
 from raftkv.model import Reference, Result
+from tests.seeds import sample
 from tests.unit.kv.test_machine_table import SMALL_SIZES
 from tests.unit.kv.test_range_deletes import apply, check_totals, started
 
@@ -43,7 +44,7 @@ def test_only_a_long_range_is_left_unsorted(
     assert [item.key for item in got.items] == [b"k%03d" % (10 + at) for at in range(limit)]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(sample(6)))
 def test_a_result_that_is_used_late_is_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
 

@@ -25,6 +25,7 @@ from raftkv.snapshot.conversion import Conversion
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
 from raftkv.snapshot.store import write_snapshot
+from tests.seeds import sample
 
 COUNT = Increment(b"n", 1)
 
@@ -40,7 +41,7 @@ def reloaded(machine: Machine) -> Machine:
     return Machine.load(image.state, pages)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sample(3)))
 def test_a_key_applies_once_until_it_ends_through_snapshots_and_copies(seed: int) -> None:
     rng, now_ms, total = random.Random(seed), 0, 0
     steady, moving = Machine(), Machine()

@@ -48,6 +48,7 @@ from raftkv.kv.operations.transaction import TooMuchToRead, TransactionDone
 from raftkv.kv.record import lease
 from raftkv.kv.table import Table
 from raftkv.model import Result
+from tests.seeds import sample
 from tests.unit.kv.history.test_window import reloaded
 
 MIB = 1 << 20
@@ -405,7 +406,7 @@ class ExpectedLeases:
                 self.keys_by_lease.setdefault(item.lease, []).append(item.key)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sample(100), deadline=None)
 @given(st.lists(Commands, max_size=40), st.integers(0, 40))
 def test_leases_and_keys_stay_consistent_under_arbitrary_writes(
     commands: list[Command], reload_at: int

@@ -41,6 +41,7 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import Grant, Token
 from raftkv.model import DEFAULT_CONTENT_TYPE, Applied, IdempotencyMismatch, Item, Result
 from raftkv.snapshot.codec import decode_pages, encode_page
+from tests.seeds import sample
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -285,7 +286,7 @@ Steps = st.lists(
 )
 
 
-@settings(max_examples=300)
+@settings(max_examples=sample(300))
 @given(st.lists(operations(st.none()), max_size=40), Steps)
 def test_machine_agrees_with_the_model(first: list[Step], steps: list[tuple[object, ...]]) -> None:
     machine, replica, model = Machine(), Machine(), Model()

@@ -145,6 +145,7 @@ def test_sorting_in_runs_equals_one_stable_sort(
     assert list(result.items) == expected[:limit]
 
 
+@pytest.mark.slow
 def test_keys_use_little_memory_and_add_no_gc_work() -> None:
     gc.collect()
     objects = len(gc.get_objects())

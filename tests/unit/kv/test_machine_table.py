@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv.kv import table as table_module
 from raftkv.kv.table import Table, TableView
+from tests.seeds import sample
 
 SIZES = ("BLOCK_KEYS_MAX", "_BLOCK_KEYS_HALF", "_BLOCK_KEYS_LOW", "_BLOCK_KEYS_LOADED")
 REAL_SIZES = {name: getattr(table_module, name) for name in SIZES}
@@ -128,7 +129,7 @@ def test_table_and_its_views_agree_with_a_dict(
     assert not table._views or any(not remaining for _, remaining in views)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sample(20)))
 def test_copies_never_see_each_others_changes(seed: int) -> None:
     rng = random.Random(seed)
     tables: list[tuple[Table, dict[bytes, bytes]]] = [(Table(), {})]

@@ -33,6 +33,7 @@ from raftkv.kv.usage import Usage
 from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HASHED_RANGES
 from raftkv.model import Reference, Result
 from tests.releases.random_log import Commands
+from tests.seeds import sample
 from tests.unit.kv.test_machine_table import SMALL_SIZES
 from tests.unit.snapshot_samples import reloaded
 
@@ -92,7 +93,7 @@ def check_totals(machine: Machine) -> None:
     ]
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(sample(8)))
 def test_only_the_hash_depends_on_the_level_and_nothing_on_the_blocks(seed: int) -> None:
     rng = random.Random(seed)
     commands, changes = Commands(rng), rng.choice((30, 10_000))

@@ -22,6 +22,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.state_hash import GENESIS, HASH_BYTES
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
+from tests.seeds import sample
 from tests.unit.snapshot_samples import publish
 
 Entry = tuple[int, int, list[Command]]
@@ -71,7 +72,7 @@ def test_a_new_machine_has_the_empty_hash() -> None:
     assert len(GENESIS) == HASH_BYTES
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sample(5)))
 def test_equal_histories_have_equal_hashes_however_often_the_hash_is_read(seed: int) -> None:
     entries = random_entries(seed)
     polled, unpolled = Machine(), Machine()
@@ -94,7 +95,7 @@ def test_loading_a_snapshot_preserves_the_hash(tmp_path: Path, position: int) ->
     assert run(loaded, entries[position:]).state_hash == run(original, entries[position:]).state_hash
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sample(20)))
 def test_one_different_byte_in_one_command_changes_every_later_hash(seed: int) -> None:
     entries = random_entries(3)
     rng = random.Random(seed)

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from raftkv.net.tls.slices import QUEUED_BYTES_MAX, SLICE_BYTES, SlicedWrites
+from tests.seeds import sample
 
 
 class Ends(asyncio.Protocol):
@@ -40,7 +41,7 @@ class Ends(asyncio.Protocol):
 
 
 @pytest.mark.parametrize("ending", ["close", "eof_received"])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sample(5)))
 def test_every_byte_arrives_and_a_slow_client_pauses_the_protocol(seed: int, ending: str) -> None:
     random = Random(seed)
     ends, sent = Ends(random), bytearray()

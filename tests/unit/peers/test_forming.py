@@ -31,6 +31,7 @@ from raftkv.peers.forming import (
     decode_control,
     encode_control,
 )
+from tests.seeds import sample
 
 
 def members(count: int) -> tuple[Member, ...]:
@@ -279,7 +280,7 @@ def test_all_members_form_the_same_cluster(count: int) -> None:
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 def test_all_members_join_despite_restarts_and_lost_connections(count: int) -> None:
-    for seed in range(40):
+    for seed in range(sample(40)):
         simulation = Simulation(seed, count)
         simulation.run(800, faults=True)
         simulation.settle(lambda simulation: not simulation.unformed())
@@ -290,7 +291,7 @@ def test_all_members_join_despite_restarts_and_lost_connections(count: int) -> N
 def test_a_wiped_disk_never_founds_a_second_cluster(count: int) -> None:
     """A node that lost a disk known to the cluster is notified. All others form one cluster."""
     shut_out = 0
-    for seed in range(60):
+    for seed in range(sample(60)):
         simulation = Simulation(seed, count)
         simulation.run(simulation.random.randrange(500 * count), faults=True)
         simulation.wipe(simulation.random.choice(simulation.names))
@@ -305,7 +306,7 @@ def test_a_wiped_disk_never_founds_a_second_cluster(count: int) -> None:
 def test_a_coordinator_wiped_just_after_founding_founds_nothing_new(count: int) -> None:
     """Its cluster is forgotten if it reached no other node, and persists otherwise."""
     shut_out = 0
-    for seed in range(100):
+    for seed in range(sample(100)):
         simulation = Simulation(seed, count)
         simulation.settle(lambda simulation: bool(simulation.seen))
         simulation.run(simulation.random.randrange(8 * count), faults=False)

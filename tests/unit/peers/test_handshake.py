@@ -28,6 +28,7 @@ from raftkv.peers.handshake import (
 )
 from raftkv.raft.membership import MEMBERS_MAX
 from raftkv.raft.messages import NUMBER_MAX
+from tests.seeds import sample
 
 SECRET = b"a secret of the cluster, 32 bytes"
 MEMBERS = tuple(Member(f"n{i}", f"10.0.0.{i}:8401", f"http://10.0.0.{i}:8400") for i in (1, 2, 3))
@@ -94,7 +95,7 @@ def feed(end: Dialer | Acceptor, data: bytes, piece_bytes: int) -> list[Event]:
     return [event for chunk in chunks for event in end.feed(chunk)]
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=sample(20), deadline=None)
 @given(piece_bytes=st.integers(1, 400))
 def test_both_ends_agree_however_the_bytes_are_split(piece_bytes: int) -> None:
     dialing, accepting = converse(
@@ -323,7 +324,7 @@ def test_a_truncated_handshake_stays_pending() -> None:
         assert outcome(acceptor(admission_state("n2")).feed(transcript[:length])) is None, length
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=sample(200), deadline=None)
 @given(data=st.binary(max_size=400))
 def test_random_bytes_never_authenticate(data: bytes) -> None:
     for prefix in (b"", b"RAFTKV\x01D", DIALER_GREETING):

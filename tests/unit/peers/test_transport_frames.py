@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.peers.frames import FORM, HEADER_BYTES, FrameError, Opener, Sealer
+from tests.seeds import sample
 
 KEY = b"k" * 32
 FRAME_BYTES_MAX = 1000
@@ -47,13 +48,13 @@ def open_all(
     return payloads, False
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sample(100), deadline=None)
 @given(items=payloads, piece_bytes=st.integers(1, 700))
 def test_frames_decode_however_the_stream_is_split(items: list[bytes], piece_bytes: int) -> None:
     assert open_all(b"".join(seal_all(items)), piece_bytes=piece_bytes) == (items, False)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=sample(50), deadline=None)
 @given(items=payloads, cut=st.integers(0, 3000))
 def test_a_truncated_stream_yields_only_complete_frames(items: list[bytes], cut: int) -> None:
     frames = seal_all(items)
@@ -108,7 +109,7 @@ def test_at_most_one_frame_is_buffered() -> None:
         assert receiver.buffered_bytes < HEADER_BYTES + FRAME_BYTES_MAX
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=sample(200), deadline=None)
 @given(data=st.binary(max_size=200), piece_bytes=st.integers(1, 50))
 def test_random_bytes_yield_no_frame(data: bytes, piece_bytes: int) -> None:
     assert open_all(data, piece_bytes=piece_bytes)[0] == []

@@ -17,6 +17,7 @@ from raftkv.peers.tunnel import (
     decode_segment,
     encode_segment,
 )
+from tests.seeds import sample
 
 
 class End(asyncio.Protocol):
@@ -99,7 +100,7 @@ class Members:
         self.tunnels[name].reset(sender)
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(sample(40)))
 async def test_streams_deliver_exactly_what_was_written(seed: int) -> None:
     rng, members = random.Random(seed), Members()
     pairs = [await members.open() for _ in range(3)]

@@ -32,6 +32,7 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from raftkv.raft.snapshots import part_stream
+from tests.seeds import sample
 from tests.unit.core_bench import Clock, instance_of
 from tests.unit.raft.test_engine import Node, Trio, leader_with_lagging_follower
 
@@ -172,7 +173,7 @@ def test_a_window_follows_a_longer_route_while_messages_exceed_it() -> None:
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.3])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sample(5)))
 def test_each_chunk_arrives_once_whatever_is_lost_or_late(
     seed: int, loss: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -33,6 +33,7 @@ from raftkv.raft.status import Room
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity, is_dispensable
 from raftkv.service.resources import Reading
+from tests.seeds import sample
 from tests.unit.kv.test_machine_model import Commands
 
 MIB = 1 << 20
@@ -75,7 +76,7 @@ def count_increments(command: Command) -> int:
 
 
 @pytest.mark.slow
-@settings(max_examples=400)
+@settings(max_examples=sample(400))
 @given(st.lists(Commands, max_size=20), Commands)
 def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Command) -> None:
     """The exception is the extra digit of an existing number, at most one per command."""
@@ -137,7 +138,7 @@ def test_quota_is_enforced_to_the_byte() -> None:
     assert (error.limit, error.size, error.flag) == (20, 11, "--quota-bytes")
 
 
-@settings(max_examples=200)
+@settings(max_examples=sample(200))
 @given(st.lists(Commands, max_size=60), st.integers(1, 60))
 def test_admitted_writes_stay_within_the_quota(commands: list[Command], quota: int) -> None:
     """Writes run one at a time, so none is in flight. Numbers that get longer are the only exception."""

@@ -22,6 +22,7 @@ from raftkv.service import watch_feeds, watches
 from raftkv.service.watch_feeds import Backlog, Feed, Range, Revision
 from raftkv.service.watchers import Taken
 from raftkv.service.watches import FeedIndex, Watches
+from tests.seeds import sample
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
 
@@ -136,7 +137,7 @@ RANGES: tuple[tuple[Range, ...], ...] = (
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=sample(150), deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_every_watcher_gets_exactly_the_changes_in_its_ranges(seed: int) -> None:
     rng = random.Random(seed)

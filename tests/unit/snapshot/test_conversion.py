@@ -19,12 +19,13 @@ from raftkv.snapshot.conversion import Conversion
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import read_pages, stored_chunk, verify
 from tests.releases.random_log import Commands
+from tests.seeds import sample
 from tests.unit.kv.history.test_window import run
 from tests.unit.snapshot.test_shared_records import filled
 from tests.unit.snapshot_samples import pages_of, publish
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", range(sample(15)))
 def test_a_conversion_has_the_records_that_format_5_would_have(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
 from raftkv.snapshot.store import manifest_like, write_snapshot
 from tests.releases.random_log import Commands
+from tests.seeds import sample
 from tests.unit.kv.history.test_window import run
 from tests.unit.raft.test_engine import Trio
 from tests.unit.snapshot_samples import MEMBERSHIP, dump, pages_of, publish, reloaded
@@ -40,7 +41,7 @@ def contents(machine: Machine) -> object:
     return machine.state(), dump(machine), changes, machine.keys, machine.bytes, machine.image_bytes
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(sample(30)))
 def test_a_snapshot_that_is_taken_during_writes_loads_and_continues_like_the_original(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

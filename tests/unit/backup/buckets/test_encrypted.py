@@ -19,6 +19,7 @@ from raftkv.backup.restore.recovery import Target, recover
 from raftkv.encryption import PIECE_BYTES
 from raftkv.errors import RaftkvError, SnapshotDamaged, StoreUnavailable
 from raftkv.model import StoreIdentity
+from tests.seeds import sample
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TIME_MS, Source, log_time_ms, same_state
 
@@ -206,7 +207,7 @@ ATTACKS = ("flip", "cut", "delete", "replace", "exchange", "replay", "go back")
 position = st.integers(0, 1 << 20)
 
 
-@settings(max_examples=200)
+@settings(max_examples=sample(200))
 @given(attacks=st.lists(st.tuples(st.sampled_from(ATTACKS), position, position), min_size=1, max_size=6))
 def test_hostile_store_yields_the_correct_state_or_none(
     written: tuple[Source, _Versions], attacks: list[tuple[str, int, int]]

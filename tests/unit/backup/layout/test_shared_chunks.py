@@ -31,6 +31,7 @@ from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
+from tests.seeds import sample
 from tests.sim import mutants
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import open_snapshots
@@ -38,7 +39,7 @@ from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 T = TypeVar("T")
 
-SEEDS = 200
+SEEDS = sample(200)
 NOW_S = 1_700_000_000.0
 
 
@@ -361,6 +362,7 @@ BUGS = (
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
+@pytest.mark.slow
 def test_a_planted_bug_is_found(
     local: DirectoryStore, published: list[Manifest], bug: mutants.Mutant
 ) -> None:

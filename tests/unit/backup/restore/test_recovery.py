@@ -26,6 +26,7 @@ from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import CreateToken, Delete, RevokeToken, users
 from raftkv.kv.tokens import User
 from tests.contract.tokens import make_token
+from tests.seeds import sample
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
 from tests.unit.cluster.commands.test_cli import run
 
@@ -431,7 +432,7 @@ def damage_one_object(source: Source, seed: int) -> str:
     return name
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(sample(40)))
 def test_one_lost_or_damaged_object_never_causes_a_wrong_restore(source: Source, seed: int) -> None:
     name = damage_one_object(source, seed)
     successes = 0
@@ -452,7 +453,7 @@ def test_one_lost_or_damaged_object_never_causes_a_wrong_restore(source: Source,
         assert same_state(source.recover().machine, source.machine(25)), name
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(sample(40)))
 def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: Source, seed: int) -> None:
     damage_one_object(source, seed)
     successes = 0

@@ -12,6 +12,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Compact, Delete, DeleteRange, Put, RangeTransaction, Step
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.service.reads import past
+from tests.seeds import sample
 
 KEYS = [b"k%02d" % number for number in range(25)]
 
@@ -27,7 +28,7 @@ def reloaded(machine: Machine) -> Machine:
     return Machine.load(image.state, iter(lambda: image.next_page(7) or None, None))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sample(5)))
 async def test_past_ranges_have_the_keys_of_their_time(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "SEGMENT_CHANGES", 8)
     rng, machine = random.Random(seed), Machine()
@@ -59,7 +60,7 @@ async def test_past_ranges_have_the_keys_of_their_time(seed: int, monkeypatch: p
         ]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sample(5)))
 def test_the_history_is_the_same_whether_or_not_writes_share_an_entry(seed: int) -> None:
     """Watches read it in this order, so a range delete must follow the earlier writes of its entry."""
     rng = random.Random(seed)

@@ -12,6 +12,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Compact, DeletePrefix, Put, SetPrefixQuota
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import PrefixQuota
+from tests.seeds import sample
 
 FOLDERS = (b"a/", b"a/x/", b"b/", b"c/")
 
@@ -45,7 +46,7 @@ def flood(machine: Machine, keys: int = 1) -> None:
     run(machine, *(Put(b"b/%d" % (number % keys), b"") for number in range(keys + 40)))
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(sample(6)))
 def test_traces_agree_with_a_complete_history_and_with_a_restarted_node(seed: int, monkeypatch) -> None:
     monkeypatch.setattr(traces, "ZONE_KEYS_MAX", 4)
     monkeypatch.setattr(history, "SEGMENT_CHANGES", 8)

@@ -31,6 +31,7 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Record, value
 from raftkv.service.reads.past import check_after, check_revision, latest_changes
 from raftkv.snapshot.codec import encode_page
+from tests.seeds import sample
 from tests.unit.snapshot_samples import pages_of, reloaded
 
 MIB = 1 << 20
@@ -178,7 +179,7 @@ Commands: st.SearchStrategy[Command] = st.one_of(
 )
 
 
-@settings(max_examples=100)
+@settings(max_examples=sample(100))
 @given(
     st.lists(st.lists(Commands, min_size=1, max_size=4), max_size=30), st.integers(0, 30), st.integers(1, 9)
 )
@@ -215,7 +216,7 @@ def test_every_revision_in_the_window_can_be_read(
         assert list(zip(keys, map(value, records), strict=True)) == expected[:rows]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sample(20)))
 def test_a_past_revision_has_the_first_key_of_each_folded_prefix(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, EndLease, GrantLease, KeepHistory, LeasedPut
 from raftkv.raft.requests import lease_deadlines
 from raftkv.raft.requests.lease_deadlines import STEP_S_MAX, Deadlines
+from tests.seeds import sample
 
 TICK_S = 0.02
 
@@ -150,7 +151,7 @@ def test_expiry_does_not_affect_a_new_lease_with_the_same_id(leader: Leader) -> 
     assert leader.deadlines.keep(7) == 30_000
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sample(20)))
 def test_no_lease_expires_before_its_last_granted_deadline(seed: int) -> None:
     rng = random.Random(seed)
     leader = Leader()
