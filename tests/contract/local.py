@@ -108,7 +108,7 @@ class LocalConsensus:
         if level >= WITH_HISTORY:
             self.keep_history()
 
-    def keep_history(self, bytes_max: int = 1 << 20, *, level: int = 0) -> None:
+    def keep_history(self, bytes_max: int = 1 << 20) -> None:
         """Applies a leader's first commands, which set the size of the history."""
         cluster, index = self.membership.cluster, self.machine.applied_index + 1
         window = Window(1_000, bytes_max, 3_600_000)
