@@ -14,6 +14,7 @@ from raftkv.errors import Fatal, RaftkvError
 from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
+from raftkv.levels import FIRST_LEVEL
 from raftkv.model import Applied, Identity, Member, Membership
 from raftkv.node.startup import found, open_state
 from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
@@ -191,7 +192,10 @@ class Cluster:
         self.scheduler = Scheduler(lambda owner: self.nodes[owner.name].observe_log())
         self.transcript = Transcript()
         self.founding = Membership(
-            "c" * 32, tuple(map(member, FOUNDERS)), tuple((name, f"{name[1:]}{1:031}") for name in FOUNDERS)
+            "c" * 32,
+            tuple(map(member, FOUNDERS)),
+            tuple((name, f"{name[1:]}{1:031}") for name in FOUNDERS),
+            level=FIRST_LEVEL,  # Later levels add entries and messages that the Raft paper doesn't have.
         )
         self.nodes = {name: Node(self, name) for name in FOUNDERS}
         self._sides: tuple[Sequence[str], Sequence[str]] = ((), ())
