@@ -420,7 +420,7 @@ async def test_a_batch_line_accepts_the_options_of_a_single_write(node: Node) ->
         ({"key": "x", "value": "1", "lease": "beef"}, 404),
         ({"key": "x", "value": "1", "lock": "jobs"}, 400),
         ({"key": "x", "value": "1", "ttl": "60s", "lease": lease}, 400),
-        ({"op": "append", "key": "x", "value": "1", "ttl": "60s"}, 400),
+        ({"op": "delete", "key": "x", "ttl": "60s"}, 400),
     ]
     for in_one_batch in (False, True):
         bodies = [b"\n".join(json.dumps(line).encode() for line, _ in lines)]
