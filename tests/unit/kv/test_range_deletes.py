@@ -197,6 +197,9 @@ def test_only_a_large_deleted_range_is_freed_by_another_thread(
 ) -> None:
     """The last owner may be a reader on the event loop."""
     monkeypatch.setattr(collector, "KEYS_FREED_AT_ONCE", 40)
+    # A thread that overtook the reader would leave it the last reference to the part that it is dropping.
+    has_let_go, empty = threading.Event(), collector._empty
+    monkeypatch.setattr(collector, "_empty", lambda *arguments: has_let_go.wait(60) and empty(*arguments))
     freed_by: SimpleQueue[int] = SimpleQueue()
 
     class Stored(bytes):
@@ -213,4 +216,5 @@ def test_only_a_large_deleted_range_is_freed_by_another_thread(
     machine.history.free_some()
     assert freed_by.empty()
     del reader
+    has_let_go.set()
     assert {freed_by.get(timeout=60) != threading.get_ident() for _ in range(keys)} == {keys > 40}
