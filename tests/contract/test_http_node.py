@@ -736,8 +736,8 @@ async def test_a_failed_stream_is_aborted_without_a_terminator(
 async def test_a_client_disconnect_is_not_an_error(
     node: Node, caplog: pytest.LogCaptureFixture, data: bytes, served: int, reset: bool
 ) -> None:
-    for number in range(6000):
-        node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
+    for number in range(6000 if b"/export" in data else 0):  # more than the sockets' buffers hold
+        node.consensus.machine.apply(2, 0, Put(b"%d" % number, b"x" * 5000))
     async with node.http.connect() as connection:
         connection.send(data)
         await until(lambda: node.api.requests_in_flight == 1 or len(node.consensus.proposed) == 1)

@@ -13,6 +13,7 @@ import graphlib
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -125,19 +126,27 @@ LIBRARIES = {
 VAGUE_MODULE_NAMES = {"util", "utils", "helper", "helpers", "common", "misc"}
 
 
-def imports(module: str, tree: ast.AST, *, package: bool = False) -> Iterator[tuple[int, str]]:
+@cache
+def importing_nodes(source: str) -> list[ast.AST]:
+    """Returns the nodes that may import something. Two tests need them, and parsing takes seconds."""
+    calls = (ast.Call,) if "import_module" in source or "__import__" in source else ()
+    kinds = (ast.Import, ast.ImportFrom, *calls)
+    return [node for node in ast.walk(ast.parse(source)) if isinstance(node, kinds)]
+
+
+def imports(module: str, source: str, *, package: bool = False) -> Iterator[tuple[int, str]]:
     """Finds (line, absolute dotted name) of every import, including local and literal dynamic ones.
 
     `from raftkv import kv` gives `raftkv.kv`: each imported name could be a module.
     """
-    for node in ast.walk(tree):
+    for node in importing_nodes(source):
         match node:
             case ast.Import(names=names):
                 for alias in names:
                     yield node.lineno, alias.name
-            case ast.ImportFrom(module=source, names=names, level=level):
+            case ast.ImportFrom(module=origin, names=names, level=level):
                 parents = module.split(".")[: -(level - 1 if package else level) or None] if level else []
-                base = ".".join([*parents, *([source] if source else [])])
+                base = ".".join([*parents, *([origin] if origin else [])])
                 for alias in names:
                     yield node.lineno, f"{base}.{alias.name}"
             case ast.Call(
@@ -158,7 +167,7 @@ def violations(module: str, source: str, *, package: bool = False) -> list[str]:
     if not VAGUE_MODULE_NAMES.isdisjoint(module.split(".")):
         problems.append(f"{module}: a thing lives where it belongs, not in a module of this name")
     part = module.split(".")[1] if "." in module else ""
-    for line, name in imports(module, ast.parse(source), package=package):
+    for line, name in imports(module, source, package=package):
         location = f"{module}:{line} imports {name}"
         library = name.split(".")[0]
         if library in LIBRARIES and not any(is_within(module, prefix) for prefix in LIBRARIES[library]):
@@ -200,7 +209,7 @@ def cycles(sources: Mapping[str, str]) -> set[str]:
     """Returns the modules that are on an import cycle or between two cycles."""
     dependencies: dict[str, set[str]] = {}
     for module, source in sources.items():
-        names = {name for _, name in imports(module, ast.parse(source))}
+        names = {name for _, name in imports(module, source)}
         defining_modules = {
             name.rpartition(".")[0] for name in names
         }  # the modules that define imported names

@@ -80,7 +80,9 @@ def log_events() -> set[str]:
     levels = {"info", "warning", "error", "exception", "critical"}
     events = set[str]()
     for path in (ROOT / "raftkv").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        if not re.search(r"\blog(ger)?\.\w+\(", source := path.read_text()):
+            continue
+        for node in ast.walk(ast.parse(source)):
             match node:
                 case ast.Call(
                     func=ast.Attribute(value=ast.Name(id="log" | "logger"), attr=level),
