@@ -81,6 +81,7 @@ async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIte
     await leader.api.close()
 
 
+@pytest.mark.slow
 async def test_a_certificate_has_its_tokens_permissions_on_every_node(deployment: Deployment) -> None:
     token = await deployment.add_token("alice")
     for node in (deployment.leader, deployment.follower):

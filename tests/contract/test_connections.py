@@ -244,7 +244,11 @@ async def exchange(node: Node, case: Case, tasks: list[bytes]) -> tuple[list[byt
         return replies, had_task
 
 
-@pytest.mark.parametrize("case", [*SAME, *BROKEN], ids=lambda case: case.name)
+@pytest.mark.parametrize(
+    "case",
+    [*SAME, *(pytest.param(case, marks=pytest.mark.slow) for case in BROKEN)],
+    ids=lambda case: case.name,
+)
 async def test_fast_and_slow_paths_return_the_same_response(
     both: tuple[Node, Node], case: Case, tasks: list[bytes]
 ) -> None:

@@ -41,8 +41,9 @@ async def node(limits: Limits) -> AsyncIterator[Node]:
     await node.api.close()
 
 
-@pytest.fixture
+@pytest.fixture(params=[pytest.param(None, id=pytest.HIDDEN_PARAM, marks=pytest.mark.slow)])
 async def http(node: Node) -> Http2:
+    """The first group has these tests over HTTP/1.1, and leaves their repeats to `--all`."""
     return Http2("127.0.0.1", node.api.port)
 
 
@@ -66,6 +67,7 @@ def comparable(status: int, headers: Mapping[str, str], body: bytes) -> tuple[in
     return status, remaining, VOLATILE.sub(rb"\1", body)
 
 
+@pytest.mark.slow
 async def test_both_versions_return_the_same_response(both: tuple[Node, Node]) -> None:
     """Covers each request in the tables of `test_connections.py`."""
     http1_node, http2_node = both

@@ -190,6 +190,7 @@ async def test_progress_reports_the_last_delivered_revision(node: Node) -> None:
         assert await progress(node, stream) == {"revision": revision}
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_blocks_no_other_and_misses_no_change(node: Node) -> None:
     node.consensus.keep_history(1 << 30)
     value = "x" * 50_000

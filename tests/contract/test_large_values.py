@@ -433,6 +433,7 @@ async def test_a_download_fails_with_a_status_if_it_cannot_begin(http, bucket):
     assert (await http("GET", "/v1/kv/a")).json["code"] == "value_lost"
 
 
+@pytest.mark.slow
 async def test_a_download_that_fails_midway_never_looks_complete(node, bucket):
     await node.http("PUT", "/v1/kv/a", THREE_PARTS)
     last = bucket.parts()[-1]

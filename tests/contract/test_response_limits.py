@@ -130,6 +130,7 @@ async def test_a_batch_reads_large_values_a_few_at_a_time(node: Node) -> None:
     assert statuses.count(200) >= 8
 
 
+@pytest.mark.slow
 async def test_a_batch_stops_reading_values_while_its_responses_wait(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -322,6 +322,7 @@ async def test_a_watch_that_hangs_is_replaced(client: Client, monkeypatch) -> No
 # --- checkpoints -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_checkpoints_bound_the_log_also_for_short_lived_processes(client: Client) -> None:
     for expected in range(1, 21):
         async with replicated_object(client, ReplCounter()) as counter:

@@ -58,6 +58,7 @@ async def test_one_worker_gets_the_jobs_in_order(client: Client) -> None:
 
 
 @pytest.mark.parametrize("raftkv_settings", [{}, {"transaction_operations_max": 16}])
+@pytest.mark.slow
 async def test_competing_workers_get_the_oldest_jobs(client: Client, raftkv_settings: dict) -> None:
     queue = client.queue("mail", ttl_s=HOUR_S)
     for _ in range(40):
@@ -109,6 +110,7 @@ async def test_a_deleted_job_fences_its_worker(client: Client) -> None:
     assert await keys(client) == ["mail/last"]
 
 
+@pytest.mark.slow
 async def test_a_failed_job_is_delayed_while_others_go_ahead(client: Client) -> None:
     queue = client.queue("mail", backoff_s=HOUR_S, backoff_s_max=HOUR_S)
     await queue.put("bad")
@@ -221,6 +223,7 @@ def test_an_invalid_option_is_named_in_the_error(option: dict) -> None:
         Client("http://127.0.0.1:1").queue("mail", **option)
 
 
+@pytest.mark.slow
 def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_path) -> None:
     def run(*words: str, code: int = 0) -> str:
         result = CliRunner().invoke(cli, ["--endpoints", raftkv_node.url, "queue", *words])
@@ -301,6 +304,7 @@ async def first_take(client: Client) -> int | None:
     return None
 
 
+@pytest.mark.slow
 async def test_a_first_take_does_not_list_the_delayed_jobs(client: Client, monkeypatch) -> None:
     queue = await delay_jobs(client, "mail", 1_000)
     listed = Mock(wraps=reads.item_of)

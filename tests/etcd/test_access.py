@@ -147,7 +147,13 @@ def _json_paths(*paths: str) -> list[str]:
     return [version + path for version in VERSIONS for path in paths]
 
 
-@pytest.mark.parametrize("name", CALLERS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if name in ("writes app", "nothing") else pytest.param(name, marks=pytest.mark.slow)
+        for name in CALLERS
+    ],
+)
 async def test_every_method_by_every_caller(name: str) -> None:
     """Covers gRPC, with the token sent as etcd's clients send it, and JSON."""
     grants = CALLERS[name]

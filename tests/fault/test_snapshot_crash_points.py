@@ -158,7 +158,8 @@ def test_receiving_recovers_from_a_failure_of_any_operation(
     assert failed > 10
 
 
-@pytest.mark.parametrize("code", [errno.EIO, pytest.param(errno.ENOSPC, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
+@pytest.mark.slow
 def test_a_failure_of_any_operation_leaves_only_complete_snapshots(
     sent: tuple[Manifest, list[bytes]], code: int
 ) -> None:

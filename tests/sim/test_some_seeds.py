@@ -21,6 +21,7 @@ SEEDS = {
 }
 MARKS = {
     "--large-state": (pytest.mark.slow, pytest.mark.interpreted),  # It patches the engine.
+    "--read-lease": pytest.mark.slow,
     "--program --stores": pytest.mark.slow,
     "--program --recovery": pytest.mark.slow,
 }

@@ -329,6 +329,7 @@ async def test_all_leases_are_listed_however_many_pages_they_fill() -> None:
         assert [lease["id"] for lease in await client.leases()] == ["a", "b"]
 
 
+@pytest.mark.slow
 async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -546,6 +547,7 @@ async def test_lock_is_lost_at_expiry_even_if_the_loop_was_busy() -> None:
     assert time.monotonic() < until
 
 
+@pytest.mark.slow
 async def test_lock_waiters_do_not_block_writes() -> None:
     """A client has at most 256 writes in flight."""
 
@@ -728,6 +730,7 @@ used.close()
 """
 
 
+@pytest.mark.slow
 def test_a_forked_process_shares_neither_idempotency_keys_nor_the_client_thread() -> None:
     """With the same idempotency keys, the cluster would apply only one of two increments."""
     result = subprocess.run(
@@ -803,11 +806,13 @@ def run_connected(script: str) -> str:
     return result.stdout
 
 
+@pytest.mark.slow
 def test_exit_of_a_forked_child_leaves_parent_connections_open() -> None:
     """The parent got no more responses on them, and retried on new ones after several seconds."""
     assert run_connected(FORK_EXIT_PROGRAM) == "1\n"
 
 
+@pytest.mark.slow
 def test_signal_handler_can_use_and_close_the_interrupted_client() -> None:
     """The handler and the interrupted call used to deadlock."""
     assert "closed" in run_connected(SIGNAL_PROGRAM)

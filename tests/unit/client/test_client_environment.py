@@ -142,6 +142,7 @@ for name, module in list(sys.modules.items()):
 """
 
 
+@pytest.mark.slow
 def test_importing_the_client_loads_no_server_and_few_libraries() -> None:
     result = subprocess.run(
         [sys.executable, "-I", "-c", LIST_MODULES_PROGRAM], capture_output=True, text=True, check=True

@@ -121,6 +121,7 @@ async def test_only_a_failed_drill_is_repeated_early(monkeypatch, problem: str, 
     assert drills.status().failures + drills.status().successes == expected
 
 
+@pytest.mark.slow
 def test_process_prints_one_result_line(tmp_path: Path) -> None:
     source, expected = make_backup(tmp_path)
     assert read_result(Request(source.store.url, expected, ENOUGH_BYTES)) == b"\n"
@@ -136,6 +137,7 @@ def test_process_respects_its_memory_limit(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("linux")
+@pytest.mark.slow
 def test_process_runs_at_low_priority_and_exits_with_the_node(tmp_path: Path) -> None:
     source, expected = make_backup(tmp_path)
     later = msgspec.structs.replace(expected, index=LAST + 1)  # never reached

@@ -69,6 +69,7 @@ print([faults() for _ in range(5)][-1])
 @pytest.mark.parametrize(
     ("megabytes", "memory_is_low", "returned"), [(100, False, True), (20, True, True), (20, False, False)]
 )
+@pytest.mark.slow
 def test_freed_memory_is_returned_to_the_os_if_large_or_needed(megabytes, memory_is_low, returned) -> None:
     program = f"""
 from raftkv.server import allocator
@@ -100,6 +101,7 @@ def test_ready_at_names_a_listening_port(host: str, port: int, client_url: str, 
 
 
 @pytest.mark.needs("linux")
+@pytest.mark.slow
 def test_a_fatal_error_stops_the_node_even_if_logging_fails() -> None:
     """The log may be on the full disk, or piped to a program that has exited."""
     program = """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from msgspec.structs import replace
 
 from raftkv.backup.expiry.retention import SPACING_SHARE, Newest, Window, prunable
@@ -42,6 +43,7 @@ def pruned_minutes(catalogue: Catalogue, window_minutes: int, now: int) -> list[
     return sorted(snapshot.upload.revision for snapshot in expired)
 
 
+@pytest.mark.slow
 def test_few_snapshots_cover_every_moment_of_a_week() -> None:
     week = 7 * 24 * 60
     catalogue = make_catalogue()

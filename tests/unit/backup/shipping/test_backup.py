@@ -191,6 +191,7 @@ def test_rolled_back_disks_that_overtake_the_store_keep_their_journal_and_upload
     assert (member.restored(), member.store.catalogue(CLUSTER).snapshots) == ([b"a", b"b"], ())
 
 
+@pytest.mark.slow
 def test_an_idle_leader_writes_less_and_less_often(member: Member) -> None:
     member.write(b"a")
     member.pass_time(3_000)

@@ -47,6 +47,7 @@ def terminal() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("at_terminal", [False, True], ids=["without a terminal", "at a terminal"])
+@pytest.mark.slow
 def test_child_processes_are_terminated_with_the_command(
     at_terminal: bool, terminal: int, tmp_path: Path
 ) -> None:

@@ -36,6 +36,7 @@ def write(trio: Trio, leader: Node, numbers, value: bytes = VALUE) -> None:
 
 
 @pytest.mark.parametrize("keys", [20, 200])
+@pytest.mark.slow
 def test_snapshot_cost_per_write_is_constant_and_the_in_memory_log_stays_short(keys: int) -> None:
     trio = Trio(LIMITS)
     leader = trio.elect()
