@@ -85,6 +85,7 @@ class CapacityCheck:
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
             self.data_bytes_max = capacity.data_bytes_max(state_bytes)
+            service.writes.keys.long_lived.read_memory(capacity.spare_memory_bytes())
 
     def read_followers(self) -> None:
         """Call this when the members' records were updated. A leader with a roomy disk checks only once a

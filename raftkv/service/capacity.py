@@ -123,6 +123,18 @@ class Capacity:
             limits.append(state_bytes + memory.left_bytes - self.memory_available_bytes_min // 2)
         return min(limits, default=None)
 
+    def spare_memory_bytes(self) -> int | None:
+        """Returns how much more memory this node and every other voter can use before writes are rejected, or
+        None if that is unknown or unchecked. It assumes that they all have this node's minimum."""
+        minimum = self.memory_available_bytes_min
+        spares = []
+        if self.reading.memory_available is not None and minimum:
+            spares.append(self._limiting_memory.left_bytes - minimum)
+        voter_bytes_max = self._tightest.limit_bytes
+        if voter_bytes_max is not None and not self._voters_hold_quota:
+            spares.append(voter_bytes_max - self._state_bytes - minimum // 2)  # See `data_bytes_max`.
+        return min(spares, default=None)
+
     def check_voters_hold(self, state_bytes: int) -> None:
         """Raises MemoryLow if another voter has no memory for this much data."""
         if self._tightest.is_exceeded_by(state_bytes):
@@ -145,9 +157,12 @@ class Capacity:
         return self._memory.is_low or self._voter_is_full(self._state_bytes + FULL_ROOM_BYTES)
 
     def _voter_is_full(self, state_bytes: int) -> bool:
+        return not self._voters_hold_quota and self._tightest.is_full(state_bytes)
+
+    @property
+    def _voters_hold_quota(self) -> bool:
         """A voter that holds this node's whole quota is no obstacle of its own."""
-        holds_quota = self.quota.limit_bytes and not self._tightest.is_exceeded_by(self.quota.limit_bytes)
-        return not holds_quota and self._tightest.is_full(state_bytes)
+        return self.quota.limit_bytes > 0 and not self._tightest.is_exceeded_by(self.quota.limit_bytes)
 
     @property
     def memory_is_tight(self) -> bool:
@@ -274,17 +289,17 @@ class VoterMemory:
 
     def __init__(self, voter: MemberRecord | None) -> None:
         self._name = "" if voter is None else voter.name
-        self._limit_bytes = None if voter is None else voter.data_bytes_max
+        self.limit_bytes = None if voter is None else voter.data_bytes_max
 
     def is_exceeded_by(self, state_bytes: int) -> bool:
-        return self._limit_bytes is not None and state_bytes > self._limit_bytes
+        return self.limit_bytes is not None and state_bytes > self.limit_bytes
 
     def is_full(self, state_bytes: int) -> bool:
-        limit = self._limit_bytes
+        limit = self.limit_bytes
         return limit is not None and state_bytes + _margin_bytes(limit) >= limit
 
     def error(self) -> MemoryLow:
-        holds = f"holds only {self._limit_bytes} bytes of data" if self._limit_bytes else "is low"
+        holds = f"holds only {self.limit_bytes} bytes of data" if self.limit_bytes else "is low"
         return MemoryLow(
             f"the memory of {self._name} {holds}, and every voter needs all the data, so writes that add "
             f"data are rejected: add memory to {self._name}, or delete keys"
@@ -408,8 +423,9 @@ def is_dispensable(name: str, records: Sequence[MemberRecord]) -> bool:
 
 
 def memory_of(machine: Machine) -> int:
-    """Estimates the memory that the keys and values take, in bytes."""
-    return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys
+    """Estimates the memory that the keys, the values and the long-lived outcomes take, in bytes."""
+    outcome_bytes = machine.idempotency.long_lived.memory_bytes
+    return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys + outcome_bytes
 
 
 def _stores_bytes(command: Command, sizes: Sizes) -> bool:

@@ -12,6 +12,8 @@ from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import ExpireOutcomes
 from raftkv.levels import WITH_LONG_LIVED_KEYS
 from raftkv.net.tls.credentials import Security
+from raftkv.raft.health.records import MemberRecord
+from raftkv.service.capacity import memory_of
 from raftkv.service.resources import Reading
 from raftkv.service.writes import long_lived
 from tests.contract.conftest import Node, start_node
@@ -129,6 +131,41 @@ async def test_low_memory_refuses_a_new_long_lived_key_like_other_new_data(node:
     refused = (await http("DELETE", "/v1/kv/n?idempotency_ttl=1d", b"", {"Idempotency-Key": "d"})).json
     assert (refused["code"], "omit idempotency_ttl" in refused["detail"]) == ("memory_low", True)
     assert [(await count(http, "first")).status, (await count(http, "second", "")).status] == [200, 200]
+
+
+@pytest.mark.parametrize("fullest", ["leader", "follower"])
+async def test_a_token_leaves_half_of_the_spare_memory(node: Node, http: Http, fullest: str) -> None:
+    capacity, spare_bytes = node.service.capacity, BYTES_MAX // 2
+    capacity.memory_available_bytes_min = minimum = 1 << 20
+    capacity.read(Reading(memory_available=minimum + spare_bytes))
+    if fullest == "follower":
+        capacity.read_voter(MemberRecord("n2", data_bytes_max=capacity.data_bytes_max(0)), 0)
+        capacity.read(Reading(memory_available=1 << 30))
+    node.service.writes.keys.long_lived.read_memory(capacity.spare_memory_bytes())
+
+    burst = await batch(http, [{"op": "incr", "key": "n"}] * 40, "idempotency_ttl=1d", "burst")
+    assert (burst[0]["status"], burst[-1]["code"]) == (200, "memory_low")
+    assert 0.4 * spare_bytes < node.service.machine.idempotency.long_lived.memory_bytes <= spare_bytes / 2
+    assert (await http("PUT", "/v1/kv/new", b"", {"Idempotency-Key": "short"})).status == 201
+    assert (await count(with_new_token(node), "small")).status == 200
+
+
+async def test_a_full_quota_is_no_lack_of_memory(node: Node) -> None:
+    capacity = node.service.capacity
+    capacity.quota.limit_bytes = 1000
+    capacity.read_voter(MemberRecord("n2", data_bytes_max=1000), 1000)
+    assert capacity.spare_memory_bytes() is None
+
+
+async def test_the_memory_of_expired_keys_is_reusable(node: Node, http: Http) -> None:
+    """The process does not shrink, so the reading stays the same."""
+    capacity, reading = node.service.capacity, Reading(memory_available=3_900, memory_resident=1 << 20)
+    await batch(http, [{"op": "incr", "key": "n"}] * 20, "idempotency_ttl=1d", "burst")
+    capacity.memory_available_bytes_min = 4_000
+    for log_time_ms, status in ((0, 507), (DAY_MS, 201)):
+        await reach(node, log_time_ms)
+        capacity.read(reading, memory_of(node.service.machine))
+        assert (await http("PUT", "/v1/kv/new", b"")).status == status
 
 
 async def test_the_values_in_a_response_count_at_their_size(node: Node, http: Http) -> None:

@@ -9,7 +9,7 @@ writes bound the node's memory when clients send faster than the cluster commits
     the quota, the disks and the memory (`capacity.py`)     NoRoom, or Overloaded if the shortage will pass
     the size of one response                                BadRequest
     the size of the responses to all writes in flight       Overloaded
-    the outcomes of long-lived keys (`long_lived.py`)       QuotaExceeded
+    the outcomes of long-lived keys (`long_lived.py`)       NoRoom
 
 A follower that forwards a write applies only the first check. Of several commands, only the leading ones are
 ever admitted, which keeps them in order. The limits on what is in flight are shared by token (`shares.py`).

@@ -78,7 +78,7 @@ class IdempotencyKeys:
         self._own_bytes_max = outcome_bytes_max
         self._limited_by = ""  # the follower whose limit is `outcome_bytes_max`, or empty for this node
         self._shares = Shares(lambda: consensus.machine.log_time_ms)
-        self._long_lived = LongLivedRoom(consensus)
+        self.long_lived = LongLivedRoom(consensus)
         self._in_flight: dict[bytes, Fingerprint] = {}  # by key
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # by key in flight
         # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
@@ -129,15 +129,15 @@ class IdempotencyKeys:
     def end(self, keys: Sequence[Idempotency]) -> None:
         for idempotency in keys:
             del self._in_flight[idempotency.key]
-        if self._long_lived.reserved:
-            self._long_lived.release(keys)
+        if self.long_lived.reserved:
+            self.long_lived.release(keys)
 
     def reserve_long_lived(self, commands: Sequence[Command], owner: str) -> int:
         """Returns how many leading commands have room for their long-lived outcomes, and keeps it for them
-        until `end`. Raises QuotaExceeded if the first has none."""
-        count = self._long_lived.reserve(commands, owner, self.outcome_bytes_max)
+        until `end`. Raises NoRoom if the first has none."""
+        count = self.long_lived.reserve(commands, owner, self.outcome_bytes_max)
         if not count:
-            raise self._long_lived.refusal(owner, self.outcome_bytes_max, self._where)
+            raise self.long_lived.refusal(owner, self.outcome_bytes_max, self._where)
         return count
 
     @property
@@ -241,7 +241,7 @@ class IdempotencyKeys:
 
     def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
         """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
-        if reserved := self._long_lived.reserved:  # Those are charged by what the state machine stores.
+        if reserved := self.long_lived.reserved:  # Those are charged by what the state machine stores.
             keys = [each for each in keys if each.key not in reserved]
             if not keys:
                 return

@@ -3,6 +3,9 @@
 Their outcomes stay for days, and none may be dropped early. So they don't compete with other outcomes, but
 have the same amount of memory for themselves. A token may hold as much as remains free. So the largest holder
 is always the first to be refused, and whoever holds little still finds room.
+
+That amount is not set aside, and nobody can delete an outcome. If they made a node's memory low, all writes
+would stop for days. So they also stay within the memory that the voters can really spare, by the same rule.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftkv.errors import QuotaExceeded, RaftkvError
+from raftkv.errors import MemoryLow, NoRoom, QuotaExceeded, RaftkvError
 from raftkv.kv.idempotency import LongLived
 from raftkv.kv.long_lived import Holding
 from raftkv.kv.operations import Command, ExpireOutcomes, Fenced, Idempotency, Transaction
@@ -39,14 +42,17 @@ class LongLivedRoom:
         self._consensus = consensus
         self.reserved: dict[bytes, tuple[str, int]] = {}  # the owner and the bytes of each key in flight
         self._reserved_bytes: Counter[str] = Counter()  # the same, by owner
+        self._memory_bytes: int | None = None  # that they could take before a voter's memory is low
+
+    def read_memory(self, spare_bytes: int | None) -> None:
+        """Call this after each new reading, with `Capacity.spare_memory_bytes`."""
+        stored_bytes = self._consensus.machine.idempotency.long_lived.memory_bytes
+        self._memory_bytes = None if spare_bytes is None else stored_bytes + spare_bytes
 
     def reserve(self, commands: Sequence[Command], owner: str, bytes_max: int) -> int:
         """Returns how many leading commands fit, and reserves their memory until `release`."""
         machine = self._consensus.machine
-        stored = machine.idempotency.long_lived
-        free = bytes_max - stored.memory_bytes - self._reserved_bytes.total()
-        held = stored.holdings.get(owner, Holding()).bytes + self._reserved_bytes[owner]
-        room = (free - held) // 2 if owner else free  # Without tokens, there is nobody to share with.
+        room = min(self._rooms(owner, bytes_max))
         for number, command in enumerate(commands):
             idempotency = command.idempotency
             if idempotency is None or not is_long_lived(command):
@@ -59,6 +65,16 @@ class LongLivedRoom:
             self._reserved_bytes[owner] += size
         return len(commands)
 
+    def _rooms(self, owner: str, bytes_max: int) -> tuple[int, int]:
+        """Returns how much more the owner may hold within `bytes_max`, and within the voters' memory."""
+        stored = self._consensus.machine.idempotency.long_lived
+        used = stored.memory_bytes + self._reserved_bytes.total()
+        held = stored.holdings.get(owner, Holding()).bytes + self._reserved_bytes[owner]
+        # Without tokens, there is nobody to share the setting with. The memory is shared with the data.
+        in_setting = (bytes_max - used - held) // 2 if owner else bytes_max - used
+        in_memory = in_setting if self._memory_bytes is None else (self._memory_bytes - used - held) // 2
+        return in_setting, in_memory
+
     def release(self, keys: Sequence[Idempotency]) -> None:
         for idempotency in keys:
             if idempotency.key in self.reserved:
@@ -67,10 +83,17 @@ class LongLivedRoom:
                 if not self._reserved_bytes[owner]:
                     del self._reserved_bytes[owner]
 
-    def refusal(self, owner: str, bytes_max: int, where: str) -> QuotaExceeded:
+    def refusal(self, owner: str, bytes_max: int, where: str) -> NoRoom:
         """It is no Overloaded, because waiting for a moment does not help."""
         stored = self._consensus.machine.idempotency.long_lived
         held = stored.holdings.get(owner, Holding()).bytes
+        in_setting, in_memory = self._rooms(owner, bytes_max)
+        if in_memory < in_setting:
+            return MemoryLow(
+                f"there is no room to keep this response: your long-lived idempotency keys take {held} "
+                "bytes, and may take only as much memory as the fullest voter has left for other writes. "
+                "Write without idempotency_ttl until some have expired, or add memory"
+            )
         share = f" This token holds {held}, and may hold only as much as remains free." if owner else ""
         return QuotaExceeded(
             f"there is no room to keep this response: long-lived idempotency keys take {stored.memory_bytes} "
