@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.kv.long_lived import TTL_MS_MAX
 from raftkv.kv.operations.parameter import Parameter
 
 KEY = Parameter("key", "key", "The key, for when a proxy would alter it in the path.")
@@ -74,4 +75,5 @@ IDEMPOTENCY_TTL = Parameter(
     "idempotency_ttl",
     "ttl",
     "Keep the Idempotency-Key this long instead of 2 minutes: 1h, 24h, at most 7d.",
+    maximum=TTL_MS_MAX,
 )

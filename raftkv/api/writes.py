@@ -15,7 +15,6 @@ from raftkv.api import turns
 from raftkv.api.authorization import leases_used_by, permit, permit_lease
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotReady
-from raftkv.kv.long_lived import TTL_MS_MAX
 from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
 from raftkv.kv.record import Key
 from raftkv.levels import RELEASE_OF_LEVEL, WITH_HISTORY, WITH_LONG_LIVED_KEYS
@@ -117,19 +116,12 @@ def prepare(
             raise BadRequest(
                 "idempotency_ttl: it says how long to keep an idempotency key, but there is none"
             )
-        check_key_lifetime(request, ttl_ms)
+        check_level(request, WITH_LONG_LIVED_KEYS)
     if is_checked:
         permit(request, command)
     if type(command) is not Put:  # Every release knows a put, and it names no lease.
         check_history_and_leases(request, command)
     return command if key is None else _under_key(request, command, key, extra, requested, ttl_ms)
-
-
-def check_key_lifetime(request: Request, ttl_ms: int) -> None:
-    """Raises BadRequest or NotReady unless the cluster can keep an idempotency key for that long."""
-    if ttl_ms > TTL_MS_MAX:
-        raise BadRequest(f"idempotency_ttl: must be at most 7d, not {ttl_ms / 1000:.15g}s")
-    check_level(request, WITH_LONG_LIVED_KEYS)
 
 
 def check_level(request: Request, level: int) -> None:

@@ -114,7 +114,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
         return check_key(value, what, limits) if value else b""
     text = value.decode()
     if parameter.kind == "ttl":
-        return parse_ttl_ms(text, what)
+        return parse_ttl_ms(text, what, min(parameter.maximum, TTL_MS_MAX))
     if parameter.kind == "lease":
         return lease_of(text, what)
     if parameter.kind == "glob":
@@ -256,13 +256,14 @@ def _duration_text(time: str | float) -> str:
     return f"{time:f}" if isinstance(time, float) else str(time)
 
 
-def parse_ttl_ms(ttl: str | float, what: str) -> int:
+def parse_ttl_ms(ttl: str | float, what: str, ms_max: int = TTL_MS_MAX) -> int:
     """Parses a TTL, given in seconds or with a unit, into milliseconds."""
     match = _TTL.fullmatch(_duration_text(ttl))
     ttl_ms = round(float(match["number"]) * _UNIT_MS[match["unit"]]) if match else None
-    if ttl_ms is None or not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
+    if ttl_ms is None or not TTL_MS_MIN <= ttl_ms <= ms_max:
         raise BadRequest(
-            f"{what}: must be a duration from 100ms to 3650d, such as 30s, 5m or 12h, not {quoted(str(ttl))}"
+            f"{what}: must be a duration from 100ms to {ms_max // _UNIT_MS['d']}d, such as 30s, 5m or 12h, "
+            f"not {quoted(str(ttl))}"
         )
     return ttl_ms
 

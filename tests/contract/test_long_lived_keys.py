@@ -89,7 +89,10 @@ async def test_a_line_overrides_the_lifetime_of_its_batch(node: Node, http: Http
 
 
 async def test_a_lifetime_is_never_ignored(node: Node, http: Http) -> None:
-    assert "at most 7d" in (await count(http, "k", "idempotency_ttl=604801")).json["detail"]
+    for ttl in ("604801", "1w"):
+        assert " to 7d" in (await count(http, "k", f"idempotency_ttl={ttl}")).json["detail"]
+        (line,) = await batch(http, [{"op": "incr", "key": "n", "idempotency_ttl": ttl}], key="k")
+        assert " to 7d" in line["detail"]
     assert "there is none" in (await http("PUT", "/v1/kv/k?idempotency_ttl=1h", b"")).json["detail"]
     node.consensus.leadership = replace(node.consensus.leadership, level=WITH_LONG_LIVED_KEYS - 1)
     for target, body in (

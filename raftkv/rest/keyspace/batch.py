@@ -28,12 +28,13 @@ from msgspec.structs import replace
 from raftkv.api import turns
 from raftkv.api.authorization import audit_operation, check_auditable, permit
 from raftkv.api.request import Request, Streamed, refuse_media_type
-from raftkv.api.writes import check_key_lifetime, fence_of, prepare
+from raftkv.api.writes import check_level, fence_of, prepare
 from raftkv.config.limits import Limits
 from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.kv import record
 from raftkv.kv.operations import Command, Fenced, Get
 from raftkv.kv.operations.put import Written
+from raftkv.levels import WITH_LONG_LIVED_KEYS
 from raftkv.model import Applied
 from raftkv.rest.keyspace.batch_lines import Line, RawLine, lines_of, parse_lines
 from raftkv.service.reads.barrier import LINEARIZABLE
@@ -66,8 +67,8 @@ async def batch(request: Request) -> Streamed:
     refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
     # A malformed idempotency key or lock is an error of the whole batch, not of each line.
     parse_idempotency_key(request.headers)
-    if ttl_ms := request.query.get("idempotency_ttl"):
-        check_key_lifetime(request, ttl_ms)
+    if request.query.get("idempotency_ttl"):
+        check_level(request, WITH_LONG_LIVED_KEYS)
     fence_of(request)
     request.check_writable()
     request.body.send_continue()  # the response starts before the body is read

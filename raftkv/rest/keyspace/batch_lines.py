@@ -19,6 +19,7 @@ from msgspec import UNSET, defstruct
 
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
+from raftkv.kv.long_lived import TTL_MS_MAX
 from raftkv.kv.operations import Fenced, Get, KeyWrites, LeasedPut, Put
 from raftkv.kv.operations.operation import Condition, KeyWrite
 from raftkv.kv.operations.parameter import INTEGER_MAX
@@ -209,9 +210,8 @@ def parse_line(line: bytes, limits: Limits) -> Line:
         body.lease = UNSET  # an export names a lease of the cluster that it came from
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     operation = _fenced(key_operation(head.op, body, "line", limits, condition), body, limits)
-    ttl_ms = (
-        0 if body.idempotency_ttl is UNSET else parse_ttl_ms(body.idempotency_ttl, "line.idempotency_ttl")
-    )
+    ttl = body.idempotency_ttl
+    ttl_ms = 0 if ttl is UNSET else parse_ttl_ms(ttl, "line.idempotency_ttl", TTL_MS_MAX)
     return Line(operation, _idempotency_key(body.idempotency_key), getattr(body, "prev", False), ttl_ms)
 
 
