@@ -136,13 +136,15 @@ def test_a_restored_cluster_hashes_keys_until_it_announces_ranges_itself() -> No
 
 
 @pytest.mark.parametrize("damage", ["a lost key", "a longer value"])
-def test_the_hash_of_a_range_shows_that_a_replica_differs(damage: str) -> None:
-    sound, damaged = started(keys=30), started(keys=30)
+@pytest.mark.parametrize("key", [b"k000", b"k050", b"k099"])
+def test_the_hash_of_a_range_shows_that_a_replica_differs(damage: str, key: bytes) -> None:
+    """The range is long enough to be deleted in several runs."""
+    sound, damaged = started(keys=100), started(keys=100)
     damaged.items._changes = None
     if damage == "a lost key":
-        damaged.items.delete(b"k015")
+        damaged.items.delete(key)
     else:
-        damaged.items.set(b"k015", damaged.lookup(b"k015") + b"!")
+        damaged.items.set(key, damaged.lookup(key) + b"!")
     assert sound.state_hash == damaged.state_hash
     for machine in sound, damaged:
         apply(machine, EVERYTHING)
