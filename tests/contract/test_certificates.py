@@ -114,6 +114,7 @@ async def test_a_certificate_signs_in_the_user_with_its_common_name(deployment: 
         assert (await deployment.client(node, "bob")("PUT", "/v1/kv/k", b"v")).status == 401
 
 
+@pytest.mark.slow
 async def test_no_name_but_the_last_common_name_signs_in_a_user(deployment: Deployment) -> None:
     named = deployment.certificates.named
     expected = (

@@ -209,6 +209,7 @@ async def rest_transcript(node):
 
 
 @pytest.mark.parametrize("cache_bytes_max", [0, 1 << 20], ids=["uncached", "cached"])
+@pytest.mark.slow
 async def test_rest_reads_are_identical_for_cold_values(cache_bytes_max):
     async with (
         running_node(cold=False) as warm,
@@ -301,6 +302,7 @@ async def watch(node, **fields):
 
 
 @pytest.mark.parametrize("small_steps", [False, True], ids=["defaults", "small steps"])
+@pytest.mark.slow
 async def test_etcd_reads_are_identical_for_cold_values(monkeypatch, small_steps):
     if small_steps:
         monkeypatch.setattr(ranges, "PART_BYTES", 8000)

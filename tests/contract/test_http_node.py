@@ -468,6 +468,7 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, exports_max=1)])
+@pytest.mark.slow
 async def test_exports_over_the_limit_are_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     # otherwise a slow export is evicted for the next one
     monkeypatch.setattr("raftkv.http.connection.EVICTION_GRACE_S", math.inf)
@@ -484,6 +485,7 @@ async def test_exports_over_the_limit_are_rejected(node: Node, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, write_stall_seconds_max=1)])
+@pytest.mark.slow
 async def test_a_client_that_never_reads_its_response_is_disconnected(node: Node) -> None:
     for number in range(4000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
@@ -733,6 +735,7 @@ async def test_a_failed_stream_is_aborted_without_a_terminator(
     ids=["partial body", "partial batch", "export", "partial headers"],
 )
 @pytest.mark.parametrize("reset", [False, True])
+@pytest.mark.slow
 async def test_a_client_disconnect_is_not_an_error(
     node: Node, caplog: pytest.LogCaptureFixture, data: bytes, served: int, reset: bool
 ) -> None:

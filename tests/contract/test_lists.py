@@ -67,6 +67,7 @@ def expected(query: dict[str, Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("is_past", [False, True])
+@pytest.mark.slow
 async def test_the_pages_have_each_selected_key_once_and_in_order(node: Node, is_past: bool) -> None:
     rng, base = random.Random(2), {"revision": node.service.machine.revision} if is_past else {}
     if is_past:

@@ -72,6 +72,7 @@ def test_equal_machines_make_equal_chunks(store: DirectoryStore) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_change_affects_only_its_own_chunk(store: DirectoryStore) -> None:
     """This holds regardless of how the image was read."""
     machine = Machine()

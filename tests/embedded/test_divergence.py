@@ -661,6 +661,7 @@ async def test_diverged_replicas_stop_and_keep_the_log(client: Client, monkeypat
 
 
 @pytest.mark.team("app/")
+@pytest.mark.slow
 async def test_equal_states_with_different_encodings_are_no_divergence(client: Client) -> None:
     class Upgraded(ReplDict):
         def __init__(self) -> None:

@@ -108,6 +108,7 @@ async def test_random_hooks_take_effect_once_despite_late_appends(store, monkeyp
 
 
 @pytest.mark.parametrize("raftkv_settings", [{"transaction_operations_max": 9}])
+@pytest.mark.slow
 async def test_the_calls_of_hooks_fit_into_small_transactions(client: Client) -> None:
     await run_random_hooks(client, Random(5))
 

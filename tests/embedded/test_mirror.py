@@ -34,6 +34,7 @@ async def test_a_snapshot_is_immutable_and_strips_the_prefix(client: Client) -> 
         after.text("host")
 
 
+@pytest.mark.slow
 def test_a_reader_thread_never_sees_a_partial_transaction(raftkv_node: Node) -> None:
     client, names = raftkv_node.client, [f"app/{number}" for number in range(50)]
 

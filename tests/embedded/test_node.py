@@ -170,6 +170,7 @@ def open_file_count() -> int:
     return len(os.listdir("/dev/fd"))
 
 
+@pytest.mark.slow
 def test_a_failed_start_releases_everything(tmp_path: Path) -> None:
     with Node(data_dir=tmp_path) as node:
         node.client.put("hello", "world")

@@ -143,6 +143,7 @@ async def test_a_job_that_succeeds_after_its_delay_leaves_nothing_behind(client:
 
 
 @pytest.mark.parametrize("value", [b"bad", b"", bytes(1 << 20)], ids=["text", "empty", "largest"])
+@pytest.mark.slow
 async def test_a_dead_letter_keeps_its_value_and_error_and_can_be_retried(
     client: Client, value: bytes, caplog
 ) -> None:
@@ -342,6 +343,7 @@ async def test_a_first_take_gets_the_oldest_free_job(
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.team
+@pytest.mark.slow
 async def test_a_worker_notices_every_change_among_delayed_jobs(
     client: Client, monkeypatch, is_compacted: bool
 ) -> None:

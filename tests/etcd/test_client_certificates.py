@@ -64,6 +64,7 @@ async def probe(tmp_path, request):
     await node.api.close()
 
 
+@pytest.mark.slow
 async def test_only_the_methods_for_monitoring_are_permitted(probe):
     permitted = {name for name in METHODS if await probe.send(name) != DENIED}
     assert permitted == {"Status", "MemberList", "Alarm", "Authenticate", "AuthStatus", "Check"}

@@ -65,6 +65,7 @@ def test_pickles_name_the_modules_that_earlier_releases_have() -> None:
             typing.get_type_hints(kind)  # Libraries such as pydantic resolve annotations in that module.
 
 
+@pytest.mark.slow
 def test_the_source_of_every_class_can_be_found() -> None:
     """Debuggers and documentation tools look for it in the module that a pickle names."""
     for kind in filter(inspect.isclass, EXPORTED):

@@ -70,6 +70,7 @@ async def close(streams: Streams) -> None:
         await streams[1].wait_closed()
 
 
+@pytest.mark.slow
 def test_closed_connections_release_their_slots_however_they_ended(
     loop: str, certificates: Certificates
 ) -> None:

@@ -129,6 +129,7 @@ def test_process_prints_one_result_line(tmp_path: Path) -> None:
     assert b"this node has 7" in read_result(Request(source.store.url, other, ENOUGH_BYTES))
 
 
+@pytest.mark.slow
 def test_process_respects_its_memory_limit(tmp_path: Path) -> None:
     source, expected = make_backup(tmp_path)
     assert b"MiB of memory, and may have 100 MiB" in read_result(

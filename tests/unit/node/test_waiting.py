@@ -11,6 +11,7 @@ from raftkv.node.raft_node import Waiting
 from raftkv.system.clock import deadline_in
 
 
+@pytest.mark.slow
 async def test_abandoned_waits_do_not_leak_memory() -> None:
     """Any reader can repeatedly wait for a revision that never arrives."""
     waiting = Waiting()

@@ -268,6 +268,7 @@ def test_tls_handshakes_time_out_and_the_oldest_is_evicted_at_the_limit(
     assert "too many TLS handshakes" in caplog.text
 
 
+@pytest.mark.slow
 def test_connections_that_are_never_closed_do_not_lock_members_out(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ WHOLE = dict.fromkeys(("environment", "pip", "packages", "raftkv"), "whole")
 
 
 @pytest.mark.parametrize("step", WHOLE)
+@pytest.mark.slow
 def test_an_interrupted_installation_starts_over(step: str, checkout: Path) -> None:
     assert venv(checkout, INTERRUPT=step) == 130
     assert installed(checkout)[step] == "half"
@@ -86,6 +87,7 @@ def test_an_interrupted_installation_starts_over(step: str, checkout: Path) -> N
     assert installed(checkout) == WHOLE
 
 
+@pytest.mark.slow
 def test_an_interrupted_addition_is_repaired_by_a_run_that_does_not_need_it(checkout: Path) -> None:
     assert venv(checkout) == 0
     assert venv(checkout, "--k6", INTERRUPT="k6") == 130
@@ -93,6 +95,7 @@ def test_an_interrupted_addition_is_repaired_by_a_run_that_does_not_need_it(chec
     assert installed(checkout) == WHOLE
 
 
+@pytest.mark.slow
 def test_a_failed_download_keeps_what_is_installed(checkout: Path) -> None:
     assert venv(checkout) == 0
     assert venv(checkout, "--k6", FAIL="k6") == 1

@@ -772,6 +772,7 @@ def test_log_stays_bounded_behind_snapshots() -> None:
     assert leader.engine.compaction.manifest is not None
 
 
+@pytest.mark.slow
 def test_members_stagger_their_snapshots() -> None:
     """If all took them at once, every write would wait for a busy machine."""
     trio = Trio(CompactionLimits(log_entries_max=60))
@@ -1088,6 +1089,7 @@ def test_large_values_are_applied_over_several_iterations(
     assert notified == list(range(notified[0], notified[-1] + 1))
 
 
+@pytest.mark.slow
 def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> None:
     """Followers do not talk to each other, so only the leader can report that one is frozen."""
     leader = trio.elect()
@@ -1103,6 +1105,7 @@ def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> Non
     assert trio.nodes[follower].engine.core.liveness.silent_s() == {}
 
 
+@pytest.mark.slow
 def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.LogCaptureFixture) -> None:
     """It follows a quiet hour, in which the followers exchanged no messages."""
     caplog.set_level(logging.INFO)

@@ -85,6 +85,7 @@ def test_a_complete_log_is_restored_without_a_snapshot(source: Source) -> None:
 
 
 @pytest.mark.parametrize("snapshot_at", [None, 8])
+@pytest.mark.slow
 def test_every_revision_can_be_restored_even_within_an_entry(source: Source, snapshot_at: int | None) -> None:
     if snapshot_at:
         source.publish(snapshot_at)

@@ -415,6 +415,7 @@ def test_arguments_after_two_dashes_are_the_command(words: str, parameters: dict
 
 
 @pytest.mark.needs("linux")
+@pytest.mark.slow
 def test_full_disk_is_reported_in_one_line() -> None:
     with open("/dev/full", "wb") as full:
         result = subprocess.run(
@@ -428,6 +429,7 @@ def test_full_disk_is_reported_in_one_line() -> None:
     assert "No space left on device" in line
 
 
+@pytest.mark.slow
 def test_a_closed_stdout_behaves_like_dev_null() -> None:
     with node(Reply(200, b"v", {"ETag": '"3"'})) as fake:
         result = subprocess.run(
@@ -537,6 +539,7 @@ def test_import_reports_the_malformed_line() -> None:
     assert "failed after 0 lines were written: line 2" in result.stderr
 
 
+@pytest.mark.slow
 def test_failed_import_exits_while_its_source_is_idle() -> None:
     """The other end of the pipe stays open and sends nothing more."""
     with node(problem(401, "unauthenticated")) as fake:

@@ -90,6 +90,7 @@ def test_the_help_lists_every_command_without_importing_one():
         assert (f"\n  {name} " in output) != ALL[f"raftkv {name}"].hidden
 
 
+@pytest.mark.slow
 def test_reading_a_key_loads_neither_other_commands_nor_the_systems_authorities():
     code = """
 import sys, cluster.cli

@@ -113,6 +113,7 @@ def test_an_unfit_leader_hands_over_with_very_short_election_timeouts() -> None:
 
 
 @pytest.mark.parametrize("reason", UNFIT)
+@pytest.mark.slow
 def test_a_fault_that_all_share_causes_no_election(reason: str) -> None:
     """The leader is the first to notice it, and the last to notice its end."""
     cluster = Cluster()
@@ -136,6 +137,7 @@ def test_the_member_with_the_mildest_defects_leads() -> None:
     assert cluster.elect() is cluster.third
 
 
+@pytest.mark.slow
 def test_a_job_that_fails_on_every_leader_does_not_keep_leadership_circling() -> None:
     cluster = Cluster()
     for node in cluster.nodes.values():
@@ -147,6 +149,7 @@ def test_a_job_that_fails_on_every_leader_does_not_keep_leadership_circling() ->
 
 
 @pytest.mark.parametrize("sync_s", [0.8, 4.0])
+@pytest.mark.slow
 def test_a_leader_with_slow_syncs_hands_over_and_is_fit_again_without_writes(sync_s: float) -> None:
     cluster = Cluster()
     cluster.write_with_slow_disks([cluster.leader], sync_s=sync_s, syncs=round(7 / sync_s))

@@ -103,6 +103,7 @@ def test_a_follower_gets_evicted_entries_from_the_journal(snapshot: bool) -> Non
     assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
+@pytest.mark.slow
 def test_writes_beyond_the_backlog_during_a_transfer_do_not_require_another_snapshot() -> None:
     trio, leader, lagging = lagging_follower()
     lagging.held_lanes = {"snapshot"}
@@ -129,6 +130,7 @@ def test_a_follower_gets_a_fresh_snapshot_if_the_journal_is_unreadable(
     assert lagging.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
+@pytest.mark.slow
 def test_a_follower_is_not_sent_entries_faster_than_it_applies_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flow_control, "LAN_BYTES_MAX", 3_000)
     trio, leader, lagging = lagging_follower(snapshot=False)
