@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 from click import testing
@@ -35,13 +36,13 @@ from raftkv.node import copies, restore, succession
 from raftkv.raft.health import fitness_monitor, preference
 from raftkv.raft.health.transfer import Transfer
 from tests.model.checker import check
-from tests.model.history import Violation
+from tests.model.history import Call, Violation
 from tests.model.workload import Workload
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
+from tests.sim.program import service
 from tests.sim.program.node import API_PORT, RAFT_PORT, Node
 from tests.sim.program.recovery_world import Unobserved
-from tests.sim.program.service import start_witnesses
 from tests.sim.program.shape import Shape
 from tests.sim.program.world import World, run_program
 from tests.sim.world import Result
@@ -79,6 +80,18 @@ class Copy(Unobserved):
 
     def _config(self) -> Config:
         return replace(super()._config(), api=self._api)
+
+
+class Reconnecting(service.Witness):
+    """It never retries, so an idle connection to an earlier process would fail it long after the fault."""
+
+    _process = None
+
+    async def call(self, *arguments: Any, **options: Any) -> Call:
+        if self._process is not self._node.process:
+            self._process = self._node.process
+            self.close()
+        return await super().call(*arguments, **options)
 
 
 class SitesWorld(World):
@@ -120,6 +133,7 @@ class SitesWorld(World):
         with (
             mock.patch.multiple(preference, STEADY_S=STEADY_S, STEADY_S_MAX=STEADY_S_MAX, CHOSEN_S=CHOSEN_S),
             mock.patch.object(Transfer, "_begin", observed),
+            mock.patch.object(service, "Witness", Reconnecting),
         ):
             for node in self.nodes.values():
                 node.start()
@@ -158,7 +172,7 @@ class Operator:
     async def run(self) -> None:
         world = self._world
         await self._until(lambda: world.committed.level >= WITH_PLACEMENT, "the level to rise")
-        await start_witnesses(world)
+        await service.start_witnesses(world)
         await asyncio.sleep(0.6)  # The members learn each other's ranks.
         if world.episode in WITH_LEARNER:
             self._learner = self._rng.choice(self._voters())
