@@ -159,9 +159,12 @@ class History(Bounds):
         if self._compacted_to >= self.floor:  # Nobody may go on from before a client's compaction.
             self._traces.clear()
             return
+        segments = _up_to(self._segments, self.floor)
+        if not segments:  # The floor has risen without a change. Nodes notice that at different entries.
+            return
         dropped = (
             each.run if isinstance(each, RunSegment) else Dropped(each.keys, each.revisions)
-            for each in reversed(_up_to(self._segments, self.floor))
+            for each in reversed(segments)
         )
         self._traces.add(dropped, self._dropped_to, zones)
 

@@ -112,3 +112,13 @@ def test_traces_end_with_a_restore_and_begin_again_at_the_level() -> None:
     upgraded = begin(machine, "restored").revision
     flood(machine)
     assert [goes_on(machine, each, b"a/") for each in (rolled_back, cursor, upgraded)] == [False, False, True]
+
+
+def test_a_snapshot_from_before_the_first_write_leaves_the_same_state() -> None:
+    reloaded, running = Machine(), Machine()
+    commands = BeginTerm(20, 1 << 20, 1 << 40, 0, isolates_in="c"), Adopt("c", 1_000), Put(b"a", b"")
+    for index, command in enumerate(commands, 1):
+        reloaded.apply(index, 0, command)
+        running.apply(index, 0, command)
+        reloaded = Machine.load(reloaded.image().state, pages(reloaded))
+    assert pages(reloaded) == pages(running)
