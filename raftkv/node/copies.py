@@ -4,11 +4,15 @@ A copy names no predecessor, so no member stops for it (`succession.py`), and no
 original's clients and load balancers still know the address of the machine that it was made on, and most
 can't tell one cluster from another. They would read old data there, and lose their writes. So a copy does not
 run at an address of its original, which a file in its data directory lists.
+
+Names are resolved for that. A forwarded port can't be seen from this machine, so a copy also stops as soon as
+a member of the original dials it.
 """
 
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -19,9 +23,11 @@ import msgspec
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.net.addresses import Address, parse_address, port_of
+from raftkv.net.resolver import lookup
 from raftkv.system.sync import replace_file
 
 FILE: Final = "original.json"
+_WILDCARDS: Final = ("", "0.0.0.0", "::")
 
 
 class Original(msgspec.Struct, frozen=True):
@@ -31,9 +37,13 @@ class Original(msgspec.Struct, frozen=True):
     members: tuple[Member, ...]
 
     def occupant(self, addresses: Iterable[Address]) -> Member | None:
-        """Returns a member that has one of these addresses."""
+        """Returns a member that has one of these addresses, under any name. Blocks."""
         wanted = set(addresses)
-        return next((member for member in self.members if wanted.intersection(addresses_of(member))), None)
+        for member in self.members:
+            for host, port in addresses_of(member):
+                if any(port == own_port and _leads_to(host, own_host) for own_host, own_port in wanted):
+                    return member
+        return None
 
 
 def addresses_of(member: Member) -> list[Address]:
@@ -47,27 +57,62 @@ def mark_as_copy(directory: Path, original: Original) -> None:
     replace_file(directory / FILE, msgspec.json.encode(original) + b"\n")
 
 
-def refuse_originals_address(directory: Path, own: Member, listeners: Iterable[Address]) -> None:
-    """Raises ConfigError if the directory holds a copy, and the node would advertise an address of the
-    original, or listen on one. Blocks."""
-    addresses = addresses_of(own)
-    own_hosts = [host for host, _ in addresses]
-    for host, port in listeners:
-        addresses += [(each, port) for each in (own_hosts if host in ("", "0.0.0.0", "::") else [host])]
+def load_original(directory: Path) -> Original | None:
+    """Returns None unless the directory holds a copy. Blocks. Raises ConfigError."""
     path = directory / FILE
     if not os.path.exists(path):  # Opening the directory explains whatever else is wrong with it.
-        return
+        return None
     try:
         original = msgspec.json.decode(path.read_bytes(), type=Original)
-        occupant = original.occupant(addresses)
+        for member in original.members:
+            addresses_of(member)  # raises ValueError
     except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise ConfigError(
             f"{path} can't be read ({error}). It keeps this copy of a cluster off the original's addresses. "
             "If this node has none of those, delete the file"
         ) from error
-    if occupant is not None:
-        raise ConfigError(
-            f"{directory} holds a copy of cluster {original.cluster}, whose clients would take this node for "
-            f"{occupant.name} ({occupant.peer}, {occupant.client_url}). Give it other ports in --api, --raft "
-            f"and --member. If nothing of that cluster can reach this machine, delete {path} instead"
-        )
+    return original
+
+
+def refuse_originals_address(directory: Path, own: Member, listeners: Iterable[Address]) -> None:
+    """Raises ConfigError if the directory holds a copy, and the node would advertise an address of the
+    original, or listen on one. Blocks."""
+    original = load_original(directory)
+    if original is None:
+        return
+    addresses = addresses_of(own)
+    own_hosts = [host for host, _ in addresses]
+    for host, port in listeners:
+        addresses += [(each, port) for each in ([host, *own_hosts] if host in _WILDCARDS else [host])]
+    if (occupant := original.occupant(addresses)) is not None:
+        raise mistaken_for(f"{occupant.name} ({occupant.peer}, {occupant.client_url})", original, directory)
+
+
+def mistaken_for(member: str, original: Original, directory: Path) -> ConfigError:
+    return ConfigError(
+        f"{directory} holds a copy of cluster {original.cluster}, whose clients would take this node for "
+        f"{member}. Give it other ports in --api, --raft and --member. If nothing of that cluster can reach "
+        f"this machine, delete {directory / FILE} instead"
+    )
+
+
+def _leads_to(dialed: str, listening: str) -> bool:
+    if listening in _WILDCARDS:
+        return any(map(_is_local, _resolved(dialed)))
+    return dialed == listening or not _resolved(dialed).isdisjoint(_resolved(listening))
+
+
+def _resolved(host: str) -> set[str]:
+    try:
+        return {address["host"] for address in lookup(host)}
+    except (OSError, ValueError):  # The original's names need not exist where a copy runs.
+        return set()
+
+
+def _is_local(ip: str) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as probe:
+            probe.bind((ip, 0))
+    except OSError:
+        return False
+    return True

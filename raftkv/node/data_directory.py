@@ -26,6 +26,7 @@ from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
 from raftkv.node import startup
+from raftkv.node.copies import Original, load_original
 from raftkv.node.rollback_detection import binding_marks, check_mark, load_marks
 from raftkv.node.succession import Verdict, load_verdict
 from raftkv.peers.forming import Persist
@@ -53,6 +54,7 @@ class DataDirectory:
     reserve: Reserve
     marks: dict[str, int]  # see `rollback_detection.py`
     verdict: Verdict | None  # see `succession.py`
+    original: Original | None  # see `copies.py`
 
     @classmethod
     def open(
@@ -79,7 +81,7 @@ class DataDirectory:
             return OsDisk(path / "reserve")
 
         stored = load_or_create(path, name)
-        verdict = load_verdict(path)
+        verdict, original = load_verdict(path), load_original(path)
         with ExitStack() as on_failure:  # releases the lock, since the process of an embedded node lives on
             try:
                 disk = on_failure.enter_context(closing(OsDisk(path / "journal", kernel_sync)))
@@ -101,7 +103,7 @@ class DataDirectory:
                 _, last_index, _ = opened.wal[-1]
                 check_mark(marks, name, stored.identity.instance, last_index)
             on_failure.pop_all()
-        return cls(path, stored, opened, disk, reserve, marks, verdict)
+        return cls(path, stored, opened, disk, reserve, marks, verdict, original)
 
     def close(self) -> None:
         self.opened.wal.close()

@@ -22,6 +22,7 @@ from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseT
 from raftkv.levels import WITH_DECODED_SECRET
 from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
+from raftkv.node.copies import mistaken_for
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.rollback_detection import RollbackDetector
 from raftkv.node.settings import NodeSettings
@@ -279,6 +280,10 @@ class Links:
             self._refusals.on_refused(peer, refused)
 
     def _on_rejected(self, peer: Hello) -> None:
+        original = self._disk.original
+        if original is not None and peer.cluster == original.cluster:
+            member = f"{peer.target}, as its member {peer.name} just did"
+            self._on_fatal(mistaken_for(member, original, self._disk.path))
         if self.known.committed is not None:
             self.succession.on_rejected(self.known.committed, peer)
 

@@ -33,6 +33,7 @@ from raftkv.backup.restore.recovery import Target
 from raftkv.config.load import load
 from raftkv.kv.machine import Machine
 from raftkv.model import Member
+from raftkv.node.copies import Original, addresses_of
 from raftkv.node.restore import Revisions
 
 CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
@@ -179,6 +180,8 @@ def restore(
             is_copy=copy,
         )
         recovered, _ = restore_from(url, target, new, click.echo)
+        if copy:
+            explain_copy(Original(recovered.cluster, recovered.source_members), all_members)
         return recovered.machine
 
     with exit_on_refusal():
@@ -219,6 +222,17 @@ def print_serve_commands(directories: dict[str, Path], machine: Machine, values:
     store_argument = _snapshots_argument(machine, values)
     for name, directory in directories.items():
         click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store_argument} …")
+
+
+def explain_copy(old: Original, members: tuple[Member, ...]) -> None:
+    click.echo(f"It is a copy of cluster {old.cluster}, and stops none of its members.")
+    for member in members:
+        if old.occupant(addresses_of(member)) is not None:
+            click.echo(
+                f"raftkv: warning: {member.name} has an address that the original's clients or members use, "
+                "so it won't start there. Start it with other ports in --api, --raft and --member",
+                err=True,
+            )
 
 
 def _snapshots_argument(machine: Machine, values: Destination) -> str:

@@ -20,7 +20,7 @@ from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import open_store
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
-from cluster.commands.backups.restore import copy_option, print_serve_commands
+from cluster.commands.backups.restore import copy_option, explain_copy, print_serve_commands
 from cluster.commands.backups.store_options import (
     backup_key_option,
     disk_keys,
@@ -34,7 +34,7 @@ from cluster.commands.members.member_option import member_option
 from cluster.diagnosis.old_members import Answers, ask_old_members
 from raftkv.errors import BadRequest
 from raftkv.model import Member
-from raftkv.node.copies import Original, addresses_of
+from raftkv.node.copies import Original
 from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.peers.identity import draw_id
@@ -159,7 +159,7 @@ def recover(
     click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
     print_serve_commands(directories, machine, values)
     if copy:
-        _explain_copy(old, members)
+        explain_copy(old, members)
     else:
         click.echo("Start it with the old secret, or it can't stop old members that come back.")
         click.echo("Keep the old data directories until you have checked the new cluster.")
@@ -180,8 +180,9 @@ def _still_serves(old: Original, *, assume_lost: bool) -> bool:
     if answers.unclear and not assume_lost:
         raise BadRequest(
             f"something runs at the address of {', '.join(sorted(answers.unclear))}, but doesn't say whether "
-            "the old cluster serves. If it needs a client certificate, give --cert-file. To rehearse, add "
-            "--copy. To replace that cluster, stop its nodes, or add --assume-lost"
+            "the old cluster serves. Let this machine reach its client URL, and give --cert-file if it "
+            "needs a client certificate. To rehearse, add --copy. To replace that cluster, stop its nodes, "
+            "or add --assume-lost"
         )
     click.echo(
         "raftkv: warning: no old member was found to serve, so the new cluster will stop those that reach "
@@ -198,17 +199,6 @@ def _ask(old: Original) -> Answers:
         click.echo(f"raftkv: warning: asking without a client certificate: {error.message}", err=True)
         tls = None
     return asyncio.run(ask_old_members(old, tls))
-
-
-def _explain_copy(old: Original, members: Sequence[Member]) -> None:
-    click.echo(f"It is a copy of cluster {old.cluster}, and stops none of its members.")
-    for member in members:
-        if old.occupant(addresses_of(member)) is not None:
-            click.echo(
-                f"raftkv: warning: {member.name} has an address that the original's clients or members use, "
-                "so it won't start there. Start it with other ports in --api, --raft and --member",
-                err=True,
-            )
 
 
 def _copy_values(disk: Salvaged, cluster: str, values: Destination, keys: Sequence[bytes]) -> None:
