@@ -3,6 +3,9 @@
 The machine of a recovery often has no token and no context, so this uses only the probes, which are open. It
 sends no token, and accepts any certificate: an impostor would have to know the cluster's id, and could only
 make the recovery more careful. A missing CA, however, would make a healthy cluster look lost.
+
+A firewall between two sites may pass only the Raft port, and that port is all that it takes to stop a member.
+So a member whose API fails counts as lost only if its Raft port is silent too.
 """
 
 from __future__ import annotations
@@ -10,15 +13,16 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
-from raftkv.client import Client, ClientError, tls_context
+from raftkv.client import Client, ClientError
 from raftkv.client.transport.requests import requests_of
 from raftkv.model import Member
-from raftkv.net.addresses import port_of
+from raftkv.net.addresses import Address, parse_address, port_of
 from raftkv.node.copies import Original
+from raftkv.peers import handshake
 
 ASK_SECONDS = 6.0  # This outlasts a slow name server, and the election after the operator stopped a leader.
 RETRY_SECONDS = 0.5
@@ -34,25 +38,28 @@ class Answers:
 async def ask_old_members(old: Original, tls: ssl.SSLContext | None = None) -> Answers:
     """`tls` supplies a client certificate, and no longer verifies servers afterwards."""
     members, answers = [member for member in old.members if not member.is_placeholder], Answers()
-    if any(member.client_url.startswith("https:") for member in members):
-        tls = tls or tls_context()
-        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     await asyncio.gather(*(_ask(member, old.cluster, tls, answers) for member in members))
     return answers
 
 
-async def _ask(member: Member, cluster: str, tls: ssl.SSLContext | None, answers: Answers) -> None:
+async def _ask(member: Member, cluster: str, tls: ssl.SSLContext, answers: Answers) -> None:
     name, url = member.name, member.client_url
-    tls = tls if url.startswith("https:") else None
-    async with Client([url], timeout_s=ASK_SECONDS, patient=False, tls=tls) as client:
+    api_tls = tls if url.startswith("https:") else None
+    async with Client([url], timeout_s=ASK_SECONDS, patient=False, tls=api_tls) as client:
         requests = requests_of(client)
         await requests.connections.look_up(url, ASK_SECONDS)
         try:
             alive = await requests.read("/livez", {"verbose": "true"}, only=url)
         except ClientError as error:
+            raft = parse_address(member.peer)
+            signs_of_life = [_greets(raft), _speaks_tls(raft, tls)]
             # A proxy whose node is gone responds too, but with a status of its own.
-            is_guarded = tls is not None and not error.problem.status and await _speaks_tls(url, tls)
-            (answers.unclear if is_guarded else answers.failures)[name] = str(error)
+            if api_tls is not None and not error.problem.status:
+                signs_of_life.append(_speaks_tls((urlsplit(url).hostname or "", port_of(url)), tls))
+            runs = any(await asyncio.gather(*signs_of_life))
+            (answers.unclear if runs else answers.failures)[name] = str(error)
             return
         if cluster.encode() not in alive.body:
             answers.failures[name] = f"what responds at {url} is not of this cluster"
@@ -78,11 +85,24 @@ async def _has_leader(client: Client, url: str) -> bool:
     return "raftkv-leader" in (await requests_of(client).read("/livez", only=url)).headers
 
 
-async def _speaks_tls(url: str, tls: ssl.SSLContext) -> bool:
+async def _greets(address: Address) -> bool:
+    """A connection alone proves nothing, because a forwarded port accepts one even if its node is gone."""
+    greeting, expected = handshake.probe()
+    try:
+        async with asyncio.timeout(ASK_SECONDS):
+            reader, writer = await asyncio.open_connection(*address)
+            with closing(writer):
+                writer.write(greeting)
+                return await reader.readexactly(len(expected)) == expected
+    except (OSError, EOFError):
+        return False
+
+
+async def _speaks_tls(address: Address, tls: ssl.SSLContext) -> bool:
     """A node that wants a client certificate sends an alert, or hangs up only after the handshake."""
     try:
         async with asyncio.timeout(ASK_SECONDS):
-            _, writer = await asyncio.open_connection(urlsplit(url).hostname, port_of(url), ssl=tls)
+            _, writer = await asyncio.open_connection(*address, ssl=tls)
     except OSError as error:
         return isinstance(error, ssl.SSLError) and "ALERT" in str(error)
     writer.transport.abort()

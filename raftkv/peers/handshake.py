@@ -113,6 +113,12 @@ Event = Send | Established | Refused
 AdmissionCheck = Callable[[Hello], Refusal | None]
 
 
+def probe() -> tuple[bytes, bytes]:
+    """Returns a greeting, and how any Raft port begins its reply. That shows, without the secret, that a node
+    runs there."""
+    return _GREETING.pack(_MAGIC, VERSION, _DIALER, bytes(NONCE_BYTES)), _MAGIC
+
+
 class Dialer:
     """The client side. Send `greeting`, then feed it what arrives until Established, Refused or an error.
 

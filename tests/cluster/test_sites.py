@@ -1,12 +1,18 @@
 """Follows docs/sites.md on a deployed cluster. The page's commands run in order, with local addresses."""
 
+import asyncio
 import re
 import shlex
 import shutil
 import subprocess
 from pathlib import Path
 
-from cluster.local import find_base_port
+import pytest
+
+from cluster.diagnosis.old_members import ask_old_members
+from cluster.local import LocalCluster, find_base_port
+from raftkv.model import Member
+from raftkv.node.copies import Original, load_original, mark_as_copy
 from tests.deployed.cluster import STEADY, DeployedCluster, deployed
 from tests.waiting import wait_settled, wait_until
 
@@ -87,7 +93,17 @@ def rehearse(sites, application):
     assert (
         "Give it other ports" in subprocess.run(mistake, capture_output=True, text=True, timeout=100).stderr
     )
-    shutil.rmtree(f"{sites.node_dir('n4')}-new")
+    # Behind a forwarded port, the copy's address would match none. It stops when a member dials it.
+    directory = Path(f"{sites.node_dir('n4')}-new")
+    mark_as_copy(directory, Original(load_original(directory).cluster, ()))
+    assert (
+        "for n4, as its member" in subprocess.run(mistake, capture_output=True, text=True, timeout=100).stderr
+    )
+    shutil.rmtree(directory)
+
+    sites.follow("backup", "create")
+    where = (f"--data-dir={sites.data_dir}/staging", *sites.words(sites.lines[0])[-2:])
+    assert "won't start there" in sites.follow("backup", "restore", "--copy", "--from", sites.store, *where)
 
     sites.start("n4")
     with subprocess.Popen(sites.command("n4", serve)) as copy:
@@ -146,3 +162,15 @@ def test_a_cluster_that_wants_a_client_certificate_is_not_taken_for_lost(tmp_pat
         assert not (tmp_path / "refused").exists()
         assert "It is a copy" in recover("copy", *certificate).stdout
         assert "will stop those" in recover("successor", "--assume-lost").stderr
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_a_member_that_is_reached_only_at_its_raft_port_is_not_taken_for_lost(tmp_path, tls):
+    with LocalCluster(tmp_path, nodes=1, base_port=find_base_port(1), tls=tls) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        member = Member("n1", cluster.raft_address("n1"), f"http://127.0.0.1:{find_base_port(1)}")
+        old = Original(cluster.status("n1")["cluster_id"], (member,))
+        assert list(asyncio.run(ask_old_members(old)).unclear) == ["n1"]
+        cluster.kill("n1")
+        assert list(asyncio.run(ask_old_members(old)).failures) == ["n1"]

@@ -1,5 +1,6 @@
 """What the tools say about zones, splits, second clusters, and clusters that are said to be lost."""
 
+import asyncio
 import json
 from dataclasses import asdict, replace
 from itertools import count
@@ -110,6 +111,14 @@ async def test_a_member_that_is_not_ready_in_time_is_not_taken_for_lost(monkeypa
     async with FakeNode(reply("a" * 32), last) as fake:
         answers = await old_members.ask_old_members(Original("a" * 32, (Member("n1", "", fake.url),)))
     assert [kind for kind, names in asdict(answers).items() if names] == [answer]
+
+
+async def test_a_proxy_whose_node_is_gone_does_not_hold_up_a_recovery():
+    forwarded = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    async with forwarded, FakeNode(Reply(502)) as proxy:
+        member = Member("n1", f"127.0.0.1:{forwarded.sockets[0].getsockname()[1]}", proxy.url)
+        answers = await old_members.ask_old_members(Original("a" * 32, (member,)))
+    assert list(answers.failures) == ["n1"]
 
 
 @pytest.mark.parametrize(
