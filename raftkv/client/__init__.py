@@ -16,7 +16,7 @@ error's `outcome` says whether the write may have been applied.
       writes.py          put, delete and their relatives
       transactions.py    atomic transactions
       batch.py           many operations in one stream
-      watching.py        watches
+      watching.py        watches; `iterators.py` lets them, and listings, outlast a timeout
       mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
       queues.py          job queues; `queue_backlog.py` finds their free jobs, `queue_spare.py` keeps room

@@ -24,6 +24,7 @@ from urllib.parse import quote
 
 from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import Json, fields_of_key, key_of
+from raftkv.client.iterators import PagedIterator, Pages
 from raftkv.client.responses import (
     NO_STATUS,
     BadRequest,
@@ -169,9 +170,7 @@ class Coordination(Mixin):
         """
         return (await self._requests.read(f"/v1/locks/{quote(name, safe='')}", timeout_s=timeout_s)).json()
 
-    async def locks(
-        self, prefix: str = "", *, timeout_s: Duration | None = None
-    ) -> AsyncGenerator[Json, None]:
+    def locks(self, prefix: str = "", *, timeout_s: Duration | None = None) -> AsyncGenerator[Json, None]:
         """Yields the locks and elections with this prefix that somebody holds, page by page.
 
         >>> async with client.lock("jobs/mail", value="worker-7"):
@@ -180,16 +179,21 @@ class Coordination(Mixin):
 
         Each has the fields of `lock_holder`, with the first 100 of its `waiters` in `waiting`.
         """
-        query = dict(fields_of_key(prefix, "prefix"))
-        while True:
-            page = (await self._requests.read("/v1/locks", query, timeout_s=timeout_s)).json()
-            for lock in page.get("locks", ()):
-                if "name_base64" in lock:
-                    lock["name"] = key_of({"key_base64": lock.pop("name_base64")})
-                yield lock
-            if page.get("next_cursor") is None:
-                return
-            query["cursor"] = page["next_cursor"]
+
+        async def pages() -> Pages[Json]:
+            query = dict(fields_of_key(prefix, "prefix"))
+            while True:
+                page = (await self._requests.read("/v1/locks", query, timeout_s=timeout_s)).json()
+                locks = page.get("locks", ())
+                for lock in locks:
+                    if "name_base64" in lock:
+                        lock["name"] = key_of({"key_base64": lock.pop("name_base64")})
+                yield locks
+                if page.get("next_cursor") is None:
+                    return
+                query["cursor"] = page["next_cursor"]
+
+        return PagedIterator(pages())
 
     def election(
         self, name: str, value: str | None = None, *, ttl_s: Duration = 10.0, wait_s: Duration | None = None

@@ -47,6 +47,7 @@ from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination, release_lease
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, bytes_of, fields_of_key
+from raftkv.client.iterators import PagedIterator, Pages
 from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.queue_backlog import Backlogs, free_jobs
 from raftkv.client.queue_spare import LEASE_DIGITS, Spare
@@ -249,19 +250,24 @@ class Queue:
         finally:
             await lease.release()
 
-    async def jobs(self, state: JobState | None = None) -> AsyncIterator[JobStatus]:
+    def jobs(self, state: JobState | None = None) -> AsyncIterator[JobStatus]:
         """Yields the jobs in order and then the dead letters, or only those in `state`. The listing is not a
         snapshot of one revision."""
-        list_of = partial(_list_folder, self._client, self._name)
-        claims = {number: item async for number, item in list_of("taken")}
-        attempts = {number: int(item.value or 0) async for number, item in list_of("attempts")}
-        errors = {number: item.value async for number, item in list_of("errors")}
-        for folder in _folders_of(state):
-            async for number, item in list_of(folder):
-                job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
-                if state in (None, job_state) and number.isdecimal():
-                    error = (errors.get(number) or b"").decode(errors="replace")
-                    yield JobStatus(int(number), job_state, attempts.get(number, 0), error, item.value or b"")
+
+        async def pages() -> Pages[JobStatus]:
+            list_of = partial(_list_folder, self._client, self._name)
+            claims = {number: item async for number, item in list_of("taken")}
+            attempts = {number: int(item.value or 0) async for number, item in list_of("attempts")}
+            errors = {number: item.value async for number, item in list_of("errors")}
+            for folder in _folders_of(state):
+                async for number, item in list_of(folder):
+                    job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
+                    if state in (None, job_state) and number.isdecimal():
+                        error = (errors.get(number) or b"").decode(errors="replace")
+                        tried = attempts.get(number, 0)
+                        yield [JobStatus(int(number), job_state, tried, error, item.value or b"")]
+
+        return PagedIterator(pages())
 
     async def retry(self, id: int) -> None:
         """Moves a dead letter back into the queue, with all of its attempts ahead. Raises NotFound."""

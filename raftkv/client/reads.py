@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from http import HTTPStatus
+from itertools import takewhile
 from typing import Any, Final, Literal, TypeVar
 
 import aiohttp
@@ -23,6 +24,7 @@ import msgspec
 
 from raftkv.client.durations import Duration, whole_milliseconds
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of
+from raftkv.client.iterators import PagedIterator, Pages
 from raftkv.client.responses import (
     Item,
     NotFound,
@@ -35,7 +37,7 @@ from raftkv.client.responses import (
     transient,
 )
 from raftkv.client.transport.cache import Cache
-from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
+from raftkv.client.transport.connections import LINE_BYTES_MAX, TRANSPORT_ERRORS, read_groups_of_lines
 from raftkv.client.transport.downloads import UNCOMPRESSED, ValueReader
 from raftkv.client.transport.limits import PageSize
 from raftkv.client.transport.requests import Mixin, Query, Request, at_key
@@ -181,7 +183,7 @@ class Reads(Mixin):
         query = {"format": "json", **_freshness(stale, min_revision, max_staleness_ms, revision)}
         return item_of((await self._read_key(key, query, timeout_s=timeout_s)).json())
 
-    async def list(
+    def list(
         self,
         prefix: str = "",
         *,
@@ -207,27 +209,30 @@ class Reads(Mixin):
         The items are loaded page by page, so later pages can include later writes. `export` has all items at
         one revision.
         """
-        remaining = limit
-        query = _freshness(stale) | fields_of_keys(prefix=prefix, start=start, end=end)
-        if glob is not None:
-            query["glob"] = glob
-        if descending:
-            query["descending"] = "true"
-        if keys_only:
-            query["keys_only"] = "true"
-        while remaining is None or remaining > 0:
-            query["limit"] = PageSize(PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS))
-            page = (await self._requests.read("/v1/kv", query, timeout_s=timeout_s)).json()
-            items = [item_of(document) for document in page.get("items", ())]
-            for item in items:
-                yield item
-            if not page.get("next_cursor"):
-                return
-            query["cursor"] = page["next_cursor"]
-            if remaining is not None:
-                remaining -= len(items)
 
-    async def history(
+        async def pages() -> Pages[Item]:
+            remaining = limit
+            query = _freshness(stale) | fields_of_keys(prefix=prefix, start=start, end=end)
+            if glob is not None:
+                query["glob"] = glob
+            if descending:
+                query["descending"] = "true"
+            if keys_only:
+                query["keys_only"] = "true"
+            while remaining is None or remaining > 0:
+                query["limit"] = PageSize(PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS))
+                page = (await self._requests.read("/v1/kv", query, timeout_s=timeout_s)).json()
+                items = [item_of(document) for document in page.get("items", ())]
+                yield items
+                if not page.get("next_cursor"):
+                    return
+                query["cursor"] = page["next_cursor"]
+                if remaining is not None:
+                    remaining -= len(items)
+
+        return PagedIterator(pages())
+
+    def history(
         self, key: str, *, limit: int | None = None, stale: bool = False, timeout_s: Duration | None = None
     ) -> AsyncIterator[PastChange]:
         """Yields up to `limit` changes of the key, newest first, as far back as the cluster keeps them.
@@ -237,21 +242,24 @@ class Reads(Mixin):
         >>> [change.type async for change in client.history("app/colour", limit=2)]
         ['delete', 'put']
         """
-        remaining = limit
-        query = _freshness(stale) | fields_of_key(key)
-        while remaining is None or remaining > 0:
-            query["limit"] = PageSize(PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS))
-            page = (await self._requests.read("/v1/history", query, timeout_s=timeout_s)).json()
-            changes = [_past_change(key, document) for document in page["changes"]]
-            if not changes:  # A short page is no sign of the end, because its bytes are limited too.
-                return
-            for change in changes:
-                yield change
-            query["before"] = changes[-1].revision
-            if remaining is not None:
-                remaining -= len(changes)
 
-    async def export(self, prefix: str = "") -> AsyncIterator[Item]:
+        async def pages() -> Pages[PastChange]:
+            remaining = limit
+            query = _freshness(stale) | fields_of_key(key)
+            while remaining is None or remaining > 0:
+                query["limit"] = PageSize(PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS))
+                page = (await self._requests.read("/v1/history", query, timeout_s=timeout_s)).json()
+                changes = [_past_change(key, document) for document in page["changes"]]
+                if not changes:  # A short page is no sign of the end, because its bytes are limited too.
+                    return
+                yield changes
+                query["before"] = changes[-1].revision
+                if remaining is not None:
+                    remaining -= len(changes)
+
+        return PagedIterator(pages())
+
+    def export(self, prefix: str = "") -> AsyncIterator[Item]:
         """Yields all items with the prefix in the order of their keys, as they were at one revision. Raises
         StreamCut at the end if items are missing.
 
@@ -259,12 +267,15 @@ class Reads(Mixin):
         >>> [item.key async for item in client.export("app/")]
         ['app/colour']
         """
-        async for line in self.export_lines(prefix):
-            document = msgspec.json.decode(line)
-            if "_end" not in document:
-                yield item_of(document)
 
-    async def export_lines(self, prefix: str = "") -> AsyncIterator[bytes]:
+        async def pages() -> Pages[Item]:
+            async for lines in self._export_pages(prefix):
+                documents = map(msgspec.json.decode, lines)
+                yield [item_of(document) for document in documents if "_end" not in document]
+
+        return PagedIterator(pages())
+
+    def export_lines(self, prefix: str = "") -> AsyncIterator[bytes]:
         """Yields the lines of `GET /v1/export`. The last line has the count and the checksum, which are
         verified. Raises StreamCut if they are wrong or missing.
 
@@ -272,12 +283,15 @@ class Reads(Mixin):
         >>> len([line async for line in client.export_lines("app/")])
         2
         """
+        return PagedIterator(self._export_pages(prefix))
+
+    async def _export_pages(self, prefix: str) -> Pages[bytes]:
         requests = self._requests
         query = fields_of_key(prefix, "prefix")
         response, _ = await requests.open("/v1/export", query, deadline=requests.deadline())
         async with response:
-            async for line in _export_lines(response):
-                yield line
+            async for lines in _export_lines(response):
+                yield lines
 
     async def _get_latest(
         self,
@@ -371,20 +385,22 @@ def _inline_value(response: Response) -> Value:
     return Value(response.body, response.headers.get("content-type", ""), revision)
 
 
-async def _export_lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+async def _export_lines(response: aiohttp.ClientResponse) -> Pages[bytes]:
     """Yields the lines of an export with their newlines, ending with the verified `_end` line. Raises
     StreamCut."""
     checksum = hashlib.sha256()
     count = 0
     try:
-        async for line in read_lines(response, SILENCE_S):
-            if line.startswith(b'{"_end"'):
-                _check_end(line, count, checksum.hexdigest())
-                yield line + b"\n"
+        async for lines in read_groups_of_lines(response, SILENCE_S, bytes_max=LINE_BYTES_MAX):
+            items = [line + b"\n" for line in takewhile(lambda line: not line.startswith(b'{"_end"'), lines)]
+            checksum.update(b"".join(items))
+            count += len(items)
+            yield items
+            if len(items) < len(lines):
+                end = lines[len(items)]
+                _check_end(end, count, checksum.hexdigest())
+                yield [end + b"\n"]
                 return
-            checksum.update(line + b"\n")
-            count += 1
-            yield line + b"\n"
     except TRANSPORT_ERRORS as error:
         raise _cut(f"after {count} items: {str(error) or 'the node stopped sending'}") from error
     raise _cut(f"after {count} items, before its last line")

@@ -24,12 +24,11 @@ import asyncio
 import logging
 import math
 import re
-from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
-from typing import Any, Final, Literal, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple
 
 import aiohttp
 import msgspec
@@ -37,6 +36,7 @@ import msgspec
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
+from raftkv.client.iterators import PagedIterator, Pages
 from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
@@ -253,89 +253,30 @@ class Watching(Mixin):
         return integer_of((await self._requests.read("/v1/kv", query)).json(), "revision")
 
 
-class _Changes:
+class _Changes(PagedIterator[Change]):
     """The iterator of a watch. Only `aclose` ends it: after an error, the next call tries again.
 
-    A task of its own waits for the next changes, and goes on if the caller is cancelled. If each timeout of
-    the caller closed the stream instead, a watch that is polled would never finish a long listing, and would
-    miss the progress messages that keep it ahead of compaction.
+    If each timeout of the caller closed the stream, a watch that is polled would never finish a long listing,
+    and would miss the progress messages that keep it ahead of compaction.
 
     But a first timeout before any node has responded suggests a frozen one. If the watch `can_start_over`,
     that timeout does cancel the request, so that the next call asks another node.
     """
 
-    def __init__(
-        self, begin: Callable[[], AsyncGenerator[list[Change], None]], can_start_over: Callable[[], bool]
-    ) -> None:
-        self._step: asyncio.Task[list[Change] | None] | None = None  # until a caller has taken its result
+    def __init__(self, begin: Callable[[], Pages[Change]], can_start_over: Callable[[], bool]) -> None:
+        super().__init__(begin())
         self._begin = begin
-        self._batches = begin()
-        self._ready: deque[Change] = deque()
         self._can_start_over = can_start_over
         self._was_interrupted = False
-        self._is_closed = False
 
-    def __aiter__(self) -> Self:
-        return self
+    def _pages_ended(self, *, was_cancelled: bool) -> None:
+        """An event loop that shuts down ends them too, and the client may then move to another loop."""
+        self._pages = self._begin()
 
-    async def __anext__(self) -> Change:
-        try:
-            while not self._is_closed:
-                if self._ready:
-                    return self._ready.popleft()
-                if self._step is None:
-                    self._step = asyncio.create_task(_next_batch(self._batches))
-                    self._step.add_done_callback(_mark_error_as_seen)
-                if self._step.done():
-                    self._finish(self._step)
-                else:
-                    await asyncio.wait([self._step])
-            raise StopAsyncIteration
-        except asyncio.CancelledError:
-            is_first, self._was_interrupted = not self._was_interrupted, True
-            if is_first and self._can_start_over():
-                await self._cancel_step()
-            raise
-        finally:
-            del self  # A cancelled task keeps its traceback, which must not keep the watch open.
-
-    def _finish(self, step: asyncio.Task[list[Change] | None]) -> None:
-        """Takes the step's changes, or raises its error. An event loop that shuts down cancels the step or
-        closes the generator, and the client may then move to another loop."""
-        self._step = changes = None
-        try:
-            changes = None if step.cancelled() else step.result()
-        finally:
-            if changes is None:
-                self._batches = self._begin()
-        self._ready += changes or ()
-
-    async def aclose(self) -> None:
-        self._is_closed = True
-        await self._cancel_step()
-        await self._batches.aclose()
-
-    async def _cancel_step(self) -> None:
-        if self._step is not None and self._step.cancel():
-            await asyncio.wait([self._step])
-
-    def __del__(self) -> None:
-        if self._step is not None:
-            with suppress(RuntimeError):  # Its loop is closed.
-                self._step.get_loop().call_soon_threadsafe(self._step.cancel)
-
-
-async def _next_batch(batches: AsyncIterator[list[Change]]) -> list[Change] | None:
-    async for changes in batches:
-        if changes:
-            return changes
-    return None
-
-
-def _mark_error_as_seen(step: asyncio.Task[Any]) -> None:
-    """Keeps asyncio from logging the error of a watch that nobody reads any more."""
-    if not step.cancelled():
-        step.exception()
+    async def _caller_cancelled(self) -> None:
+        is_first, self._was_interrupted = not self._was_interrupted, True
+        if is_first and self._can_start_over():
+            await self._cancel_step()
 
 
 class _Cursor(NamedTuple):

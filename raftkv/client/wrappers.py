@@ -85,12 +85,6 @@ class _Fetcher(Generic[T]):
 
     async def fetch(self) -> None:
         """Waits until there is an item or an error."""
-        if inspect.isasyncgen(self._items):  # A cancellation would finish it, and so cut a listing short.
-            await asyncio.shield(self._fetch())
-        else:
-            await self._fetch()
-
-    async def _fetch(self) -> None:
         async with self._mutex:
             if self.ready or self.errors:
                 return

@@ -247,3 +247,30 @@ def test_the_package_exports_both_without_importing_anything_early() -> None:
         assert (Client, SyncClient) == (raftkv.client.Client, raftkv.client.SyncClient)
     """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+async def test_timeouts_do_not_cut_a_listing_short(node: Node) -> None:
+    async def polled(items) -> list:
+        received = []
+        while True:
+            try:
+                async with asyncio.timeout(0):
+                    received.append(await anext(items))
+            except TimeoutError:
+                continue
+            except StopAsyncIteration:
+                return received
+
+    async with Client(node.url, timeout_s=100) as client, client.lock("polled/lock", ttl_s=HANG_S):
+        queue = client.queue("polled/queue")
+        for value in "ab":
+            await client.put("polled/key", value)
+            await queue.put(value)
+        for begin in (
+            lambda: client.list("polled/"),
+            lambda: client.export("polled/"),
+            lambda: client.history("polled/key"),
+            lambda: client.locks("polled/"),
+            queue.jobs,
+        ):
+            assert await polled(begin()) == [each async for each in begin()] != []
