@@ -16,6 +16,7 @@ A program may stop between two changes of one revision, so each change has a *cu
     57         everything up to revision 57 was delivered
     57.2       the first 2 changes of revision 57 were delivered, and more follow
     57:2       the first 2 items of a listing at revision 57 were delivered, and more may follow
+    57:2:60    as before, and then that listing was interrupted and began again at revision 60
 """
 
 from __future__ import annotations
@@ -56,7 +57,9 @@ log = logging.getLogger("raftkv.client")
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 RETRY_S: Final = 0.1  # after a failure that has outlasted the retries of its request
 _NDJSON: Final = "application/x-ndjson"
-_CURSOR: Final = re.compile(r"(?P<revision>[0-9]+)(?:\.(?P<changes>[1-9][0-9]*)|:(?P<items>[1-9][0-9]*))?")
+_CURSOR: Final = re.compile(
+    r"(?P<revision>[0-9]+)(?:\.(?P<changes>[1-9][0-9]*)|:(?P<items>[1-9][0-9]*)(?::(?P<relisted>[0-9]+))?)?"
+)
 
 
 @loads_older_pickles
@@ -285,6 +288,7 @@ class _Cursor(NamedTuple):
     revision: int
     changes: int = 0
     items: int = 0
+    relisted_at: int = 0
 
     @classmethod
     def parse(cls, text: str) -> _Cursor:
@@ -351,10 +355,15 @@ class _Position:
             cursor = self.resumes_at
             return changes[cursor.changes :] if cursor and cursor.revision == message["revision"] else changes
         if self.listed_before:  # A cursor into this listing would miss the deletes since the first.
-            return [replace(change, cursor=self.listing_cursor) for change in changes]
+            return self._as_relisted(changes)
         if changes:
             self.listing_cursor = changes[-1].cursor
         return changes
+
+    def _as_relisted(self, changes: list[Change]) -> list[Change]:
+        """Their cursors lead back to the first listing. They name their own revision too, because a restore
+        may undo that one and keep the first."""
+        return [replace(change, cursor=f"{self.listing_cursor}:{change.revision}") for change in changes]
 
     def restart_listing(self) -> None:
         self.listed_before |= self.listed
@@ -366,9 +375,7 @@ class _Position:
         vanished = sorted(self.listed_before - self.listed)
         self.listed_before.clear()
         self.listed.clear()
-        deletes = [
-            Change(revision, "delete", key, None, "deleted", cursor=self.listing_cursor) for key in vanished
-        ]
+        deletes = self._as_relisted([Change(revision, "delete", key, None, "deleted") for key in vanished])
         return [*deletes[:-1], *(replace(last, cursor=str(revision)) for last in deletes[-1:])]
 
 
@@ -379,6 +386,7 @@ async def _watch(
     `position`, so that a new generator can continue where a failed one has stopped."""
     while True:
         try:
+            await _check_relisting(requests, query, position, timeout_s)
             response, origin = await _open(requests, query, position, initial=initial, timeout_s=timeout_s)
             async with response:
                 async for changes in _rest_of_listing(requests, query, position, timeout_s):
@@ -392,6 +400,18 @@ async def _watch(
             # After an outage all watches return at once. That overload must not end those that have run.
             log.warning("watch_interrupted reason=%s", error)
             await asyncio.sleep(RETRY_S)
+
+
+async def _check_relisting(
+    requests: Requests, query: Query, position: _Position, timeout_s: Duration | None
+) -> None:
+    """Raises Compacted if a restore has undone the repeated listing that the cursor comes from."""
+    cursor = position.resumes_at
+    if cursor is not None and cursor.relisted_at:
+        relisting = _Position(after=cursor.relisted_at)
+        response, _ = await _open(requests, query, relisting, initial=False, timeout_s=timeout_s)
+        async with response:
+            position.resumes_at = cursor._replace(relisted_at=0)
 
 
 async def _open(

@@ -218,7 +218,13 @@ async def test_cursors_lead_back_to_an_interrupted_list_until_its_deletes_are_re
     )
     changes = streams.watch(initial=True)
     cursors = [(await anext(changes)).cursor for _ in range(6)]
-    assert cursors == ["5:1", "5:2", "5:3", "5:3", "5:3", "6"]
+    assert cursors == ["5:1", "5:2", "5:3", "5:3:6", "5:3:6", "6"]
+
+
+async def test_a_cursor_of_a_repeated_listing_has_both_of_its_revisions_checked() -> None:
+    streams = ScriptedClient(Stream(9), Stream(9, deleted(6, "a")))
+    assert (await anext(streams.watch("a", after="5:1:7"))).cursor == "6"
+    assert [query["after"] for query in streams.queries] == [7, 5]
 
 
 async def test_a_cursor_that_was_stored_in_a_key_may_come_back_as_bytes() -> None:
