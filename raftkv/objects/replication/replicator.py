@@ -41,7 +41,8 @@ OpenUpdates = Callable[[int | None], AsyncGenerator[Update, None]]
 
 _NO_ROOM: Final = (
     "the objects have no room for this call. Shrink them, for example with `clear()`, or delete other keys, "
-    "but none under {prefix!r}. The cluster said: {error}"
+    "but none under {prefix!r}. If even `clear()` is refused, they need more room once, for a checkpoint. "
+    "The cluster said: {error}"
 )
 
 
