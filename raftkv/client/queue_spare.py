@@ -9,26 +9,33 @@ with a backlog has two keys that are exactly as large as a claim and its fence:
 A worker that is refused *borrows* their room: one transaction replaces them with its claim, and the one that
 ends the attempt puts them back. Neither adds anything, so both pass under any quota, and on a low disk. If
 the worker dies, the room is free for the next one, because no producer adds a job without the spare keys.
+
+Producers of earlier releases don't write them, so whoever removes a job puts missing ones in its place.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
-from raftkv.client.encoding import Json, fields_of_key, fields_of_keys
+from raftkv.client.encoding import Json, fields_of_key, fields_of_keys, key_of
 from raftkv.client.queue_backlog import Backlogs
-from raftkv.client.responses import ClientError
+from raftkv.client.responses import BadRequest, ClientError
+from raftkv.client.room import lacks_room
 from raftkv.client.transactions import Compare, Delete, Get, Operation, Put, nested
+from raftkv.client.transport.requests import requests_of
 
 LEASE_DIGITS: Final = 16  # The value of a borrowed fence pads a shorter id to this length.
 NO_JOB: Final = "0" * 12
 _PADDING: Final = " " * (len(f"taken/fence/{NO_JOB}/") + LEASE_DIGITS - len("spare/claim" + "spare/fence"))
 _LISTED_JOBS: Final = 32  # at a time, in the search for a free one
 
+_Result = TypeVar("_Result")
+
 
 class Spare:
-    """The spare keys of one queue. It keeps no state."""
+    """The spare keys of one queue."""
 
     def __init__(self, client: Backlogs, queue: str) -> None:
         self._client = client
@@ -36,6 +43,15 @@ class Spare:
         self._claim, self._fence = f"{queue}/spare/claim", f"{queue}/spare/fence"
         self._jobs = f"{queue}/jobs/"
         self.exists = Compare(self._claim, "exists", "==", True)
+        self.is_allowed = True  # until `rules_out` finds otherwise
+
+    def rules_out(self, error: ClientError) -> bool:
+        """Whether a transaction was refused by the token's grants or by a limit on its operations. Either may
+        suffice for a queue, but not for its spare keys. This process then leaves those alone."""
+        code, flag = error.problem.code, error.problem.fields.get("flag")
+        is_ruled_out = code == "forbidden" or flag == "--transaction-operations-max"
+        self.is_allowed &= not is_ruled_out
+        return is_ruled_out
 
     def puts(self, failed: str = NO_JOB) -> list[Operation]:
         return [Put(self._claim, failed), Put(self._fence, _PADDING)]
@@ -47,16 +63,48 @@ class Spare:
         """Returns an operation whose `items` tell whether the queue has any job."""
         return {"get": {**fields_of_key(self._jobs, "prefix"), "limit": 1, "keys_only": True}}
 
-    def probe(self, number: str) -> Json:
-        """Returns an operation that succeeds if the spare keys may be needless without this job."""
-        following = f"{self._jobs}{int(number) + 1 if number.isdecimal() else 0:012}"
-        return nested([self.exists, Compare(following, "exists", "==", False)], [], [])
+    def unless(self, condition: Compare) -> Json:
+        """Returns an operation that writes the spare keys unless the condition holds."""
+        return nested([condition], [], self.puts())
 
-    async def removal(self, job: str) -> list[Json]:
-        """Returns the operations that remove the spare keys if the queue has no job other than this key. An
-        empty queue keeps no room. It looks first, because comparing a long queue would be slow."""
-        if [each async for each in self._client.list(self._jobs, keys_only=True, limit=2) if each.key != job]:
-            return []
+    def probe(self, number: str) -> Json:
+        """Returns the operation whose response `mend` needs: do the next job and the spare keys exist?"""
+        following = f"{self._jobs}{int(number) + 1 if number.isdecimal() else 0:012}"
+        return nested([Compare(following, "exists", "==", True)], [Get(self._claim)], [Get(self._fence)])
+
+    async def mend(self, job: str, probed: Json) -> None:
+        """Writes or removes the spare keys once this job is gone, if the probe gives a reason."""
+        has_backlog, exists = probed["succeeded"], bool(probed["responses"][0])
+        if has_backlog == exists:
+            return
+        try:
+            best, *_ = await self.upkeep(job)
+            await self._client.txn(success=[best])
+        except ClientError as error:
+            self.rules_out(error)
+
+    async def along_with(self, write: Callable[..., Awaitable[_Result]], choices: Sequence[Json]) -> _Result:
+        """Calls `write` with the first of these operations that the cluster accepts, or else with none."""
+        for choice in choices:
+            try:
+                if self.is_allowed:
+                    return await write(choice)
+            except ClientError as error:
+                if not (self.rules_out(error) or lacks_room(error) or isinstance(error, BadRequest)):
+                    raise
+        return await write()
+
+    async def upkeep(self, job: str) -> list[Json]:
+        """Returns choices of an operation, best first, which suits the spare keys to a queue without this
+        job. An empty queue keeps no room. It looks first, because comparing a long queue would be slow."""
+        listed = self._client.list(self._jobs, keys_only=True, limit=2)
+        if remaining := [each.key async for each in listed if each.key != job]:
+            are_missing = [
+                Compare(remaining[0], "exists", "==", True),
+                Compare(self._claim, "exists", "==", False),
+            ]
+            # Above a quota, one job makes room for only one key. The next job then completes the pair.
+            return [nested(are_missing, puts, []) for puts in (self.puts(), [Put(self._fence, _PADDING)])]
         others = (
             fields_of_keys(start=self._jobs, end=job),
             fields_of_keys(start=job + "\0", end=f"{self._queue}/jobs0"),
@@ -68,13 +116,23 @@ class Spare:
         """Returns the job to try, and the last one that failed. There may be no room to delay a failed job,
         so the jobs after it come first, and then the `oldest` free one."""
         stored = await self._client.get(self._claim, default=None)
-        after = failed = NO_JOB if stored is None else stored.value.decode(errors="replace")
+        if stored is not None:
+            failed = stored.value.decode(errors="replace")
+        else:  # The last worker may have died with the keys, and its job may kill the next one too.
+            change = await self.last_change_of_claims()
+            failed = NO_JOB if change is None else key_of(change).rpartition("/")[2]
+        after = failed
         while failed != NO_JOB and (jobs := await self._numbers("jobs", after)):
             claimed = await self._numbers("taken", after)
             if free := [number for number in jobs if number not in claimed]:
                 return free[0], failed
             after = jobs[-1]
         return oldest, NO_JOB
+
+    async def last_change_of_claims(self) -> Json | None:
+        query: dict[str, str | int] = {**fields_of_key(f"{self._queue}/taken/", "prefix"), "limit": 1}
+        changes: list[Json] = (await requests_of(self._client).read("/v1/history", query)).json()["changes"]
+        return changes[0] if changes else None
 
     async def _numbers(self, folder: str, after: str) -> list[str]:
         prefix = f"{self._queue}/{folder}/"
@@ -93,6 +151,8 @@ class Spare:
     def explain(self, refusal: ClientError) -> ClientError:
         detail = (
             f"taking a job needs room for two small keys. Deleting {self._queue}/errors/ loses only the "
-            f"reasons of failed attempts. The cluster said: {refusal.problem.detail}"
+            "reasons of failed attempts. Or stop the producers, save two jobs from `raftkv queue list "
+            "-o json`, remove them with `raftkv queue delete`, and add them again later. The cluster said: "
+            f"{refusal.problem.detail}"
         )
         return type(refusal)(replace(refusal.problem, detail=detail))

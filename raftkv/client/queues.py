@@ -189,7 +189,6 @@ class Queue:
         self._name = name
         self._ttl_s = seconds(ttl_s)
         self._spare = Spare(client, name)
-        self._keeps_spare = True  # until the cluster has refused that
         self._outcomes = _Outcomes(client, name, policy, self._spare)
         self._claimer = _Claimer(client, name, self._spare)
 
@@ -212,19 +211,22 @@ class Queue:
         await self._client.txn(success=[_put_job(self._keys(number).job, data), *spare], timeout_s=timeout_s)
         return number
 
-    async def _next_number(self) -> tuple[int, list[Operation]]:
+    async def _next_number(self) -> tuple[int, Sequence[Operation | Json]]:
         """Returns the id for a job, and the spare keys that must be written with it."""
         last, spare = f"{self._name}/last", self._spare
-        if self._keeps_spare:
+        if spare.is_allowed:
             # The delete changes nothing, but shows that the token may write the spare keys.
             missing: list[Operation | Json] = [Increment(last), spare.deletes()[0], spare.first_job()]
             try:
                 result = await self._client.txn([spare.exists], [Increment(last)], missing)
             except BadRequest as error:  # A producer's token may cover only `last` and the jobs.
-                self._keeps_spare = error.problem.code != "forbidden"
+                spare.rules_out(error)
             else:
-                has_backlog = not result.succeeded and result.responses[-1]["items"]
-                return result.responses[0]["value"], spare.puts() if has_backlog else []
+                number = result.responses[0]["value"]
+                if result.succeeded or result.responses[-1]["items"]:
+                    return number, [spare.unless(spare.exists)]
+                # The queue is empty, but other producers may be about to fill it.
+                return number, [spare.unless(Compare(last, "value", "==", str(number)))]
         return (await self._client.incr(last)).value, []
 
     @asynccontextmanager
@@ -275,8 +277,15 @@ class Queue:
         dead = await self._client.get(keys.dead, default=None)
         if dead is not None:
             unchanged = Compare(keys.dead, "mod_revision", "==", dead.revision)
-            forget = map(Delete, (keys.dead, keys.attempts, keys.error))
-            if (await self._client.txn([unchanged], [_put_job(keys.job, dead.value), *forget])).succeeded:
+            moved: list[Operation | Json] = [
+                _put_job(keys.job, dead.value),
+                *map(Delete, (keys.dead, keys.attempts, keys.error)),
+            ]
+            result = await self._spare.along_with(
+                lambda *spare: self._client.txn([unchanged], [*moved, *spare]),
+                [self._spare.unless(self._spare.exists)],
+            )
+            if result.succeeded:
                 return
         raise self._not_found(f"dead letter {id}")
 
@@ -285,10 +294,13 @@ class Queue:
         keys = self._keys(id)
         job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
         fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
-        spare: list[Json] = []
+        upkeep: list[Json] = []
         with suppress(BadRequest):  # The token may only write.
-            spare = await self._spare.removal(keys.job)
-        job, dead, *_ = (await self._client.txn(success=[*map(Delete, job_keys), fences, *spare])).responses
+            upkeep = await self._spare.upkeep(keys.job)
+        result = await self._spare.along_with(
+            lambda *spare: self._client.txn(success=[*map(Delete, job_keys), fences, *spare]), upkeep
+        )
+        job, dead, *_ = result.responses
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
 
@@ -327,9 +339,8 @@ class Queue:
         return None
 
     async def _has_had_claims_since(self, revision: int) -> bool:
-        query: dict[str, str | int] = {**fields_of_key(f"{self._name}/taken/", "prefix"), "limit": 1}
-        changes = (await self._requests.read("/v1/history", query)).json()["changes"]
-        return any(change["revision"] > revision for change in changes)
+        change = await self._spare.last_change_of_claims()
+        return change is not None and change["revision"] > revision
 
     def _remaining_s(self, until: float) -> float:
         """Raises QueueEmpty if the time is up."""
@@ -743,8 +754,9 @@ class _Outcomes:
         if claim.borrowed is not None:
             delayed += [Put(keys.attempts, str(attempt)), Delete(keys.error)]
             claim = claim._replace(borrowed=keys.number)
-            await asyncio.sleep(min(delay_s, FULL_PAUSE_S))  # This may be all the delay that has room.
         await self._end_attempt(claim, [*delayed, Put(keys.error, reason)], delayed, [Delete(keys.claim)])
+        if claim.borrowed is not None:
+            await asyncio.sleep(min(delay_s, FULL_PAUSE_S))  # This may be all the delay that had room.
 
     async def _make_dead_letter(self, claim: _Claim, attempts: int, reason: bytes | str) -> None:
         keys = claim.keys
@@ -764,23 +776,18 @@ class _Outcomes:
         keys, spare = claim.keys, self._spare
         is_ours = Compare(keys.claim, "lease", "==", claim.lease)
         returned = [] if claim.borrowed is None else spare.puts(claim.borrowed)
-        operations = [
-            *choices[0],
-            Delete(keys.fence_prefix + claim.lease),
-            *returned,
-            spare.probe(keys.number),
-        ]
+        probe = [spare.probe(keys.number)] if spare.is_allowed and Delete(keys.job) in choices[0] else []
+        operations = [*choices[0], Delete(keys.fence_prefix + claim.lease), *returned, *probe]
         try:
             result = await self._client.txn([is_ours], operations)
         except ClientError as error:
+            if probe and spare.rules_out(error):
+                return await self._end_attempt(claim, *choices)
             if not lacks_room(error) or (len(choices) == 1 and not returned):
                 raise
             if len(choices) == 1:  # The claim is gone, or the disk takes nothing but deletes by now.
                 return await self._end_attempt(claim._replace(borrowed=None), *choices)
             return await self._end_attempt(claim, *choices[1:])
-        may_be_empty = returned or (result.responses and result.responses[-1]["succeeded"])
-        if may_be_empty and result.succeeded and Delete(keys.job) in operations:
-            with suppress(ClientError):
-                if removal := await spare.removal(keys.job):
-                    await self._client.txn(success=removal)
+        if probe and result.responses:
+            await spare.mend(keys.job, result.responses[-1])
         return result.succeeded

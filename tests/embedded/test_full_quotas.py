@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 from pysyncobj.batteries import ReplDict
 
-from raftkv.client import Client, OverQuota, Put, QueueEmpty
+from raftkv.client import Client, LockLost, OverQuota, Put, QueueEmpty, queues
 from raftkv.objects import CallFailed, Replica, replica
 from raftkv.objects.log import Log
 from tests.cluster.commands import run_text
@@ -58,7 +58,90 @@ async def test_a_producer_leaves_the_room_of_a_dead_worker_to_the_next(client: C
     await lease.release()
     with pytest.raises(OverQuota):
         await queue.put("")
-    assert await take_all(queue) == ids
+    assert await take_all(queue) == ids[::-1]  # Otherwise a job that kills its workers would block the rest.
+
+
+async def test_a_burst_into_an_empty_queue_leaves_room_for_a_claim(client: Client, monkeypatch) -> None:
+    queue, all_have_ids = client.queue("mail"), asyncio.Barrier(8)
+    next_number = queue._next_number
+
+    async def wait_for_the_others():
+        number = await next_number()
+        await all_have_ids.wait()
+        return number
+
+    monkeypatch.setattr(queue, "_next_number", wait_for_the_others)
+    await client.set_prefix_quota("", keys_max=6)
+    results = await asyncio.gather(*(queue.put("") for _ in range(8)), return_exceptions=True)
+    ids = sorted(each for each in results if not isinstance(each, OverQuota))
+    assert (await take_all(queue), len(ids)) == (ids, 3)
+
+
+async def test_a_worker_keeps_room_if_the_producer_does_not(client: Client) -> None:
+    await client.txn(success=[Put(f"mail/jobs/{id:012}", "") for id in (1, 2, 3)])
+    async with client.queue("mail").take():
+        pass
+    await freeze(client)
+    assert await take_all(client.queue("mail")) == [2, 3]
+
+
+async def test_deleting_a_running_job_returns_the_room_that_it_has_borrowed(client: Client) -> None:
+    queue = client.queue("mail")
+    for _ in range(2):
+        await queue.put("")
+    await freeze(client)
+    with suppress(LockLost):
+        async with queue.take() as job:
+            await queue.delete(job.id)
+    assert await take_all(queue) == [2]
+
+
+async def test_a_worker_that_is_stopped_after_a_failure_returns_the_room(client: Client, monkeypatch) -> None:
+    async def stop_in_the_pause(delay_s: float, sleep=asyncio.sleep) -> None:
+        if asyncio.current_task() is worker and delay_s == queues.FULL_PAUSE_S:
+            worker.cancel()
+        await sleep(delay_s)
+
+    queue = client.queue("mail")
+    for _ in range(2):
+        await queue.put("")
+    await freeze(client)
+    worker = asyncio.create_task(fail(queue))
+    monkeypatch.setattr(asyncio, "sleep", stop_in_the_pause)
+    await asyncio.wait([worker])
+    assert (worker.cancelled(), await take_all(queue)) == (True, [2, 1])
+
+
+async def test_a_retried_dead_letter_can_be_taken_without_room(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("")
+    await fail(queue)
+    await freeze(client)
+    await queue.retry(1)
+    assert await take_all(queue) == [1]
+
+
+@pytest.mark.parametrize("raftkv_settings", [{"transaction_operations_max": 7}])
+async def test_the_spare_keys_need_no_larger_transactions(client: Client, raftkv_settings) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    for _ in range(3):
+        await queue.put("")
+    await fail(queue)
+    await queue.retry(1)
+    await queue.delete(2)
+    assert await take_all(queue) == [1, 3]
+
+
+@pytest.mark.parametrize("limit", [freeze, fill_exactly])
+async def test_a_queue_with_nothing_but_jobs_drains_by_the_advice(client: Client, limit) -> None:
+    """Release 0.5.0 leaves such a queue, and so does a worker that is killed under a frozen prefix."""
+    await client.txn(success=[Put(f"mail/jobs/{id:012}", "a letter to a customer") for id in (1, 2, 3, 4)])
+    await limit(client)
+    with pytest.raises(OverQuota, match="raftkv queue delete"):
+        await take_all(client.queue("mail"))
+    command = ("queue", "delete", "mail", "3", "4", "--endpoints", client.endpoints[0])
+    await asyncio.to_thread(run_text, *command)
+    assert await take_all(client.queue("mail")) == [1, 2]
 
 
 async def test_the_spare_keys_go_with_the_last_job(client: Client) -> None:
