@@ -122,6 +122,8 @@ class History(Bounds):
 
     def begin(self, revision: int, window: Window, log_time_ms: int, time_ms: int) -> None:
         """Starts recording after `revision`. A later call updates the window and the leader's clock."""
+        if self.window is None:  # Earlier changes were never here, so no trace can vouch for them.
+            self._dropped_to = revision
         self.set_window(window, revision)
         # A mark that dates no change is replaced, so that elections in an idle cluster add none.
         is_last_unused = len(self.clock) > 0 and not self._has_change_since(self.clock[-1].log_time_ms)
@@ -160,7 +162,7 @@ class History(Bounds):
             self._traces.clear()
             return
         segments = _up_to(self._segments, self.floor)
-        if not segments:  # The floor has risen without a change. Nodes notice that at different entries.
+        if not segments:  # The floor has risen without a change to a key.
             return
         dropped = (
             each.run if isinstance(each, RunSegment) else Dropped(each.keys, each.revisions)

@@ -122,3 +122,14 @@ def test_a_snapshot_from_before_the_first_write_leaves_the_same_state() -> None:
         running.apply(index, 0, command)
         reloaded = Machine.load(reloaded.image().state, pages(reloaded))
     assert pages(reloaded) == pages(running)
+
+
+def test_no_reader_goes_on_from_before_the_history_began() -> None:
+    """The first release kept no history, and the first write after its upgrade may overflow the window."""
+    machine = Machine()
+    cursor = run(machine, Put(b"a/1", b""))
+    run(machine, Put(b"a/missed", b""))
+    flood(begin(machine))
+
+    assert not goes_on(machine, cursor, b"a/")
+    assert goes_on(machine, cursor + 1, b"a/")
