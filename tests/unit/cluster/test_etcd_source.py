@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, ClassVar, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
@@ -42,6 +42,7 @@ async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
 
     class FakeClient:
         written: ClassVar[list[dict[str, Any]]] = []
+        _requests = Mock(read=AsyncMock(return_value=Mock(json=dict)))  # The cluster has no quotas.
 
         async def list(self, **_: object) -> AsyncIterator[Item]:
             for item in ():

@@ -23,6 +23,8 @@ from raftkv.kv.operations import (
     Delete,
     DeletePrefix,
     DeleteRange,
+    ExpiringAppend,
+    ExpiringIncrement,
     Get,
     GetRange,
     Increment,
@@ -258,7 +260,9 @@ PUT = {"value": b"v", "content_type": "a/b", "prev": True, "ttl": 0, "lease": 0}
         ({"ttl": 0, "lease": LEASE}, Touch(b"k", LEASE, 0, EXISTS)),
         ({"prev": True}, Delete(b"k", EXISTS, True)),
         (PUT, Append(b"k", b"v", 100, "a/b", EXISTS)),
-        ({"by": 3}, Increment(b"k", 3, condition=EXISTS)),
+        (PUT | {"ttl": 5}, ExpiringAppend(b"k", b"v", 100, "a/b", EXISTS, ttl_ms=5)),
+        ({"by": 3, "ttl": 0}, Increment(b"k", 3, condition=EXISTS)),
+        ({"by": 3, "ttl": 5}, ExpiringIncrement(b"k", 3, condition=EXISTS, ttl_ms=5)),
     ],
 )
 def test_a_request_loses_none_of_its_options(given: dict, expected) -> None:
