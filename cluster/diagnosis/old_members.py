@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
+from collections.abc import Collection
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
@@ -23,6 +24,7 @@ from raftkv.model import Member
 from raftkv.net.addresses import Address, parse_address, port_of
 from raftkv.node.copies import Original
 from raftkv.peers import handshake
+from raftkv.raft.core.quorum import majority
 
 ASK_SECONDS = 6.0  # This outlasts a slow name server, and the election after the operator stopped a leader.
 RETRY_SECONDS = 0.5
@@ -32,7 +34,13 @@ RETRY_SECONDS = 0.5
 class Answers:
     serving: list[str] = field(default_factory=list)  # These members still have a leader.
     unclear: dict[str, str] = field(default_factory=dict)  # why each of these, which run, did not say
-    failures: dict[str, str] = field(default_factory=dict)  # how the others are gone, or without a leader
+    leaderless: list[str] = field(default_factory=list)  # These run, and have none.
+    failures: dict[str, str] = field(default_factory=dict)  # how the others are gone
+
+    def may_hide_leader(self, voters: Collection[str]) -> bool:
+        """Whether those that did not say could have a leader. A minority that survives has none."""
+        running = {*self.unclear, *self.leaderless}.intersection(voters)
+        return bool(self.unclear) and len(running) >= majority(len(voters))
 
 
 async def ask_old_members(old: Original, tls: ssl.SSLContext | None = None) -> Answers:
@@ -68,7 +76,7 @@ async def _ask(member: Member, cluster: str, tls: ssl.SSLContext, answers: Answe
             if await _has_leader(client, url):
                 answers.serving.append(name)
             else:
-                answers.failures[name] = "it runs, but has no leader"
+                answers.leaderless.append(name)
         except ClientError as error:
             answers.unclear[name] = str(error)
 

@@ -50,6 +50,7 @@ class Salvaged:
     committed: int
     recovered: Recovered
     store_url: str = ""
+    voters: tuple[str, ...] = ()
 
 
 def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
@@ -105,6 +106,7 @@ def _final_state(
         committed=max(committed, start),
         recovered=recovered,
         store_url=store_url,
+        voters=membership.voters,
     )
 
 

@@ -133,7 +133,7 @@ def recover(
         best = _choose_disk([read_salvaged(source, keys) for source in sources])
         machine = best.recovered.machine
         old = Original(best.recovered.cluster, best.recovered.source_members)
-        copy = copy or _still_serves(old, assume_lost=assume_lost)
+        copy = copy or _still_serves(old, best.voters, assume_lost=assume_lost)
         values = Destination(snapshots, skip_lost)
         cluster = draw_id()
         if has_values(machine):
@@ -165,7 +165,7 @@ def recover(
         click.echo("Keep the old data directories until you have checked the new cluster.")
 
 
-def _still_serves(old: Original, *, assume_lost: bool) -> bool:
+def _still_serves(old: Original, voters: Sequence[str], *, assume_lost: bool) -> bool:
     """Asks the old members, and prints what follows. Raises BadRequest if their answers leave it open."""
     answers = _ask(old)
     if answers.serving:
@@ -175,9 +175,10 @@ def _still_serves(old: Original, *, assume_lost: bool) -> bool:
             err=True,
         )
         return True
-    for name, failure in sorted((answers.failures | answers.unclear).items()):
+    leaderless = dict.fromkeys(answers.leaderless, "it runs, but has no leader")
+    for name, failure in sorted((answers.failures | leaderless | answers.unclear).items()):
         click.echo(f"asked {name}: {failure}", err=True)
-    if answers.unclear and not assume_lost:
+    if answers.may_hide_leader(voters) and not assume_lost:
         raise BadRequest(
             f"something runs at the address of {', '.join(sorted(answers.unclear))}, but doesn't say whether "
             "the old cluster serves. Let this machine reach its client URL, and give --cert-file if it "

@@ -102,7 +102,7 @@ async def test_only_the_old_cluster_proves_that_it_serves_even_after_an_election
     ("last", "answer"),
     [
         (Reply(headers={"Raftkv-Leader": "http://h2"}), "serving"),
-        (Reply(), "failures"),
+        (Reply(), "leaderless"),
         (Reply(500), "unclear"),
     ],
 )
@@ -111,6 +111,16 @@ async def test_a_member_that_is_not_ready_in_time_is_not_taken_for_lost(monkeypa
     async with FakeNode(reply("a" * 32), last) as fake:
         answers = await old_members.ask_old_members(Original("a" * 32, (Member("n1", "", fake.url),)))
     assert [kind for kind, names in asdict(answers).items() if names] == [answer]
+
+
+@pytest.mark.parametrize(
+    ("unclear", "leaderless", "refuses"),
+    [("ab", "", True), ("a", "b", True), ("a", "", False), ("aL", "", False), ("", "ab", False)],
+)
+def test_only_a_running_majority_that_does_not_say_holds_up_a_recovery(unclear, leaderless, refuses):
+    """L is a learner."""
+    answers = old_members.Answers(unclear=dict.fromkeys(unclear, ""), leaderless=list(leaderless))
+    assert answers.may_hide_leader(("a", "b", "c")) == refuses
 
 
 async def test_a_proxy_whose_node_is_gone_does_not_hold_up_a_recovery():
