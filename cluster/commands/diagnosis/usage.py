@@ -9,6 +9,7 @@ from dataclasses import asdict
 from typing import Any, Literal
 
 import click
+from click.core import ParameterSource
 
 from cluster.commands.access.own_prefixes import own_prefixes
 from cluster.commands.access.quota import prefix_text
@@ -32,7 +33,7 @@ A key's size is its own length plus that of its value. "busy" is the share of a 
 long requests take, such as large lists. Operators see every client, and others their own token and those that
 they administer."""
 )
-@click.argument("prefix", required=False)
+@click.argument("prefix", default="")
 @click.option("--only", type=click.Choice(["prefixes", "clients"]), help="Show one of the two tables.")
 @click.option("--depth", type=click.IntRange(1, 16), default=1, show_default=True, help="Levels of folders.")
 @click.option(
@@ -71,6 +72,8 @@ def usage(
 
     Without a PREFIX, it counts the keys that your token may read.
     """
+    if click.get_current_context().get_parameter_source("prefix") is ParameterSource.DEFAULT:
+        prefix = None
 
     async def measure() -> tuple[Mapping[str, Any] | None, list[ClientLoad] | None]:
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
