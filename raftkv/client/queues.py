@@ -67,7 +67,7 @@ from raftkv.client.responses import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.room import lacks_room
+from raftkv.client.room import Size, lacks_room
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, nested
 from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
 from raftkv.client.writes import Writes
@@ -435,6 +435,13 @@ class Queue:
 
 def default_attempts_max() -> int | None:
     return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
+
+
+def growths_of_retry(queue: str, job: JobStatus) -> list[tuple[str, Size]]:
+    """Returns how moving a dead letter back changes its two keys, for `Room.refusal`."""
+    keys = _JobKeys(queue, f"{job.id:012}")
+    size = Size.of(keys.job, len(job.value))
+    return [(keys.job, size), (keys.dead, Size() - size)]
 
 
 class JobNotStarted(Exception):

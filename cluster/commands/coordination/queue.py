@@ -35,8 +35,9 @@ from raftkv.client.queues import (
     JobNotStarted,
     JobState,
     default_attempts_max,
+    growths_of_retry,
 )
-from raftkv.client.room import Room, Size
+from raftkv.client.room import Room
 
 _ID = click.IntRange(1)
 
@@ -184,12 +185,8 @@ def _check_room(client: SyncClient, name: str, ids: set[int]) -> None:
         room = Room(client.quotas())
     except BadRequest:  # The nodes know no quotas.
         return
-    moves = []
-    for job in client.queue(name).jobs("dead") if room.is_limited else ():
-        if job.id in ids:
-            size = Size.of(f"{name}/jobs/{job.id:012}", len(job.value))
-            moves += [(f"{name}/jobs/", size), (f"{name}/dead/", Size() - size)]
-    if error := room.refusal(moves):
+    dead = client.queue(name).jobs("dead") if room.is_limited else ()
+    if error := room.refusal(each for job in dead if job.id in ids for each in growths_of_retry(name, job)):
         raise error
 
 
