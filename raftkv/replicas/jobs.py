@@ -12,8 +12,10 @@ import logging
 import time
 from collections.abc import AsyncIterator, Callable, Container, Iterable
 from contextlib import closing
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
+from raftkv.backup.buckets.timeouts import ListingWatch
 from raftkv.backup.expiry.restorable import needed_by
 from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.shipping.backup import Run
@@ -31,6 +33,7 @@ log = logging.getLogger("raftkv.values")
 
 T = TypeVar("T")
 
+LISTING_TIMEOUT_S: Final = 3_600.0  # A healthy Ceph needs minutes for a large pool.
 STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
 
 
@@ -58,6 +61,7 @@ class Job:
     def __init__(self, name: str, run: Run, member: Member) -> None:
         self._name = name
         self._run = run
+        self._listings = ListingWatch(self._end_silence)
         self._member = member
         self._progress_at: float | None = None  # None while the thread is idle
         self.term: int | None = None  # in which the node led when the round began, unless it has stopped
@@ -77,7 +81,7 @@ class Job:
         """Runs `work` in the job's thread. There is no timeout: `problem` reports a call that hangs."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._progress_at = time.monotonic()
-        self._run(self._name, work, callback_for(future))
+        self._run(self._name, partial(self._listings.run, work), callback_for(future))
         try:
             result: T = await future
         finally:
@@ -88,6 +92,9 @@ class Job:
         """Runs in the thread. Raises StoreFenced once this node is no longer the leader."""
         if not self.leads:
             raise StoreFenced(f"the {self._name} continues on the new leader")
+        self._end_silence()
+
+    def _end_silence(self) -> None:
         self._progress_at = time.monotonic()
 
     def stop(self) -> None:
@@ -115,7 +122,8 @@ class Job:
         if not self.leads:
             return ""
         silent_s = 0.0 if self._progress_at is None else time.monotonic() - self._progress_at
-        return f"a store has not responded for {silent_s:.0f} s" if silent_s > STALL_TIMEOUT_S else self.error
+        limit_s = LISTING_TIMEOUT_S if self._listings.is_listing else STALL_TIMEOUT_S
+        return f"a store has not responded for {silent_s:.0f} s" if silent_s > limit_s else self.error
 
 
 async def take_inventory(member: Member, origin: Catalogue, own: Catalogue) -> Inventory:

@@ -47,7 +47,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
-from raftkv.backup.buckets.timeouts import FACTORS, Pace
+from raftkv.backup.buckets.timeouts import FACTORS, Pace, long_listing
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 log = logging.getLogger("raftkv.backup")
@@ -212,7 +212,7 @@ class RadosBucket:
         step can also be a walk through all placement groups of a healthy pool. Asking for more tells them
         apart: a complete listing ends again at once, and an interrupted one repeats its request."""
         names = []
-        with self._io() as io:
+        with self._io() as io, long_listing():
             entries = io.list_objects()
             for _ in range(2):
                 heard_at = time.monotonic()

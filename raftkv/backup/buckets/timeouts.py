@@ -14,6 +14,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Final, TypeVar
 
@@ -66,6 +67,41 @@ class Pace:
                 self._seconds_per_byte = 2 * factor * self._timeout_s / (CONCURRENCY * size)
             raise
         self._seconds_per_byte = (self._clock() - began) / size
+
+
+class ListingWatch:
+    """Tells whoever waits for a job that it is in a `long_listing`, and so is silent without being stalled.
+    `on_progress` is called when one begins and ends."""
+
+    def __init__(self, on_progress: Callable[[], None]) -> None:
+        self._on_progress = on_progress
+        self.is_listing = False
+
+    def run(self, job: Callable[[], T]) -> T:
+        token = _watch.set(self)
+        try:
+            return job()
+        finally:
+            _watch.reset(token)
+
+    def note(self, *, is_listing: bool) -> None:
+        self._on_progress()
+        self.is_listing = is_listing
+
+
+# Several jobs share a bucket, so only the calling thread says whose listing it is.
+_watch: Final[ContextVar[ListingWatch]] = ContextVar("listing_watch")
+
+
+@contextmanager
+def long_listing() -> Iterator[None]:
+    """Surrounds a listing that can't report its progress, but fails by itself if a request times out."""
+    watch = _watch.get(ListingWatch(lambda: None))
+    watch.note(is_listing=True)
+    try:
+        yield
+    finally:
+        watch.note(is_listing=False)
 
 
 class ObjectUnreadable(SnapshotDamaged):

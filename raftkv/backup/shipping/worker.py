@@ -7,9 +7,10 @@ as stalled, and the next one waits for it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftkv.backup.buckets.timeouts import slowest_transfer_s
+from raftkv.backup.buckets.timeouts import ListingWatch, slowest_transfer_s
 from raftkv.errors import RaftkvError, StoreUnavailable
 
 T = TypeVar("T")
@@ -32,6 +33,7 @@ class Worker:
         self._stall_timeout_s = stall_timeout_s
         self._progress_at = LONG_AGO  # when a job last started or made progress
         self._transfer_s = 0.0
+        self._listings = ListingWatch(self._end_silence)
         self.is_busy = False
         self.steps = 0  # how often the latest job has made progress
 
@@ -54,16 +56,24 @@ class Worker:
             else:
                 on_done(result)
 
-        self._run(job, ended)
+        self._run(partial(self._listings.run, job), ended)
 
     def note_progress(self) -> None:
-        self._progress_at = self._clock()
+        self._end_silence()
         self.steps += 1
+
+    def _end_silence(self) -> None:
+        self._progress_at = self._clock()
 
     def describe_stall(self, url: str) -> str | None:
         """Returns the error for the status, if the running job has made no progress for too long."""
         silent_s = self._clock() - self._progress_at
         if self.is_busy and silent_s > self._stall_timeout_s + self._transfer_s:
+            if self._listings.is_listing:
+                return (
+                    f"backups have waited {silent_s:.0f} s for a listing of {url}, which walks the whole "
+                    "pool. They go on when it ends. A pool that only raftkv uses is listed faster"
+                )
             return f"{url} has not responded for {silent_s:.0f} s"
         return None
 

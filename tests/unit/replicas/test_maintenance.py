@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.backup.buckets.timeouts import long_listing
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.restore.recovery import Target, recover
 from raftkv.backup.status import MirrorStatus, ScrubStatus
@@ -324,3 +325,18 @@ async def test_the_mirror_keeps_a_deleted_value_for_its_window_and_its_pins(
     await mirrored.run("mirror")
     assert mirrored.numbers_in(MIRROR) == [pinned, kept]
     assert mirrored.maintenance.mirror_status().error == ("it is full" if is_full else "")
+
+
+@pytest.mark.parametrize(("seconds", "stalls"), [(300, False), (jobs.LISTING_TIMEOUT_S + 1, True)])
+async def test_a_slow_listing_is_no_stall(leader: Leader, monkeypatch, seconds: float, stalls: bool) -> None:
+    now, job = [0.0], Job("scrub", run_now, leader)
+    monkeypatch.setattr(jobs, "time", type("Clock", (), {"monotonic": lambda: now[0]}))
+    job.begin(1)
+
+    def list_slowly() -> tuple[bool, str]:
+        with long_listing():
+            now[0] += seconds
+            has_stalled = bool(job.problem())
+        return has_stalled, job.problem()
+
+    assert await job.call(list_slowly) == (stalls, "")

@@ -18,6 +18,7 @@ from raftkv.backup.buckets.timeouts import (
     ObjectErrors,
     ObjectUnreadable,
     Pace,
+    long_listing,
 )
 from raftkv.backup.shipping.worker import Worker
 from raftkv.errors import SnapshotMissing, StoreUnavailable
@@ -290,3 +291,18 @@ def test_a_rotten_catalogue_is_seen_after_a_failed_swap_and_other_registers_at_o
     assert bucket.load("c.log").data == rotten
     assert bucket.swap("c.catalogue", b"new", known.version) is None
     assert bucket.load("c.catalogue").data == rotten
+
+
+def test_backups_that_wait_for_a_listing_do_not_blame_the_store() -> None:
+    now, stalls = [0.0], []
+    worker = Worker(lambda job, done: done(job()), lambda: now[0], stall_timeout_s=60)
+
+    def list_slowly() -> list[str | None]:
+        with long_listing():
+            now[0] += 61
+            during = worker.describe_stall("url")
+        return [during, worker.describe_stall("url")]
+
+    worker.start(list_slowly, stalls.extend, pytest.fail)
+    assert "waited 61 s for a listing" in stalls[0]
+    assert stalls[1] is None
