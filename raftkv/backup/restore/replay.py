@@ -76,6 +76,8 @@ class Replayer:
     def up_to_snapshot(self, index: int) -> Replay:
         """Reaches the state of the snapshot at `index` through the log before it."""
         before = [snapshot for snapshot in self._catalogue.snapshots if snapshot.index < index]
+        if not before and all(chain.first > FOUNDED_INDEX + 1 for chain in self._catalogue.log):
+            raise NotRestorable(f"the backups begin with the snapshot at log entry {index}", [Moment(index)])
         return self._reach(Goal("log entry", index), before)
 
     def at_index(self, index: int) -> Replay:

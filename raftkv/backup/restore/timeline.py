@@ -198,7 +198,7 @@ class Timeline:
         has_end = newest is not None and bool(blocks) and blocks[-1].last >= newest.last
         if newest is not None and not has_end:  # An idle cluster's last entries may be expired or lost.
             idle_since_ms = snapshot_times.get(newest.last)
-            if idle_since_ms is not None and min(idle_since_ms, self.as_of_ms) <= time_ms <= self.as_of_ms:
+            if idle_since_ms is not None and idle_since_ms <= time_ms <= self.as_of_ms:
                 return newest.last
         try:
             last = index_at(time_ms, blocks, self.as_of_ms if has_end else 0, self._times, snapshot_times)
