@@ -82,7 +82,7 @@ def copy_to_cluster(
         if not skip_lost and (problem := problem_with(machine, old, lost)):
             raise SnapshotDamaged(
                 f"{problem}. Restore from a mirror, which `cluster recover` takes as --snapshots, or "
-                "another moment. To give up those values instead, add --skip-lost-values"
+                "another moment. To give up those values instead, restore with --skip-lost-values"
                 f"{_alternatives(source, recovered)}"
             )
         if lost:

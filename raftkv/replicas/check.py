@@ -21,12 +21,12 @@ from msgspec.structs import replace
 
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
 from raftkv.backup.layout.damage import NO_END, UNCHECKED, Damage, Extent
-from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.snapshots import PublishedSnapshots, read_object_table
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import report_suspects
 from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.backup.restore.replay import Progress, Reporter
-from raftkv.errors import RaftkvError, SnapshotDamaged, StoreUnavailable
+from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import ObjectTable
@@ -34,6 +34,7 @@ from raftkv.kv.record import Key, Record
 from raftkv.replicas.backups import StoredBackups
 from raftkv.snapshot import loader
 from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.store import Reader
 from raftkv.values.copying import (
     THREADS,
     Lost,
@@ -71,6 +72,14 @@ class Check:
 
     def snapshot(self, cluster: str, name: str) -> Manifest:
         """Checks a snapshot with its values. Raises SnapshotMissing or SnapshotDamaged."""
+        try:
+            return self._snapshot(cluster, name)
+        except SnapshotDamaged as error:
+            if any(each.snapshot == name for each in self.store.catalogue(cluster).snapshots):
+                raise
+            raise SnapshotMissing(f"{name} was deleted while it was being read: check a newer one") from error
+
+    def _snapshot(self, cluster: str, name: str) -> Manifest:
         snapshots = self._snapshots(cluster)
         was_damaged = snapshots.catalogue().snapshot(name).damage
         try:
@@ -98,9 +107,13 @@ class Check:
         """Reads the values of a state. Returns why it is not sound, or ""."""
         return self._values(cluster, machine, live_objects(machine), copy_to=None)
 
-    def values_of(self, manifest: Manifest, copy_to: Objects | None = None) -> str:
-        """Like `values`, for a snapshot. Raises SnapshotDamaged if that is itself unreadable."""
-        shares = _shares(self._snapshots(manifest.cluster), manifest)
+    def values_of(
+        self, manifest: Manifest, copy_to: Objects | None = None, reader: Reader | None = None
+    ) -> str:
+        """Like `values`, for a snapshot in the store or in `reader`. Raises SnapshotDamaged if that is
+        itself unreadable."""
+        reader = reader or self._snapshots(manifest.cluster)
+        shares = _shares(reader, reader.manifest(manifest.id))
         problems = [self._values(manifest.cluster, machine, sizes, copy_to) for machine, sizes in shares]
         return next(filter(None, problems), "")
 
@@ -132,7 +145,9 @@ class Check:
             if not (lost or catalogue.damaged_values) or not catalogue.has_state(Extent(index, index)):
                 return
             used = {number for number, _, _ in chain.from_iterable(referring(machine, {*read, *lost}))}
-            found = list(self._damage_of(catalogue, machine, lost, used))
+            # During a change of the backup key, the nodes may have one that this process lacks.
+            proven = {number: error for number, error in lost.items() if error.reason != "other_key"}
+            found = list(self._damage_of(catalogue, machine, proven, used))
             unused = {each.number for each in catalogue.damaged_values} - live_objects(machine).keys()
             decide = partial(
                 _with_values,
@@ -142,7 +157,7 @@ class Check:
                 unused=(unused | {*read, *lost}) - used,
             )
             self.store.record_finding(cluster, ("values", index, min(lost, default=0)), decide)
-            if found:  # A pass that has begun earlier overwrites the record. The next one then reads them.
+            if lost:  # A pass that has begun earlier overwrites the record. The next one then reads them.
                 report_suspects(self.store, cluster, lost)
 
     def _damage_of(
@@ -185,9 +200,9 @@ def _with_values(
     return with_findings(known, tuple(entries.values()))
 
 
-def _shares(snapshots: PublishedSnapshots, manifest: Manifest) -> Iterator[tuple[Machine, dict[int, int]]]:
+def _shares(snapshots: Reader, manifest: Manifest) -> Iterator[tuple[Machine, dict[int, int]]]:
     """Divides a snapshot's objects. Yields their sizes, after a machine with only the keys that use them."""
-    table = snapshots.object_table(manifest.id)
+    table = read_object_table(snapshots, manifest)
     sizes = [(each.number, each.size) for each in table.scan() if each.state == "live"]
     count = max(1, min(len(sizes), manifest.keys // KEYS_AT_ONCE))
     for first in range(count):
@@ -195,9 +210,7 @@ def _shares(snapshots: PublishedSnapshots, manifest: Manifest) -> Iterator[tuple
         yield _users_of(share, table, snapshots, manifest), share
 
 
-def _users_of(
-    numbers: Collection[int], table: ObjectTable, snapshots: PublishedSnapshots, manifest: Manifest
-) -> Machine:
+def _users_of(numbers: Collection[int], table: ObjectTable, snapshots: Reader, manifest: Manifest) -> Machine:
     machine = Machine()
     machine.advance(manifest.index)
     machine.objects = table

@@ -195,6 +195,8 @@ class Objects:
         advice = "restore it from a mirror of the store, or write the key again"
         if problem == UNANSWERED:
             advice = "it may come back, so check the store's health before you write the key again"
+        elif reason == "other_key":
+            advice = "it is lost only if that backup key is"
         text = f"the object {self.part_name(number, part)} in {self.bucket.url} {problem}: {advice}"
         return ValueLost(text, reason=reason, number=number, part=part, problem=problem)
 

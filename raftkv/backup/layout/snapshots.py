@@ -125,10 +125,7 @@ class SnapshotReader:
 
     def object_table(self, snapshot: str) -> ObjectTable:
         """Reads only the table of the objects that hold values. Raises like `manifest`."""
-        objects = ObjectTable([])
-        for page in read_section(self, self.manifest(snapshot), Section.OBJECTS):
-            objects.table.extend(page.keys, page.records)
-        return objects
+        return read_object_table(self, self.manifest(snapshot))
 
     def verify(self, snapshot: str) -> str:
         """Like `confirm`. Returns what is wrong with the snapshot, or "". Raises SnapshotMissing."""
@@ -185,6 +182,13 @@ class SnapshotReader:
             return self.catalogue().snapshot(snapshot)
         except SnapshotMissing as error:
             raise SnapshotMissing(f"{error} in {self.url}") from error
+
+
+def read_object_table(reader: Reader, manifest: Manifest) -> ObjectTable:
+    objects = ObjectTable([])
+    for page in read_section(reader, manifest, Section.OBJECTS):
+        objects.table.extend(page.keys, page.records)
+    return objects
 
 
 def _partial_manifest(upload: Upload, cluster: str) -> Manifest:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -12,7 +13,7 @@ from cluster.backups.freshness import choose_node, describe_staleness
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.restore.recovery import Target, recover
 from raftkv.client import SyncClient
-from raftkv.errors import SnapshotDamaged, StoreUnavailable
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
 from raftkv.replicas.check import Check
@@ -20,7 +21,7 @@ from raftkv.rest.schemas.snapshots import describe_backups
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns.backup_checks import run_seed
 from tests.seeds import seeds
-from tests.unit.backup_samples import Source, open_snapshots
+from tests.unit.backup_samples import TIME_MS, Source, open_snapshots
 from tests.unit.cluster.backups.test_lost_values import copy_of_store
 from tests.unit.cluster.commands.test_cli import node, run, run_against
 from tests.unit.cluster.commands.test_snapshot_cli import serving
@@ -175,3 +176,48 @@ def test_a_copy_stays_marked_as_stale_until_a_current_one_replaces_it(tmp_path: 
         recover(open_snapshots(DirectoryBucket(copy)).store, Target(), outputs.append)
 
         assert sum("may be stale" in each for each in outputs) == (0 if ready else 3)
+
+
+def test_a_value_whose_backup_key_only_the_checker_lacks_is_not_damage(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    leader.upload(b"a")
+    name, read = leader.take_snapshot(), leader.buckets[OLD].read
+
+    def read_during_rekey(name: str, *span: int) -> bytes:
+        if name.startswith("values."):
+            raise StoreUnavailable("add the other key", reason="other_key")
+        return read(name, *span)
+
+    leader.buckets[OLD].read = read_during_rekey
+    with pytest.raises(SnapshotDamaged, match="add the other key"):
+        Check(leader.store(OLD)).snapshot(CLUSTER, name)
+    assert not leader.store(OLD).catalogue(CLUSTER).damage
+
+
+def test_a_backup_that_is_pruned_up_to_its_last_write_begins_and_ends_there(tmp_path: Path) -> None:
+    source = Source(tmp_path, count=8, bucket=DirectoryBucket(tmp_path / "store"))
+    source.publish(8)
+    source.add(source.begin(8), 8, as_of_ms=TIME_MS)  # A leader vouches only for a time that has passed.
+    export = ("backup", "export", "--from", source.store.url, "--to-time")
+
+    remarks = run("backup", "changes", "--from", source.store.url).stderr
+    (time,) = re.findall(r"has the writes up to (\S+)", remarks)
+
+    assert (run(*export, str(TIME_MS / 1000)).exit_code, run(*export, time).exit_code) == (1, 0)
+    assert "the backups begin with the snapshot" in remarks
+
+
+def test_a_snapshot_that_is_pruned_during_its_check_is_not_called_damaged(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    name, bucket = leader.take_snapshot(), leader.buckets[OLD]
+    read = bucket.read
+
+    def read_after_prune(name_of_object: str, *span: int) -> bytes:
+        if name in name_of_object:
+            bucket.read = read
+            open_snapshots(bucket).delete(name)
+        return read(name_of_object, *span)
+
+    bucket.read = read_after_prune
+    with pytest.raises(SnapshotMissing, match="was deleted while"):
+        Check(leader.store(OLD)).snapshot(CLUSTER, name)
