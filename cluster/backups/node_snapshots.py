@@ -28,7 +28,8 @@ class NodeReader:
 
     advice = "Try again; if that doesn't help, `raftkv backup verify` checks the node's own copy."
 
-    def __init__(self, client: SyncClient) -> None:
+    def __init__(self, client: SyncClient, *, local: bool = False) -> None:
+        self._local = local  # whether to read the node's own disk, even if it has a store
         self._client = client
         self._manifest: Manifest | None = None  # the last one that was fetched
         self._node: str | None = None  # the URL of the node that sent it
@@ -40,7 +41,7 @@ class NodeReader:
     def manifest(self, snapshot: str) -> Manifest:
         if self._manifest is not None and self._manifest.id == snapshot:  # Another node might answer now.
             return self._manifest
-        data = _call_node(lambda: self._client.snapshot_manifest(snapshot))
+        data = _call_node(lambda: self._client.snapshot_manifest(snapshot, local=self._local))
         self._node = self._client.node
         manifest = decode_manifest(data)
         if manifest.id != snapshot:
@@ -54,7 +55,9 @@ class NodeReader:
         """A read from the start always fetches the chunk, so that a retry doesn't get the same bad copy."""
         chunk = self._chunk
         if offset == 0 or chunk is None or (chunk.snapshot, chunk.number) != (snapshot, number):
-            data = _call_node(lambda: self._client.snapshot_chunk(snapshot, number, self._node))
+            data = _call_node(
+                lambda: self._client.snapshot_chunk(snapshot, number, self._node, local=self._local)
+            )
             chunk = self._chunk = _Chunk(snapshot, number, data)
         end = None if size is None else offset + size
         return chunk.data[offset:end]

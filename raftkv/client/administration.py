@@ -302,15 +302,19 @@ class Administration(Mixin):
         *,
         timeout_s: Duration | None = None,
         on_progress: Callable[[float], None] | None = None,
+        local: bool = False,
     ) -> Json:
         """Creates a snapshot. Returns when it is on disk, and also in the shared store if there is one.
 
         `on_progress` is called repeatedly with the share that is done. With it, the timeout applies to each
         request instead of the whole work, and the callback can give up by raising.
 
+        A `local` snapshot stays on the node's disk. It needs no leader, so it may lack recent writes. Read it
+        from the same endpoint, also with `local`.
+
         >>> (await client.create_snapshot())["id"]
         """
-        return await self._operation("/v1/snapshots", endpoint, timeout_s, on_progress)
+        return await self._operation("/v1/snapshots", endpoint, timeout_s, on_progress, local=local)
 
     async def start_snapshot(self, endpoint: str | None = None, *, timeout_s: Duration | None = None) -> Json:
         """Starts a snapshot and returns the operation without waiting for it to finish.
@@ -352,7 +356,12 @@ class Administration(Mixin):
         await self._requests.send(request, self._requests.deadline(timeout_s), only=endpoint)
 
     async def snapshot_manifest(
-        self, name: str, endpoint: str | None = None, *, timeout_s: Duration | None = None
+        self,
+        name: str,
+        endpoint: str | None = None,
+        *,
+        timeout_s: Duration | None = None,
+        local: bool = False,
     ) -> bytes:
         """Returns a snapshot's manifest exactly as stored. Raises NotFound.
 
@@ -360,10 +369,19 @@ class Administration(Mixin):
         >>> manifest = await client.snapshot_manifest(created["id"])
         """
         path = f"/v1/snapshots/{quote(str(name), safe='')}/manifest"
-        return (await self._requests.read(path, headers=_AS_STORED, only=endpoint, timeout_s=timeout_s)).body
+        response = await self._requests.read(
+            path, _local_query(local), headers=_AS_STORED, only=endpoint, timeout_s=timeout_s
+        )
+        return response.body
 
     async def snapshot_chunk(
-        self, name: str, number: int, endpoint: str | None = None, *, timeout_s: Duration | None = None
+        self,
+        name: str,
+        number: int,
+        endpoint: str | None = None,
+        *,
+        timeout_s: Duration | None = None,
+        local: bool = False,
     ) -> bytes:
         """Returns one chunk of a snapshot exactly as stored. The manifest has its SHA-256. Raises NotFound.
 
@@ -371,7 +389,10 @@ class Administration(Mixin):
         >>> first = await client.snapshot_chunk(created["id"], 0)
         """
         path = f"/v1/snapshots/{quote(str(name), safe='')}/chunks/{number}"
-        return (await self._requests.read(path, headers=_AS_STORED, only=endpoint, timeout_s=timeout_s)).body
+        response = await self._requests.read(
+            path, _local_query(local), headers=_AS_STORED, only=endpoint, timeout_s=timeout_s
+        )
+        return response.body
 
     async def _operation(
         self,
@@ -379,10 +400,12 @@ class Administration(Mixin):
         endpoint: str | None,
         timeout_s: Duration | None,
         on_progress: Callable[[float], None] | None = None,
+        *,
+        local: bool = False,
     ) -> Json:
         """Starts a long-running operation and polls for its result."""
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
-        response = await requests.send(Request("POST", path), deadline, only=endpoint)
+        response = await requests.send(Request("POST", path, _local_query(local)), deadline, only=endpoint)
         location = URL(response.headers.get("location", ""))
         # Operations are local to a node: the one in Location, or else the one that responded.
         node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
@@ -405,6 +428,10 @@ def _grant(grant: tuple[str, str] | str) -> dict[str, str]:
         return {"role": grant}
     # Unpacking would accept a dict too, and grant its two keys.
     return {"role": grant[0], "prefix": grant[1]}
+
+
+def _local_query(local: bool) -> dict[str, str]:
+    return {"local": "true"} if local else {}
 
 
 def _dry_run_query(dry_run: bool) -> dict[str, str]:

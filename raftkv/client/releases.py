@@ -46,6 +46,7 @@ _FEATURES: Final = (
     ),
     _Feature("handing over tokens", "0.6.0", _route("/v1/tokens/[^/]+/handover'")),
     _Feature("a count of leased keys", "0.6.0", _parameter("leased")),
+    _Feature("a local snapshot", "0.6.0", _parameter("local")),
     _Feature("the list of locks", "0.6.0", _route("/v1/locks'")),
     _Feature("a demotion", "0.6.0", _route("/v1/cluster/members/[^/]+/demote")),
     _Feature("replacing a voter by a learner", "0.6.0", _route("/v1/cluster/members/[^/]+/replace")),

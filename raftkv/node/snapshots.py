@@ -7,6 +7,7 @@ snapshot's format downloads a *conversion* to an older format, which the node ma
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -72,6 +73,12 @@ class Snapshots:
     def publishes(self) -> bool:
         """Whether the leader uploads snapshots to a backup store."""
         return self._stores is not None
+
+    def without_store(self) -> Snapshots:
+        """Returns the same operations on the node's own disk, which need neither a leader nor the store."""
+        view = copy.copy(self)
+        view._stores = None
+        return view
 
     def published(self) -> PublishedSnapshots | None:
         """Returns this cluster's snapshots in the backup store, or None without a store."""

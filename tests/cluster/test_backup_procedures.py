@@ -15,6 +15,7 @@ from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.cluster.manual import follows
 from tests.cluster.store_site import SMALL_QUOTA, Site, running, under_writes
+from tests.deployed.cluster import deployed
 from tests.documentation.examples import Example
 from tests.documentation.walk import NODES, PATH, Walk
 from tests.waiting import wait_until
@@ -334,3 +335,21 @@ def test_a_new_backup_ends_the_alarm_of_a_drill(tmp_path: Path, stores: str) -> 
             site.manual("raftkv backup drill --from URL", "--nodes", 1)
             site.manual("raftkv backup drill", "--from", site.url("mirror"), "--nodes", 1)
         site.is_well()
+
+
+def test_the_last_node_is_copied_without_a_quorum(tmp_path: Path) -> None:
+    with deployed(tmp_path / "cluster", {"values_in_store": True}, nodes=2) as cluster:
+        with cluster.client() as client:
+            wait_until(lambda: client.status()["values"]["mode"] == "on")
+            client.put("large", bytes(3 << 20))
+        current = cluster.run("backup", "create", tmp_path / "current")
+        assert (current.returncode, "stale" in current.stderr) == (0, False)
+        with cluster.client(endpoints=[cluster.api_url("n1")]) as client:
+            client.put("planet", "earth")
+            client.get("planet")
+        cluster.kill("n2")
+
+        stale = cluster.run("backup", "create", tmp_path / "stale")
+
+        assert (stale.returncode, "may be stale" in stale.stderr) == (0, True)
+        assert "earth" in cluster.run("backup", "export", "planet", "--from", tmp_path / "stale").stdout

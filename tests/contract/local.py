@@ -7,6 +7,7 @@ commits) are simulated by hand.
 from __future__ import annotations
 
 import asyncio
+import copy
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
@@ -349,6 +350,11 @@ class LocalSnapshots:
         self._manifests: list[Manifest] = []
         self.reader: Reader | None = None
         self.publishes = False
+
+    def without_store(self):
+        view = copy.copy(self)
+        view.publishes = False
+        return view
 
     def progress(self) -> float:
         return 0.0

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -19,7 +21,7 @@ from cluster.commands.backups.store_options import store_option
 from cluster.commands.connection import client_settings, with_client
 from cluster.commands.group import Group
 from cluster.commands.progress import showing_progress
-from raftkv.client import SyncClient
+from raftkv.client import BadRequest, SyncClient
 from raftkv.snapshot.codec import cluster_of
 
 
@@ -70,8 +72,8 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
     """Take a backup now, into the cluster's store or into DIRECTORY.
 
     Nodes with --snapshots back up continuously, so they need this only to shorten a restore. A copy in
-    DIRECTORY is verified, and is a store of its own. It comes from a member that is current. If a cluster
-    without a store has no quorum, it comes from the most advanced member, with a warning.
+    DIRECTORY is verified, and is a store of its own. It comes from a member that is current. Without a
+    quorum, it comes from the most advanced member, with a warning.
     """
     ctx = click.get_current_context()
     if store_id is not None:
@@ -86,24 +88,42 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
         raise click.UsageError(
             f"{node['name']} has no backup store: give a DIRECTORY, or start the nodes with --snapshots URL"
         )
-    # With a store, the leader takes the snapshot. Without one, any node would, however old its data is.
-    chosen, staleness = (None, "") if node.get("archive") else choose_node(client, node)
-    with showing_progress("taking the backup") as on_progress:
-        created = client.create_snapshot(chosen, on_progress=on_progress)
-    name = created["id"]
-    if "damage" in created:
-        click.echo(f"raftkv: warning: {name} is incomplete: {created['damage']}", err=True)
     if directory is None:
-        click.echo(f"{name}: now in {node['archive']['store']}")
+        click.echo(f"{_take_snapshot(client)}: now in {node['archive']['store']}")
+    else:
+        _create_copy(client, node, url, directory)
+
+
+def _create_copy(client: SyncClient, node: Mapping[str, Any], url: str | None, directory: Path) -> None:
+    """The leader's snapshot passes through the store. Without either, it comes from one node's own disk."""
+    timeout_s = click.get_current_context().params["timeout_s"]
+
+    def connect(*endpoints: str) -> SyncClient:
+        return SyncClient(tuple(dict.fromkeys(endpoints)), timeout_s=timeout_s, **client_settings())
+
+    chosen, staleness = choose_node(client, node)
+    has_store, name = bool(node.get("archive")), None
+    if staleness or not has_store:
+        try:
+            name = _take_snapshot(client, chosen, local=has_store)
+        except BadRequest as error:  # A node before 0.6.0 can only wait for a leader.
+            click.echo(f"raftkv: warning: {error}", err=True)
+    if name is not None:
+        with connect(chosen) as only, opened_source(None, "", only, local=has_store) as snapshots:
+            copy_snapshot(snapshots, name, directory, staleness)
         return
-    # Without a store, only the node that took the snapshot has it.
-    endpoint, source = chosen or client.node, None if chosen else url
-    assert endpoint is not None
-    with (
-        SyncClient((endpoint,), timeout_s=ctx.params["timeout_s"], **client_settings()) as only,
-        opened_source(source, cluster_of(name), only) as snapshots,
-    ):
-        copy_snapshot(snapshots, name, directory, staleness)
+    with connect(chosen, *client.endpoints) as current:
+        name = _take_snapshot(current)
+        with opened_source(url, cluster_of(name), current) as snapshots:
+            copy_snapshot(snapshots, name, directory, staleness="")
+
+
+def _take_snapshot(client: SyncClient, endpoint: str | None = None, *, local: bool = False) -> str:
+    with showing_progress("taking the backup") as on_progress:
+        created = client.create_snapshot(endpoint, on_progress=on_progress, local=local)
+    if "damage" in created:
+        click.echo(f"raftkv: warning: {created['id']} is incomplete: {created['damage']}", err=True)
+    return str(created["id"])
 
 
 def _create_store(ctx: click.Context, url: str | None, store_id: str) -> None:

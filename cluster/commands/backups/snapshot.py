@@ -200,7 +200,8 @@ def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, s
         return ""
     with snapshots.store() as source, ProgressBar(click.echo) as bar:
         store.identify(manifest.cluster, recorded=None)
-        return Check(source, progress=bar.show).values_of(manifest, Objects(store.bucket, manifest.cluster))
+        target = Objects(store.bucket, manifest.cluster)
+        return Check(source, progress=bar.show).values_of(manifest, target, reader)
 
 
 def _describe_download(

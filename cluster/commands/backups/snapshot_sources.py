@@ -79,8 +79,9 @@ class _NodeSnapshots:
     Without a store, each node has its own snapshots, so `prune` deletes on the node that listed them.
     """
 
-    def __init__(self, client: SyncClient) -> None:
+    def __init__(self, client: SyncClient, *, local: bool = False) -> None:
         self._client = client
+        self._local = local
 
     def list(self) -> Sequence[Mapping[str, Any]]:
         return list(self._client.snapshots())
@@ -96,7 +97,7 @@ class _NodeSnapshots:
             return self._client.verify_snapshot(name, node, on_progress=on_progress)
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
-        reader = NodeReader(self._client)
+        reader = NodeReader(self._client, local=self._local)
         return reader, reader.manifest(self._resolved(name))
 
     def store(self) -> AbstractContextManager[BackupStore]:
@@ -137,7 +138,7 @@ class _NodeSnapshots:
         return Pruned(deleted, unfinished=0)
 
     def _resolved(self, name: str) -> str:
-        newest_first = self.list()
+        newest_first = () if self._local else self.list()
         return str(newest_first[0]["id"]) if name == "latest" and newest_first else name
 
     def _excess(self, keep: int) -> Sequence[str]:
@@ -291,9 +292,12 @@ def with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @contextmanager
-def opened_source(source: str | None, cluster: str, client: SyncClient) -> Iterator[Snapshots]:
+def opened_source(
+    source: str | None, cluster: str, client: SyncClient, *, local: bool = False
+) -> Iterator[Snapshots]:
+    """With `local`, a node that has a store sends a snapshot from its own disk."""
     if source is None:
-        yield _NodeSnapshots(client)
+        yield _NodeSnapshots(client, local=local)
     else:
         with opened_store(source) as store:
             yield _StoreSnapshots(store, cluster)

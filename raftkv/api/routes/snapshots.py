@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from raftkv.api.routes import codes
 from raftkv.api.routes.route import Route, node_route
+from raftkv.kv.operations.parameter import Parameter
 from raftkv.model import DEFAULT_CONTENT_TYPE
+
+LOCAL = Parameter("local", "boolean", "Use this node's own disk instead of the store. That needs no leader.")
 
 ROUTES: tuple[Route, ...] = (
     node_route(
@@ -30,6 +33,7 @@ ROUTES: tuple[Route, ...] = (
         {202: "Started. Location has the operation's status."},
         access="operator",
         at_leader=True,
+        parameters=(LOCAL,),
         problems=("commit_timeout", "store_unavailable"),
     ),
     node_route(
@@ -46,6 +50,7 @@ ROUTES: tuple[Route, ...] = (
         "Get a snapshot's manifest",
         {200: "JSON, followed by a line with its SHA-256 in hex."},
         access="cluster",
+        parameters=(LOCAL,),
         headers=("Raftkv-Snapshot-Format",),
         produces=(DEFAULT_CONTENT_TYPE,),
         problems=codes.SNAPSHOT,
@@ -56,6 +61,7 @@ ROUTES: tuple[Route, ...] = (
         "Get a chunk of a snapshot",
         {200: "Its bytes, verified. The ETag is their sha256 in hex."},
         access="cluster",
+        parameters=(LOCAL,),
         headers=("Raftkv-Snapshot-Format",),
         produces=(DEFAULT_CONTENT_TYPE,),
         problems=codes.SNAPSHOT,

@@ -14,11 +14,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from raftkv.api.request import Request, Streamed, no_body, path_parameter
+from raftkv.api.routes.snapshots import LOCAL
 from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest.schemas import snapshots as schemas
 from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
+from raftkv.service.consensus import Snapshots
 from raftkv.snapshot.codec import encode_manifest
 from raftkv.snapshot.older_formats import FORMAT_WITH_RENEWALS
 from raftkv.wire.parsing import decoded, quoted
@@ -49,7 +51,7 @@ async def get_snapshot(request: Request) -> Response:
 
 
 async def get_manifest(request: Request) -> Response:
-    name, snapshots = path_parameter(request, "id"), request.service.consensus.snapshots
+    name, snapshots = path_parameter(request, "id"), _snapshots(request)
     data = encode_manifest(await snapshots.manifest(name, _format_max(request)))
     return _octets(data, hashlib.sha256(data).hexdigest())
 
@@ -72,7 +74,7 @@ class Downloads:
             raise Overloaded(
                 f"{self._chunks_in_flight} snapshot chunks are already being sent; try again shortly"
             )
-        chunk, data = await request.service.consensus.snapshots.chunk(name, number, _format_max(request))
+        chunk, data = await _snapshots(request).chunk(name, number, _format_max(request))
         return Streamed(_octets(b"", chunk.sha256), self._pieces(data))
 
     async def _pieces(self, data: bytes) -> AsyncIterator[bytes]:
@@ -87,8 +89,8 @@ class Downloads:
 
 
 class Operations:
-    """Long-running operations. Their kind is "snapshot", or "verify-" and a snapshot's id. Only one of each
-    kind runs at a time, and a second request joins it.
+    """Long-running operations. Their kind is "snapshot", "local-snapshot", or "verify-" and a snapshot's id.
+    Only one of each kind runs at a time, and a second request joins it.
     """
 
     def __init__(self) -> None:
@@ -98,18 +100,19 @@ class Operations:
 
     async def create_snapshot(self, request: Request) -> Response:
         await no_body(request)
-        service = request.service
+        service, snapshots = request.service, _snapshots(request)
         base_url = ""  # for a relative Location, which leads back to this node
-        if service.consensus.snapshots.publishes:
+        if snapshots.publishes:
             service.check_leads()  # a follower relays this, so the operation may run on another node
             base_url = service.leadership.leader_url or ""
 
         async def create() -> schemas.Snapshot:
-            manifest = await service.consensus.snapshots.create()
+            manifest = await snapshots.create()
             scrub = service.consensus.status().scrub
             return describe_snapshot(manifest, LOST_VALUES if scrub is not None and scrub.lost else "")
 
-        return self._join_or_start("snapshot", create, base_url)
+        kind = "local-snapshot" if request.query.get(LOCAL.name) else "snapshot"
+        return self._join_or_start(kind, create, base_url)
 
     async def verify_snapshot(self, request: Request) -> Response:
         await no_body(request)
@@ -176,6 +179,11 @@ class Operations:
             if operation["state"] == "running":  # An unexpected exception is on its way.
                 operation.update({"state": "failed", "detail": "internal error"})
             self._tasks.pop(operation["id"], None)
+
+
+def _snapshots(request: Request) -> Snapshots:
+    snapshots = request.service.consensus.snapshots
+    return snapshots.without_store() if request.query.get(LOCAL.name) else snapshots
 
 
 def _chunk_address(request: Request) -> tuple[str, int]:

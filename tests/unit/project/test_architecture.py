@@ -49,7 +49,8 @@ PARTS = {
     "snapshot": FOUNDATION | {"encryption", "kv", "journal.disk", "journal.reserve"},
     "backup": FOUNDATION | {"encryption", "kv", "snapshot"},
     "values": FOUNDATION | {"backup", "kv", "metrics"},
-    "replicas": FOUNDATION | {"backup", "kv", "snapshot.codec", "snapshot.loader", "values"},
+    "replicas": FOUNDATION
+    | {"backup", "kv", "snapshot.codec", "snapshot.loader", "snapshot.store", "values"},
     "raft": FOUNDATION | {"kv", "journal", "snapshot", "metrics", "backup.status"},
     "disk": FOUNDATION | {"journal", "kv", "raft", "snapshot"},
     "peers": FOUNDATION | {"net", "raft"},

@@ -65,10 +65,10 @@ class Node:
     def __init__(self, *manifests) -> None:
         self._manifests = {manifest.id: encode_manifest(manifest) for manifest in manifests}
 
-    def snapshot_manifest(self, snapshot: str) -> bytes:
+    def snapshot_manifest(self, snapshot: str, local: bool) -> bytes:
         return self._manifests[snapshot]
 
-    def snapshot_chunk(self, snapshot: str, number: int, node: str | None) -> bytes:
+    def snapshot_chunk(self, snapshot: str, number: int, node: str | None, local: bool) -> bytes:
         return f"-{snapshot}{number}".encode()
 
 
