@@ -374,7 +374,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} rejects writes with an idempotency key"
-          description: Stored responses fill --idempotency-bytes-max, so such writes get 429, even deletes.
+          description: Stored responses fill --idempotency-bytes-max, so such writes get 429.
           runbook: docs/operations.md#alert-raftkvidempotencyfull
 
       - alert: RaftkvHistoryCut

@@ -149,7 +149,7 @@ class Admission:
         """Returns how many leading commands have space for their outcomes and their data. Raises Overloaded
         or NoRoom if none has."""
         if keys and self.keys.has_no_room_for(owner):
-            commands = list(takewhile(lambda each: each.idempotency is None or is_long_lived(each), commands))
+            commands = list(takewhile(lambda each: self._passes_full_outcomes(each, owner), commands))
             if not commands:
                 raise self.keys.refusal()
         capacity = self._capacity
@@ -165,6 +165,9 @@ class Admission:
                 error.args = (f"{error}. A long-lived key counts as data, so omit idempotency_ttl for now",)
             raise error
         return count
+
+    def _passes_full_outcomes(self, command: Command, owner: str) -> bool:
+        return command.idempotency is None or is_long_lived(command) or self.keys.admit_delete(command, owner)
 
     def _count_with_slots(self, count: int, size_bytes: int, owner: str) -> int:
         """Returns how many of `count` further writes may be in flight. Raises Overloaded if none may."""

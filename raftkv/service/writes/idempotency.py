@@ -20,6 +20,7 @@ from raftkv.errors import Draining, InFlight, NoLeader, NotLeader, Overloaded, R
 from raftkv.kv.command import meaning
 from raftkv.kv.idempotency import KEEP_MS, Fingerprint, LongLived, digest_of
 from raftkv.kv.operations import Command, Idempotency, RenewLeases
+from raftkv.kv.operations.operation import Incoming, Sizes
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, IdempotencyMismatch
 from raftkv.raft.health.records import MemberRecord
@@ -32,6 +33,8 @@ C = TypeVar("C", bound=Command)
 
 OUTCOME_BYTES: Final = 300  # the size of an outcome without values
 SHARE_STEP_MS: Final = 10_000  # the resolution at which outcomes' ages are tracked
+DELETES_SHARE: Final = 1 / 8  # of the limit; so much may one owner's deletes add once it has no room
+DELETES_CEILING: Final = 1.5  # times the limits; from there on, deletes are rejected too
 
 IGNORED_BYTES_MAX: Final = 256 << 10  # Less than this is not worth waking an idle cluster and its backup.
 OVERDUE_MS: Final = 1_000  # A cluster that takes writes is never this late.
@@ -79,6 +82,7 @@ class IdempotencyKeys:
         self._limited_by = ""  # the follower whose limit is `outcome_bytes_max`, or empty for this node
         self._shares = Shares(lambda: consensus.machine.log_time_ms)
         self.long_lived = LongLivedRoom(consensus)
+        self._deletes = Shares(lambda: consensus.machine.log_time_ms)  # see `admit_delete`
         self._in_flight: dict[bytes, Fingerprint] = {}  # by key
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # by key in flight
         # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
@@ -233,6 +237,26 @@ class IdempotencyKeys:
             self.outcome_bytes_max - used_bytes < owner_bytes
             or machine.idempotency.records > self.outcomes_max
         )
+
+    def admit_delete(self, command: Command, owner: str) -> bool:
+        """Returns whether a keyed command may run although `has_no_room_for` its owner. If so, charges it.
+
+        The Python client gives every write a key, and must still be able to delete, revoke and unlock. Such
+        outcomes are small, unless they return values."""
+        assert command.idempotency is not None
+        machine = self._consensus.machine
+        outcomes, sizes = machine.idempotency, Sizes(machine)
+        has_room = (
+            self._deletes.of(owner) < DELETES_SHARE * self.outcome_bytes_max
+            and outcomes.memory_bytes < DELETES_CEILING * self.outcome_bytes_max
+            and outcomes.records < DELETES_CEILING * self.outcomes_max
+        )
+        only_deletes = command.growth(sizes) <= 0 and not any(sizes.values())
+        if not (has_room and only_deletes) or command.response_bytes(Incoming(machine)):
+            return False
+        if outcomes.adds_outcome(command.idempotency):
+            self._deletes.note(owner, OUTCOME_BYTES)
+        return True
 
     @property
     def is_full(self) -> bool:

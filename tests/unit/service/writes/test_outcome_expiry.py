@@ -1,5 +1,6 @@
 """Outcomes that leave no room for keyed writes expire, although those writes are rejected."""
 
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from raftkv.api.telemetry.alarms import _capacity_alarms
 from raftkv.errors import Overloaded
 from raftkv.kv.idempotency import KEEP_MS
-from raftkv.kv.operations import Put
+from raftkv.kv.operations import Delete, DeletePrefix, Increment, Put, RevokeToken, Transaction
 from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.status import Room
 from raftkv.service.capacity import Capacity
@@ -27,8 +28,8 @@ async def service_with_outcomes(count, bytes_max):
     return service
 
 
-async def write(service, key):
-    await service.write(keyed(Put(b"a", b"1"), key), deadline=deadline_in(HANG_S))
+async def write(service, key, command=None, owner=""):
+    await service.write(keyed(command or Put(b"a", b"1"), key), deadline=deadline_in(HANG_S), owner=owner)
 
 
 async def check_after(service, elapsed_ms):
@@ -91,3 +92,33 @@ def test_the_alarm_names_outcomes_that_fill_the_disk(outcome_mib, is_named):
     capacity.read(Reading(room=Room(3 << 20)))
     details = {alarm.name: alarm.detail for alarm in _capacity_alarms(capacity, 100, outcome_mib << 20)}
     assert ("restart the clients" in details["no_room"]) == is_named
+
+
+async def full_service():
+    service = await service_with_outcomes(50, 1 << 20)
+    service.writes.keys.outcome_bytes_max = service.machine.idempotency.memory_bytes - 1
+    return service
+
+
+@pytest.mark.parametrize(
+    "command",
+    [Delete(b"a"), DeletePrefix(b"a", 9), Transaction((), (Delete(b"a"),), ()), RevokeToken("0" * 16)],
+)
+async def test_deletes_work_while_the_outcomes_are_full(command):
+    service = await full_service()
+    for other in (Put(b"a", b""), Put(b"new", b""), Increment(b"a", 1), Delete(b"a", return_previous=True)):
+        with pytest.raises(Overloaded):
+            await write(service, b"next", other)
+    await write(service, b"next", command)
+    assert service.machine.idempotency.records == 51
+
+
+async def test_the_reserve_for_deletes_is_shared_and_bounded():
+    service, deleters = await full_service(), []
+    for number in range(200):
+        owner = f"team{number // 20}"
+        with suppress(Overloaded):
+            await write(service, b"d-%d" % number, Delete(b"a"), owner)
+            deleters.append(owner)
+    assert 0 < deleters.count("team0") == deleters.count("team1") < 20
+    assert "team9" not in deleters
