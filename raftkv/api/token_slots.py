@@ -16,7 +16,7 @@ from raftkv.api.request import Request
 from raftkv.kv.operations import RevokeToken
 from raftkv.kv.tokens import TOKENS_MAX, Token, TokenTable
 
-# Reserved for administrators of every key, so that prefix administrators can't use up `TOKENS_MAX`.
+# No single team can take these. Half are for teams with few tokens, and half for administrators of every key.
 TOKENS_KEPT: Final = TOKENS_MAX // 4
 REMOVED_MAX: Final = 32  # for one request, so that it stays short
 
@@ -31,6 +31,12 @@ async def make_room(request: Request) -> int:
     count = tokens.count - len(ended)
     await _remove(request, sorted(ended, key=lambda token: token.expires_ms)[:REMOVED_MAX])
     return count
+
+
+def slots_of_team(request: Request) -> int:
+    """Returns how many valid tokens the caller administers."""
+    tokens = request.service.machine.tokens
+    return sum(request.caller.administers(token) and not _has_ended(token, tokens) for token in tokens)
 
 
 async def free_identity(request: Request, issuer: str, subject: str) -> None:

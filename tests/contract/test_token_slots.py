@@ -46,3 +46,13 @@ async def test_an_identity_gets_a_new_token_once_its_old_one_has_expired(guarded
     assert (await create(guarded, admin, reads, identity=identity)).status == 409
     tokens.set(msgspec.structs.replace(tokens.get(first["id"]), expires_ms=1))
     assert (await create(guarded, admin, reads, identity=identity)).status == 201
+
+
+@pytest.mark.parametrize(("count", "status"), [(750, 201), (873, 201), (874, 409)])
+async def test_one_teams_valid_tokens_leave_slots_for_others(guarded: Node, count: int, status: int) -> None:
+    ci, shop = (install_token(make_token(("admin", prefix)), guarded) for prefix in (b"ci/", b"shop/"))
+    tokens, job = guarded.consensus.machine.tokens, make_token(("write", b"ci/")).record
+    for number in range(tokens.count, count):
+        tokens.set(msgspec.structs.replace(job, id=f"{number:016x}"))
+    assert (await create(guarded, ci, [{"role": "read", "prefix": "ci/"}])).status == 409
+    assert (await create(guarded, shop, [{"role": "read", "prefix": "shop/"}])).status == status

@@ -26,7 +26,7 @@ from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, spli
 from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request, no_body, path_parameter, read_body
-from raftkv.api.token_slots import TOKENS_KEPT, free_identity, make_room
+from raftkv.api.token_slots import TOKENS_KEPT, free_identity, make_room, slots_of_team
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, DeleteRole, RevokeToken, SetRole
@@ -191,10 +191,13 @@ def _capped_expiry_ms(expires_ms: int, caller: Caller) -> int:
 
 def _check_token_count(request: Request, count: int) -> None:
     administers_every_key = b"" in request.caller.admins
-    if count >= TOKENS_MAX - TOKENS_KEPT and not administers_every_key:
+    if count < TOKENS_MAX - TOKENS_KEPT or administers_every_key:
+        return
+    held, left_for_teams = slots_of_team(request), TOKENS_MAX - TOKENS_KEPT // 2 - count
+    if held >= left_for_teams:
         raise TooManyTokens(
-            f"there are {count} tokens already, and the last {TOKENS_KEPT} of {TOKENS_MAX} are for "
-            "administrators of every key; revoke some first"
+            f"there are {count} tokens already, of which you administer {held}. The rest of the {TOKENS_MAX} "
+            "are for teams with fewer, and for administrators of every key; revoke some first"
         )
 
 
