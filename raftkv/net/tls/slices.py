@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final, cast
 
+from raftkv.net.tls.transports import was_reset
+
 SLICE_BYTES: Final = 64 << 10
 QUEUED_BYTES_MAX: Final = 512 << 10  # asyncio's own limit for TLS
 
@@ -28,6 +30,7 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
         self._is_full = False  # The transport has paused this object. Otherwise `_unsent` is empty.
         self._unsent: deque[memoryview] = deque()
         self._queued_bytes = 0  # written since the transport became full
+        self._close_waits = False  # `close` was called, and takes effect once `_unsent` is empty.
         self.set_protocol(protocol)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
@@ -42,6 +45,8 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     def write(self, data: Any) -> None:
         """A buffer that is kept is copied, unless it is `bytes`, because the caller may reuse it."""
         if self._is_full:
+            if self._close_waits:
+                return
             self._unsent.append(memoryview(bytes(data)))
             self._queued_bytes += len(data)
             if self._queued_bytes - len(data) < QUEUED_BYTES_MAX <= self._queued_bytes:
@@ -58,6 +63,9 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
 
     def _write_slices(self) -> None:
         while self._unsent and not self._is_full:
+            if was_reset(self._transport):  # asyncio would take every slice, and warn of each.
+                self.abort()
+                return
             data = self._unsent.popleft()
             if len(data) > SLICE_BYTES:
                 self._unsent.appendleft(data[SLICE_BYTES:])
@@ -69,7 +77,9 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_full = False
         self._write_slices()
-        if not self._is_full:
+        if self._close_waits:
+            self.close()
+        elif not self._is_full:
             queued_bytes, self._queued_bytes = self._queued_bytes, 0
             if queued_bytes >= QUEUED_BYTES_MAX:
                 self._protocol.resume_writing()
@@ -79,18 +89,19 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
         return min(self._queued_bytes, sum(map(len, self._unsent)))
 
     def close(self) -> None:
-        self._write_rest()
-        self._transport.close()
+        """TLS limits the whole time of its shutdown, which would cut off a slow client. So that begins after
+        the last slice. As without TLS, the protocol must abort if its client stops reading."""
+        self._close_waits = bool(self._unsent)
+        if self._close_waits:
+            self.data_received = asyncio.Protocol().data_received  # type: ignore[method-assign]
+        elif not self._transport.is_closing():
+            self._transport.close()
 
     def eof_received(self) -> bool | None:
         stays_open = self._protocol.eof_received()
-        self._write_rest()
-        return stays_open
-
-    def _write_rest(self) -> None:
-        """The connection is about to end, and its buffer with it."""
-        while self._unsent:
+        while self._unsent:  # TLS shuts down next, and takes nothing more then.
             self._transport.write(self._unsent.popleft())
+        return stays_open
 
     def abort(self) -> None:
         self._unsent.clear()
@@ -102,7 +113,7 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
         self.set_protocol(asyncio.Protocol())  # The old one refers to this object.
 
     def is_closing(self) -> bool:
-        return self._transport.is_closing()
+        return self._close_waits or self._transport.is_closing()
 
     def pause_reading(self) -> None:
         self._transport.pause_reading()

@@ -65,6 +65,17 @@ def bytes_taken(transport: asyncio.BaseTransport | None) -> int | None:
     return int(acknowledged)
 
 
+def was_reset(transport: asyncio.BaseTransport) -> bool:
+    """Whether the socket has lost its peer. A TLS transport learns that only in the loop's next iteration."""
+    connection = transport.get_extra_info("socket")
+    try:
+        if connection is not None:
+            connection.getpeername()
+    except (OSError, ValueError):
+        return True
+    return False
+
+
 def unsent_mark(transport: asyncio.WriteTransport) -> object:
     """Returns a value that changes whenever the peer reads some of the pending data."""
     return transport.get_write_buffer_size(), bytes_taken(transport)

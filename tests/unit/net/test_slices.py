@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from random import Random
 
 import pytest
@@ -17,12 +18,14 @@ class Ends(asyncio.Protocol):
     def __init__(self, random: Random) -> None:
         self.random = random
         self.received = bytearray()
-        self.is_full = self.is_paused = self.is_ending = False
+        self.is_full = self.is_paused = self.is_ending = self.is_closed = False
+        self.socket: socket.socket | None = None
         self.sliced = SlicedWrites(self)
         self.sliced.connection_made(self)
 
     def write(self, data: bytes) -> None:
         assert self.is_ending or (len(data) <= SLICE_BYTES and not self.is_full)
+        assert not self.is_closed
         self.received += data
         if not self.is_full and self.random.random() < 0.3:
             self.is_full = True
@@ -37,7 +40,17 @@ class Ends(asyncio.Protocol):
         self.is_paused = False
 
     def set_write_buffer_limits(self, high: int) -> None: ...
-    def close(self) -> None: ...
+
+    def get_extra_info(self, name: str) -> object:
+        return self.socket
+
+    def is_closing(self) -> bool:
+        return self.is_closed
+
+    def close(self) -> None:
+        self.is_closed = True
+
+    abort = close
 
 
 @pytest.mark.parametrize("ending", ["close", "eof_received"])
@@ -54,6 +67,18 @@ def test_every_byte_arrives_and_a_slow_client_pauses_the_protocol(seed: int, end
         sent += data
         ends.sliced.writelines([data])
         assert ends.is_paused or len(sent) - len(ends.received) < 2 * QUEUED_BYTES_MAX
-    ends.is_ending = True
+    ends.is_ending = ending == "eof_received"
     getattr(ends.sliced, ending)()
+    while ending == "close" and not ends.is_closed:  # The time for TLS's shutdown does not run yet.
+        assert ends.is_full
+        assert ends.sliced.is_closing()
+        ends.is_full = False
+        ends.sliced.resume_writing()
     assert ends.received == sent
+
+
+def test_nothing_is_encrypted_for_a_client_that_has_gone() -> None:
+    ends = Ends(Random(0))
+    with socket.socket() as ends.socket:
+        ends.sliced.write(bytes(10 * SLICE_BYTES))
+    assert (ends.received, ends.is_closed) == (b"", True)
