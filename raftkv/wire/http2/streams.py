@@ -408,8 +408,9 @@ class Stream:
             raise StreamEnded("the stream was reset, or the client is gone")
 
     def check_timeouts(self, now: float, limits: Limits) -> None:
-        """Call this once a second. Resets the stream if the client has stopped reading for too long."""
-        if self._unsent and now - self.moved_at > limits.write_stall_seconds_max:
+        """Call this once a second. Resets the stream if the client has stopped reading for too long. While
+        the whole connection is paused, only that can tell a slow client from a stalled one."""
+        if self._unsent and not self.link.paused and now - self.moved_at > limits.write_stall_seconds_max:
             self.reset_and_notify(CANCEL)
 
     def hold(self, size: int) -> None:

@@ -6,6 +6,7 @@ import tracemalloc
 from typing import Any, cast
 
 from raftkv.budget import Budget
+from raftkv.config.limits import Limits
 from raftkv.wire.http2.frames import HEAD_BYTES
 from raftkv.wire.http2.header_blocks import RequestHeaders
 from raftkv.wire.http2.streams import Link, Stream
@@ -40,6 +41,7 @@ class Client:
         self.send_window -= size
 
     def wait_for_window(self, stream: Any) -> None: ...
+    def reset(self, number: int, code: int) -> None: ...
     def finished(self, stream: Any) -> None: ...
 
 
@@ -60,3 +62,11 @@ def test_single_byte_sends_copy_only_that_byte() -> None:
     assert client.received == body
     assert client.stream.ended
     assert not client.memory.taken
+
+
+def test_a_stream_does_not_time_out_while_it_waits_for_a_slow_connection() -> None:
+    client = Client()
+    client.stream.send(b"the end of a long list", last=True)
+    for client.paused in (True, False):
+        client.stream.check_timeouts(client.stream.moved_at + 3_600, Limits())
+        assert client.stream.ended != client.paused
