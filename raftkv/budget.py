@@ -59,13 +59,14 @@ _GONE: Final[Holder] = _Gone()
 class Part:
     """One holder's allocation. Call `release` when done, even if it is empty; releasing twice is harmless."""
 
-    __slots__ = ("_budget", "caller", "holder", "size", "use")
+    __slots__ = ("_budget", "caller", "holder", "is_provisional", "size", "use")
 
     def __init__(self, budget: Budget, caller: str, holder: Holder, use: str = "") -> None:
         self._budget = budget
         self.caller = caller
         self.holder = holder
         self.use = use
+        self.is_provisional = use == CONNECTION  # Until it shows a token, it may be any caller's.
         self.size = 0
 
     def resize(self, size: int) -> bool:
@@ -84,7 +85,7 @@ class Part:
         """Reassigns the allocation to another caller."""
         size = self.size
         self.resize(0)
-        self.caller = caller
+        self.caller, self.is_provisional = caller, False
         self.size = size
         self._budget.account(self, size)
 
@@ -120,6 +121,12 @@ class Budget:
     def is_shared(self) -> bool:
         """Whether several callers hold a part of it."""
         return len(self._held) > 1
+
+    @property
+    def is_surely_shared(self) -> bool:
+        """Like `is_shared`, without the parts that are provisional."""
+        known = (parts for parts in self._parts.values() if not all(part.is_provisional for part in parts))
+        return len(list(islice(known, 2))) > 1
 
     def is_filled_by(self, caller: str) -> bool:
         """Whether the budget is nearly full and this caller holds most of what is in use."""

@@ -210,7 +210,7 @@ class ApiServer:
     def _make_pipeline(self, route: Routing, other: OtherApi | None) -> Pipeline:
         node_handlers = NodeHandlers(self.metrics, self.security)
         turns = Scheduler(
-            lambda: self.slots.is_shared,
+            self.has_several_callers,
             self._take_last_client,
             clock=time.monotonic,
             soon=lambda callback: asyncio.get_running_loop().call_soon(callback),
@@ -348,6 +348,11 @@ class ApiServer:
             self._timeout_check.cancel()
         self.listeners.close()
         self.service.consensus.on_tunnel(lambda: None)  # No protocol means that a tunnel is refused.
+
+    def has_several_callers(self) -> bool:
+        """With tokens, a new connection counts once it has shown one. Otherwise a client that connects for
+        each request would have to leave half of the time to itself."""
+        return self.slots.is_shared if self.admission.guard is None else self.slots.is_surely_shared
 
     def _take_last_client(self) -> str | None:
         """Returns who has sent the last fast-path request, or None if there was none since the last call."""

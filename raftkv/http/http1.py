@@ -546,6 +546,8 @@ class Http1Connection:
             for part in (self._slot, self._memory):
                 if part is not None:
                     part.move(self.who)
+        elif self._slot is not None:
+            self._slot.is_provisional = False
 
     @property
     def slot_use(self) -> str:

@@ -22,7 +22,7 @@ from raftkv.service import locks
 from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
-from tests.contract.plain import Http
+from tests.contract.plain import Http, request
 from tests.contract.tokens import install_token, make_token, revoke
 from tests.seeds import sample
 from tests.waiting import HANG_S, until
@@ -160,3 +160,12 @@ def test_the_limits_of_the_engine_which_knows_no_tokens_are_not_reached_first() 
     limits, engine, owners = Limits(), EngineSettings(), TOKENS_MAX + 1
     assert ceiling(limits.writes_in_flight_max, 1, owners) < engine.waiting_commands_max
     assert ceiling(limits.write_bytes_in_flight_max, BYTES_DIVISOR, owners) < engine.waiting_bytes_max
+
+
+async def test_a_new_connection_is_not_another_caller() -> None:
+    async with two_teams() as (node, one, other), one.connect() as first, one.connect() as second:
+        await until(lambda: node.api.connections_open == 2)
+        for connection, team in ((first, one), (second, one), (second, other)):
+            connection.send(request("GET", "/v1/kv/a", team.headers))
+            assert (await connection.reply()).status == 404
+            assert node.api.has_several_callers() == (team is other)
