@@ -469,7 +469,7 @@ class JournalFailed(Fatal):
 
 
 class DiskFull(JournalFailed):
-    """There is no space or no inode for the journal. Names the directory and what is needed."""
+    """There is no space, inode or descriptor for the journal. Names the directory and what is needed."""
 
     code = "disk_full"
 

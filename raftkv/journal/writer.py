@@ -291,7 +291,7 @@ class Writer:
                 on_failure.pop_all()
         except OSError as error:
             failure = journal_failure(error, self._disk.directory, action, size)
-            if not is_full(error):  # A lack of space leaves nothing in doubt, so the caller may try again.
+            if not isinstance(failure, DiskFull):  # That leaves nothing in doubt, so it may be tried again.
                 self._fail(failure)
             raise failure from error
         return file, preallocated
@@ -376,6 +376,11 @@ def journal_failure(error: OSError, directory: str, action: str, needed_bytes: i
         return DiskFull(
             f"no room left in {directory}: {action} wanted {needed_bytes} bytes ({error.strerror}). Free "
             "some space and start the node again; nothing that was acknowledged is lost."
+        )
+    if error.errno in (errno.EMFILE, errno.ENFILE):  # The program that embeds the node may have taken them.
+        return DiskFull(
+            f"{action} in {directory} needs a file descriptor ({error.strerror}). Raise the limit on open "
+            "files; nothing that was acknowledged is lost."
         )
     if error.errno == errno.ENOENT:
         return data_removed(f"the journal in {directory}")

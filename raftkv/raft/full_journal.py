@@ -23,9 +23,9 @@ class FullJournal:
         self._retry: Callable[[], None] | None = None
         self._retry_at = 0.0
 
-    def wait(self, retry: Callable[[], None]) -> None:
+    def wait(self, retry: Callable[[], None], cause: BaseException | None = None) -> None:
         if not self.waits:
-            log.error("journal_waits_for_space node=%s", self._node)
+            log.error("journal_waits_for_space node=%s cause=%s", self._node, cause)
         self.waits, self._retry, self._retry_at = True, retry, self._clock() + RETRY_S
 
     def tick(self) -> None:

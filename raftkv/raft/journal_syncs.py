@@ -71,7 +71,10 @@ class JournalSyncs:
     def why_stalled(self) -> str:
         """Explains why the current sync will not end soon, or returns "" if it will or there is none."""
         if self.full_journal.waits:
-            return "the disk is full, and the journal waits for space: free some, or enlarge the volume"
+            return (
+                "the disk is full, and the journal waits for space: free some, or enlarge the volume. If it "
+                "has room, raise the limit on open files"
+            )
         if hung_s := self.timer.hung_s:
             return f"the disk has not responded for {hung_s:.0f} s, and the journal waits for it"
         return ""
@@ -81,7 +84,7 @@ class JournalSyncs:
 
         def synced(result: Any) -> None:
             if isinstance(result, BaseException) and self._wal.may_retry(result):
-                self.full_journal.wait(lambda: self._write(self._wal.for_retry(batch)))
+                self.full_journal.wait(lambda: self._write(self._wal.for_retry(batch)), result.__cause__)
                 return
             self.timer.ended()
             if isinstance(result, BaseException):

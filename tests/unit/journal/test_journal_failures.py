@@ -214,3 +214,18 @@ def test_a_power_cut_while_zeros_are_written_loses_no_synced_entry(
                 commit(wal)
         disk.power_cut()
         assert Wal.open(disk, 8192)[:] in (entries, entries[:-1])
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE])
+def test_the_journal_outlasts_a_lack_of_file_descriptors(disk: MemoryDisk, code: int) -> None:
+    wal = Wal.open(disk, 1024)
+    wal.add(b"x" * 2000, 1, 1)
+    batch = wal.cut()
+    disk.fail_at = {disk.operations + 1: code}
+    with pytest.raises(JournalFailed, match="limit on open files") as failure:
+        wal.write(batch)
+    assert wal.may_retry(failure.value)
+    batch = wal.for_retry(batch)
+    wal.write(batch)
+    wal.synced(batch)
+    assert wal.durable_index == 1
