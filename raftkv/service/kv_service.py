@@ -36,7 +36,7 @@ from raftkv.service.watches import Watches
 from raftkv.service.writes.admission import Admission
 from raftkv.service.writes.dispatch import NODE_OWNER, GroupDone, Outcome, Writes
 from raftkv.service.writes.idempotency import IdempotencyKeys, OutcomeExpiry
-from raftkv.system.clock import Deadline, deadline_in
+from raftkv.system.clock import Deadline, deadline_in, now_s
 from raftkv.system.futures import outcome_of
 from raftkv.values.offload import NO_MARKS, Marks
 from raftkv.values.resolver import Resolver, has_cold_value
@@ -114,6 +114,7 @@ class KVService:
             resolver=self.resolver,
             progress_s=progress_s,
         )
+        self._seen_log_time_ms, self._seen_at = -1, 0.0  # for `estimate_log_time_ms`
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these, so they are bound here instead of being wrapped.
         self.check_leads = self.writes.check_leads
@@ -124,6 +125,13 @@ class KVService:
         """The current state machine. Installing a snapshot replaces it, so look it up again after an
         await."""
         return self.consensus.machine
+
+    def estimate_log_time_ms(self) -> int:
+        """The state machine's time stands still between writes. This one runs on, so that an alarm ends in an
+        idle cluster too. Call it regularly."""
+        if self.machine.log_time_ms != self._seen_log_time_ms:
+            self._seen_log_time_ms, self._seen_at = self.machine.log_time_ms, now_s()
+        return self._seen_log_time_ms + int(1000 * (now_s() - self._seen_at))
 
     @property
     def leadership(self) -> Leadership:

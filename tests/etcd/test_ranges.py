@@ -230,6 +230,14 @@ async def test_a_compaction_that_comes_too_late_raises_an_alarm(node: Node, clie
         assert await alarms() == expected
 
 
+async def test_the_alarm_ends_when_nobody_compacts_or_writes(node: Node, client: Caller, monkeypatch) -> None:
+    await fill(node, 5, bytes(400_000))
+    await client.call(f"{KV}/Compact", etcd.CompactionRequest(revision=2), etcd.CompactionResponse)
+    for minutes, count in ((0, 1), (14, 1), (15, 0)):
+        monkeypatch.setattr("raftkv.service.kv_service.now_s", lambda minutes=minutes: 60 * minutes)
+        assert len((await node.http("GET", "/v1/status")).json["alarms"]) == count
+
+
 @pytest.mark.parametrize(("limits", "most"), [(Limits(), 3 << 19), (Limits(value_bytes_max=1000), 1000)])
 async def test_a_value_may_be_as_large_as_in_etcd_unless_the_limit_is_set(limits: Limits, most: int) -> None:
     node = await start_node(limits, other=etcd_api())

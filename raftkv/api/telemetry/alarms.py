@@ -73,16 +73,14 @@ def _retention_alarms(service: KVService) -> Iterator[Alarm]:
     """Yields the alarms about what is kept for a while: stored responses, and the history."""
     machine = service.machine
     if service.writes.keys.is_full:
-        yield Alarm(
-            "idempotency_full", f"keyed writes are rejected, even deletes: {service.writes.keys.refusal()}"
-        )
-    if machine.history.outran_compaction(machine.log_time_ms):
+        yield Alarm("idempotency_full", f"keyed writes are rejected: {service.writes.keys.refusal()}")
+    if machine.history.outran_compaction(service.estimate_log_time_ms()):
         yield Alarm(
             "history_cut",
             f"the history reached its limit and was truncated at revision {machine.history.floor}, before "
             "the client that compacts it requested it. Compact more often, or raise the --history-… limit "
             "that it reached on every node, or free disk space if that is low. The alarm ends with the "
-            "next compaction that succeeds",
+            "next compaction that succeeds, or 15 minutes after the last attempt",
         )
 
 

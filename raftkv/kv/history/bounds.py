@@ -50,7 +50,8 @@ _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
 _RANGES, _ISOLATES = b"ranges", b"isolates"
 _SHORT: Final = "short"  # in place of a cluster's id
-_COMPACTOR_MS = 86_400_000  # A client that has not compacted for a day is presumed to have stopped.
+# A client that has not compacted for three of Kubernetes' intervals is presumed to have stopped.
+_COMPACTOR_MS = 15 * 60_000
 _U64 = struct.Struct("<Q")
 _encode = msgspec.msgpack.Encoder().encode
 
