@@ -72,6 +72,7 @@ class CapacityCheck:
             disk_free=host.disk_free,
             memory_available=host.memory_available,
             memory_resident=host.memory_resident,
+            memory_bytes_max=self._memory_bytes_max,
             memory_crowded_out=host.memory_crowded_out,
             memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys if self._memory_bytes_max else 0,
             taken_at=asyncio.get_running_loop().time(),

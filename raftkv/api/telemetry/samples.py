@@ -291,11 +291,12 @@ def _scrub_samples(status: ScrubStatus) -> Iterable[Sample]:
 def _capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
     """Yields the quota and memory metrics. `node/measures.py` reports free disk space."""
     yield _gauge("quota_bytes", "The limit on raftkv_store_bytes, or 0 for none.", capacity.quota.limit_bytes)
-    help = "The memory limit of the container or systemd unit, or else the machine's memory."
-    yield _gauge("memory_limit_bytes", help, memory_limit())
+    help = "The least of --memory-bytes-max, the container's or unit's limit, and the machine's memory."
+    limit = memory_limit()
+    yield _gauge("memory_limit_bytes", help, min(limit, capacity.reading.memory_bytes_max or limit))
     available = capacity.reading.memory_available
     if available is not None:
-        help = "Memory left before the system's or the container's limit."
+        help = "Memory left before the node's, the container's or the system's limit."
         yield _gauge("memory_available_bytes", help, available)
     help = "1 while writes that add data are rejected for lack of quota, disk or memory."
     for kind in ("quota", "disk", "memory"):
