@@ -68,11 +68,11 @@ class Spare:
         return nested([condition], [], self.puts())
 
     def probe(self, number: str) -> Json:
-        """Returns the operation whose response `mend` needs: do the next job and the spare keys exist?"""
+        """Returns the operation whose response `adjust` needs: do the next job and the spare keys exist?"""
         following = f"{self._jobs}{int(number) + 1 if number.isdecimal() else 0:012}"
         return nested([Compare(following, "exists", "==", True)], [Get(self._claim)], [Get(self._fence)])
 
-    async def mend(self, job: str, probed: Json) -> None:
+    async def adjust(self, job: str, probed: Json) -> None:
         """Writes or removes the spare keys once this job is gone, if the probe gives a reason."""
         has_backlog, exists = probed["succeeded"], bool(probed["responses"][0])
         if has_backlog == exists:

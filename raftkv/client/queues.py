@@ -796,5 +796,5 @@ class _Outcomes:
                 return await self._end_attempt(claim._replace(borrowed=None), *choices)
             return await self._end_attempt(claim, *choices[1:])
         if probe and result.responses:
-            await spare.mend(keys.job, result.responses[-1])
+            await spare.adjust(keys.job, result.responses[-1])
         return result.succeeded
