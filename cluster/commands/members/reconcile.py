@@ -4,8 +4,8 @@ It is meant for deployment tools. It reads the leader's view, takes one step and
 interrupted and rerun at any time. Each step starts only when the previous ones are complete:
 
     1. Missing members are added. Each becomes a voter once its node runs and has caught up.
-    2. It waits until all remaining members are voters. A list that only grows needs no waiting.
-    3. Leadership moves to a remaining member.
+    2. It waits until all remaining members but standbys are voters. A list that only grows needs no waiting.
+    3. Leadership moves to a remaining voter.
     4. Surplus members are removed: unreachable before reachable ones, and then learners before voters.
 
 `next_step` decides, and `Reconciliation` carries the steps out. With `--best-effort`, a cluster that is down
@@ -91,15 +91,22 @@ def next_step(members: Reported, desired: Sequence[Member]) -> Step | None:
             return Adding(member)
     if not surplus:
         return None
-    learners = tuple(member["name"] for member in staying if member["role"] == "learner")
+    # A standby never gets a vote by itself. But if only standbys remain, no voter may go.
+    voting = [member for member in staying if not _is_standby(member)] or staying
+    learners = tuple(member["name"] for member in voting if member["role"] == "learner")
     if learners:
         return Waiting(learners)
     if any(member["role"] == "leader" for member in surplus):
-        ready = [member["name"] for member in staying if member["reachable"]]
+        ready = [member["name"] for member in voting if member["reachable"]]
         if ready:
             return TransferringLeadership(ready[0])
-        return Waiting(tuple(member["name"] for member in staying))
+        return Waiting(tuple(member["name"] for member in voting))
     return Removing(surplus[0]["name"])
+
+
+def _is_standby(member: dict[str, Any]) -> bool:
+    """Whether it is meant to stay a learner. A leader before 0.6.0 doesn't say."""
+    return member["role"] == "learner" and not member.get("promoting", True)
 
 
 def _removal_order(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]:
@@ -136,7 +143,8 @@ Examples:
     --member n2=10.0.0.2:8401,http://10.0.0.2:8400 --member n3=10.0.0.3:8401,http://10.0.0.3:8400
 
 Run it before you start the nodes of new members, and before you stop those of old ones. Start new nodes with
-the same --member list and an empty data directory. It can be run again at any time."""
+the same --member list and an empty data directory. It can be run again at any time. A standby learner in the
+list stays one: to give it a vote, run `raftkv member promote` first."""
 )
 @member_option(
     "A member that the cluster should have, as for `raftkv serve`. Repeat for each.", required=True

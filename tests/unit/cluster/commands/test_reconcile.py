@@ -26,12 +26,13 @@ def desired_members(*names: str) -> tuple[Member, ...]:
 
 
 def parse_members(text: str) -> list[dict[str, Any]]:
-    """Parses `n1* n2 n3+ n4!`: n1 is the leader, n3 is a learner and n4 is unreachable."""
+    """Parses `n1* n2+~ n3+ n4!`: n1 leads, n2 is a standby, n3 is another learner and n4 is unreachable."""
     return [
         {
-            "name": word.rstrip("*+!"),
+            "name": word.rstrip("*+~!"),
             "role": "leader" if "*" in word else "learner" if "+" in word else "follower",
             "reachable": "!" not in word,
+            "promoting": "+" in word and "~" not in word,
         }
         for word in text.split()
     ]
@@ -57,6 +58,11 @@ def parse_members(text: str) -> list[dict[str, Any]]:
         ("n1* n2 n3 n4+ n5 n6", "n4 n5 n6", Waiting(("n4",))),
         ("n1* n2 n3 n4 n5 n6", "n4 n5 n6", TransferringLeadership("n4")),
         ("n1 n2 n3 n4* n5 n6", "n4 n5 n6", Removing("n3")),
+        ("n1* n2 n3 n4+~! n5", "n1 n2 n3 n4", Removing("n5")),
+        ("n1+~ n2 n3*", "n1 n2", TransferringLeadership("n2")),
+        ("n1+~ n2! n3*", "n1 n2", Waiting(("n2",))),
+        ("n1+~ n2+ n3*", "n1 n2", Waiting(("n2",))),
+        ("n1+~ n2 n3*", "n1", Waiting(("n1",))),
     ],
     ids=str,
 )
