@@ -181,6 +181,8 @@ restore:
   toRevision: 0
   # Id for the new cluster: 32 hex digits that were never used before, as from `openssl rand -hex 16`.
   newClusterId: ""
+  # The old cluster goes on, as in a rehearsal or for staging. A copy needs another release name or namespace.
+  copy: false
 
 drill:
   # Regularly restore the newest backup in scratch processes and compare it. The Job fails if the backup is invalid.

@@ -415,7 +415,10 @@ def test_schema_covers_every_setting_not_managed_by_the_chart(setting: Setting) 
         needs_store = setting.name in ("values_in_store", "mirror")
         render({"config": {setting.name: example}, **({"snapshots": store} if needs_store else {})})
         if setting.default is not None:
-            render({"config": {setting.name: setting.default}})
+            default = setting.default
+            if isinstance(default, tuple) and not setting.repeated:  # parsed from text
+                default = setting.kind.format(default)
+            render({"config": {setting.name: default}})
 
 
 def test_a_bare_key_and_monitors_stand_in_for_the_files_of_ceph() -> None:
@@ -672,6 +675,13 @@ def test_a_restore_can_choose_one_of_several_clusters_in_the_store() -> None:
     assert "--cluster=b19c" in [*restore["command"], *restore.get("args", ())]
 
 
+@pytest.mark.parametrize("copy", [False, True])
+def test_a_restore_can_be_declared_a_copy(copy: bool) -> None:
+    values = {**CEPH, "restore": {"enabled": True, "newClusterId": "ab" * 16, "copy": copy}}
+    (restore,) = one(objects(values), "StatefulSet")["spec"]["template"]["spec"]["initContainers"]
+    assert ("--copy" in restore["command"]) == copy
+
+
 def test_membership_does_not_change_during_a_restore() -> None:
     existing = objects({**RESTORE, "replicas": 3})
     assert objects({**RESTORE, "replicas": 3}, existing=existing)
@@ -919,6 +929,14 @@ def test_a_restore_with_a_generated_token_warns_that_it_needs_the_old_one() -> N
     assert "auth.existingSecret=NAME" in notes("")
     assert "auth.existingSecret=NAME" not in notes("old-token")
     assert "no member may be lost" in render({"replicas": 1})["raftkv/templates/NOTES.txt"]
+
+
+def test_a_zone_or_priority_for_an_unknown_pod_gets_a_warning() -> None:
+    def notes(**config: object) -> str:
+        return render({"config": config})["raftkv/templates/NOTES.txt"]
+
+    assert "n3=0 in config.leader_priority has no effect" in notes(leader_priority="kv-raftkv-0=9,n3=0")
+    assert "no effect" not in notes(zone="east,kv-raftkv-2=west", leader_priority=0)
 
 
 def test_generated_files_are_up_to_date() -> None:

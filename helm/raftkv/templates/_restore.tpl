@@ -36,6 +36,9 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
     {{- with .Values.restore.toRevision }}
     - --to-revision={{ include "raftkv.text" . }}
     {{- end }}
+    {{- if .Values.restore.copy }}
+    - --copy
+    {{- end }}
     - --new-cluster-id={{ .Values.restore.newClusterId }}
     {{- range $ordinal := until (int .Values.replicas) }}
     - --member={{ include "raftkv.member" (dict "root" $ "ordinal" $ordinal) }}
