@@ -39,7 +39,7 @@ from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
 from raftkv.model import Member
-from raftkv.node.copies import Original
+from raftkv.node.copies import Original, addresses_of
 from raftkv.node.restore import (
     Restored,
     Revisions,
@@ -85,6 +85,7 @@ class NewCluster:
     revisions: Revisions = "auto"
     is_drill: bool = False  # A drill records what it finds in the source, which a real restore only reads.
     is_copy: bool = False  # The old cluster goes on; see `raftkv/node/copies.py`.
+    is_local: bool = False  # `raftkv up` runs it, which can't change the ports later.
 
 
 def restore_from(
@@ -129,6 +130,7 @@ class _Restore:
         """Nobody else knows the random id, so there is nothing to agree on."""
         check = Check(source, self.bar.report, self.bar.show) if self.new.is_drill else None
         recovered = _read(source, self.target, self.bar, check)
+        _refuse_originals_ports(recovered, self.new)
         choose_revisions(recovered, self.bar.report, self.new.revisions)
         cluster = draw_id()
         self._copy_values(recovered, source, cluster, check)
@@ -163,6 +165,7 @@ class _Restore:
             with suppress(StoreUnavailable):  # The new store need not exist yet.
                 _refuse_used_id(BackupStore(new_store), cluster)
             recovered = _read(source, self.target, self.bar)
+            _refuse_originals_ports(recovered, self.new)
             plan = restore_plan.make_plan(
                 records, membership, self.target, recovered, is_copy=self.new.is_copy
             )
@@ -225,6 +228,19 @@ def _id_for_state(shared_id: str, recovered: Recovered) -> str:
     With this id, members that were restored from different files reject each other.
     """
     return hashlib.sha256(shared_id.encode() + recovered.machine.state_hash).hexdigest()[:32]
+
+
+def _refuse_originals_ports(recovered: Recovered, new: NewCluster) -> None:
+    """A local copy could never start there."""
+    if not (new.is_copy and new.is_local):
+        return
+    original = Original(recovered.cluster, recovered.source_members)
+    occupant = original.occupant(address for member in new.members for address in addresses_of(member))
+    if occupant is not None:
+        raise BadRequest(
+            f"the original's clients would take this copy for {occupant.name} ({occupant.client_url}): "
+            "choose another --base-port"
+        )
 
 
 def _refuse_used_id(store: BackupStore, cluster: str) -> None:

@@ -178,6 +178,7 @@ def restore(
             keys=disk_keys(),
             revisions=revisions,
             is_copy=copy,
+            is_local=not members,
         )
         recovered, _ = restore_from(url, target, new, click.echo)
         if copy:

@@ -84,6 +84,11 @@ Examples:
     help="With --restore-from: which cluster, by the start of its id. Needed if the store has several.",
 )
 @click.option(
+    "--copy",
+    is_flag=True,
+    help="With --restore-from: the old cluster goes on. A copy stops no member and attracts no client.",
+)
+@click.option(
     "--backup-key-file",
     envvar="RAFTKV_BACKUP_KEY_FILE",
     show_envvar=True,
@@ -102,6 +107,7 @@ def up(
     values_in_store: bool,
     restore_from: str | None,
     cluster: str,
+    copy: bool,
     backup_key_file: Path | None,
     serve_arguments: tuple[str, ...],
 ) -> None:
@@ -109,6 +115,8 @@ def up(
 
     Ctrl-C stops it. Arguments after `--` go to every `raftkv serve`.
     """
+    if copy and restore_from is None:
+        raise click.UsageError("--copy needs --restore-from. A restored copy stays one without the flag")
     try:
         if snapshots is not None:
             SETTING_BY_NAME["snapshots"].parse(snapshots)
@@ -126,7 +134,9 @@ def up(
         store = snapshots or own_store(data_dir).as_uri()
         if restore_from is not None:
             layout = shape.layout(data_dir)
-            _restore(layout, restore_from, old_cluster=cluster, key_file=backup_key_file, store=store)
+            _restore(
+                layout, restore_from, old_cluster=cluster, key_file=backup_key_file, store=store, is_copy=copy
+            )
         # Values that an earlier run has put into its store must stay readable without the flag.
         has_stored_values = (own_store(data_dir) / "objects").is_dir()
         if snapshots is not None or values_in_store or has_stored_values:
@@ -153,7 +163,9 @@ def _renew_certificates(directory: Path) -> None:
         report(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
 
 
-def _restore(layout: Layout, url: str, *, old_cluster: str, key_file: Path | None, store: str) -> None:
+def _restore(
+    layout: Layout, url: str, *, old_cluster: str, key_file: Path | None, store: str, is_copy: bool
+) -> None:
     """Fills the nodes' directories from the backup at `url`. Values in that store are copied to `store`."""
     # Imported here, because most runs restore nothing.
     from cluster.backups.restore import NewCluster, restore_from
@@ -170,5 +182,7 @@ def _restore(layout: Layout, url: str, *, old_cluster: str, key_file: Path | Non
             directories=layout.node_dirs(),
             store=Destination(store),
             keys=DiskKeys(keys),
+            is_copy=is_copy,
+            is_local=True,
         )
         restore_from(url, Target(cluster=old_cluster), new, report)

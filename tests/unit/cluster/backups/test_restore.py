@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 from cluster.backups import restore
 from cluster.backups.restore import NewCluster, open_store, restore_from
 from cluster.backups.values import Destination, with_value
+from cluster.commands.setup import up
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
@@ -226,6 +229,24 @@ def test_a_store_is_closed_after_an_error_too(backup: Backup, monkeypatch: pytes
     with pytest.raises(KeyError), open_store(backup.source.store.url, ()):
         raise KeyError
     assert closed == [backup.source.store.url]
+
+
+def test_up_makes_a_copy_only_beside_the_originals_ports(backup: Backup, monkeypatch) -> None:
+    backup.publish()
+    original = (Member("old", "127.0.0.1:2001", "http://127.0.0.1:2000"),)
+    recovered = replace(backup.source.recover(), source_members=original)
+    monkeypatch.setattr(restore, "recover", lambda *_: recovered)
+    monkeypatch.setattr(up, "refuse_taken_ports", lambda *_: None)
+    monkeypatch.setattr(up, "LocalCluster", lambda *_, **__: sys.exit(0))
+
+    def run(*flags: str):
+        return CliRunner().invoke(up.up, [f"--data-dir={backup.directory}/up", "--copy", *flags])
+
+    source = f"--restore-from={backup.source.store.url}"
+    assert "needs --restore-from" in run().output
+    assert "choose another --base-port" in run(source, "--base-port=2000").output
+    assert run(source, "--base-port=3000").exit_code == 0
+    assert copies.load_original(backup.directory / "up/n1") == copies.Original(CLUSTER, original)
 
 
 def test_a_copy_names_no_predecessor_and_is_declared_on_all_machines(backup: Backup, monkeypatch) -> None:
