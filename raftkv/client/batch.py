@@ -29,6 +29,7 @@ import aiohttp
 import msgspec
 
 from raftkv.client.encoding import Json, from_json, key_of, to_json
+from raftkv.client.releases import awaits_upgrade
 from raftkv.client.responses import ClientError, Response, not_a_raftkv
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step
 from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_lines
@@ -88,7 +89,7 @@ class Batches(Mixin):
         line both an `idempotency_key` and an `idempotency_ttl`. The first has no effect without the second.
 
         An operation gets an error result after 100 seconds without a response. Until the batch's first
-        response, the client's `timeout_s` applies instead.
+        response, the client's `timeout_s` applies instead. It also limits the wait for an unfinished upgrade.
         """
         with self._requests.writing(key=None):  # A batch may write any key.
             await _BatchSender(self._requests, on_result).run(operations)
@@ -119,6 +120,7 @@ class _BatchSender:
         self._silent_streams = 0  # in a row; each doubles the next wait, since a large line may just be slow
         self._has_responded = False  # a response proves the endpoints right, so longer waits are worthwhile
         self._buffered_until = -math.inf  # until then, a proxy is assumed to hold back each request
+        self._upgrade_deadline = math.inf  # until then, lines may wait for the cluster's level to rise
 
     async def run(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
         """Returns when every operation has its result. If the source raises an error, the lines before it are
@@ -240,7 +242,7 @@ class _BatchSender:
             raise not_a_raftkv("a batch's response without a status") from None
         self._has_responded = True
         step = line.attempts.responded(Response(status, _PROBLEM_HEADERS, text))
-        if isinstance(step, Again) and document.get("retryable") is False:
+        if isinstance(step, Again) and self._is_lasting(line, document):
             step = Fail(line.attempts.out_of_time())  # retries would stall the other lines until its deadline
         match step:
             case Accept():
@@ -250,6 +252,15 @@ class _BatchSender:
             case Again():
                 self._window.retry_later(line)
         return step
+
+    def _is_lasting(self, line: _Line, refusal: Json) -> bool:
+        """An upgrade may be about to finish, or take days. So the whole batch waits for it once, as long as a
+        single write would. A line that may have been applied goes on, to learn its outcome."""
+        if line.attempts.in_doubt or not awaits_upgrade(str(refusal.get("detail"))):
+            return refusal.get("retryable") is False
+        now = asyncio.get_running_loop().time()
+        self._upgrade_deadline = min(self._upgrade_deadline, now + self._requests.timeout_s)
+        return now >= self._upgrade_deadline
 
     def _finish(self, line: _Line, result: LineResult) -> None:
         self._window.release(line)

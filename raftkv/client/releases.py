@@ -53,6 +53,11 @@ _FEATURES: Final = (
 )
 
 
+def awaits_upgrade(detail: str) -> bool:
+    """Whether a node has refused a feature that it knows, because another member is too old."""
+    return detail.endswith("upgrade all members first")
+
+
 def with_needed_release(detail: str) -> str:
     """Returns the detail of a node's error, preceded by the remedy if that node is too old."""
     for name, release, refusal in _FEATURES:
