@@ -188,6 +188,13 @@ def _replacing(path: Path, old: os.stat_result | None) -> Iterator[BinaryIO]:
         with contextlib.suppress(OSError):  # Closing flushes, which fails again on a full disk.
             file.close()
         partial.unlink(missing_ok=True)
+    if old is not None and old.st_nlink > 1:
+        # Writing in place would not be atomic, and would overwrite the older backups that `cp -al` has made.
+        warning = (
+            f"raftkv: {path} is now a new file, and its former hard links keep the old content; "
+            "to share the content, link them again with `ln -f`, or use symbolic links"
+        )
+        click.echo(escaped(warning), err=True)
 
 
 def _copy_permissions(old: os.stat_result, descriptor: int) -> None:

@@ -28,6 +28,16 @@ def test_a_link_stays_and_its_target_changes_only_on_success(tmp_path: Path) -> 
     assert (link.is_symlink(), link.read_bytes()) == (True, b"new")
 
 
+def test_hard_links_keep_the_old_content_with_a_warning(tmp_path: Path, capsys) -> None:
+    (path := tmp_path / "today").write_bytes(b"old")
+    (link := tmp_path / "yesterday").hardlink_to(path)
+    save(path)
+    assert (path.read_bytes(), link.read_bytes()) == (b"new", b"old")
+    assert "hard links keep the old content" in capsys.readouterr().err
+    save(path)
+    assert not capsys.readouterr().err
+
+
 def test_a_loop_of_links_is_an_error(tmp_path: Path) -> None:
     (link := tmp_path / "link").symlink_to("link")
     with pytest.raises(click.ClickException, match="symbolic links"):
