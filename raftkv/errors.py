@@ -95,6 +95,8 @@ class Compacted(RaftkvError):
 
     def __init__(self, revision: int, *, oldest_revision: int, newest_revision: int | None = None) -> None:
         end = f"begins at {oldest_revision}" if newest_revision is None else f"ends at {newest_revision}"
+        if newest_revision is None and revision > oldest_revision:
+            end = "a restore has rolled back"
         super().__init__(
             f"revision {revision} is not in the history, which {end}: read the current state, and continue "
             "from its revision"

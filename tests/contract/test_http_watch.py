@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
-from raftkv.kv.operations import Compact, Put
+from raftkv.kv.operations import Adopt, Compact, Put
 from raftkv.rest.keyspace import watch
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
@@ -157,6 +157,17 @@ async def test_revision_0_precedes_the_first_change_until_compaction(node: Node)
     await node.service.write(Compact(first), deadline=deadline_in(5))
     for target in ("/v1/watch?key=a&after=0", "/v1/kv/a?after=0"):
         assert (await node.http("GET", target)).json["code"] == "compacted"
+
+
+async def test_a_quiet_watch_learns_at_once_that_a_restore_has_undone_its_next_revision(node: Node) -> None:
+    last = await put(node.http, "a", "")
+    await node.service.write(Adopt("restored", 1), deadline=deadline_in(5))
+    async with watching(node.http, f"key=a&after={last}") as stream:
+        await until(lambda: [each.position for each in watch_streams(node)] == [1000])
+        await put(node.http, "a", "")
+        assert (await stream.lines(1))[0] == {"revision": 1000}
+    refused = await node.http("GET", f"/v1/watch?key=a&after={last + 1}")
+    assert "a restore has rolled back" in refused.json["detail"]
 
 
 async def test_a_compacted_revision_returns_410_or_ends_an_open_stream(node: Node) -> None:

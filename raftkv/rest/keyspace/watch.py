@@ -331,9 +331,12 @@ class WatchStream(asyncio.Protocol):
             log.exception("watch_failed position=%d", self.position)
             self.abort()
             return Taken.NOT_READING
-        self.position = batch.position
+        before, self.position = self.position, batch.position
         if batch.message:
             self._write(batch.message)
+        elif self.position > before and self._server.service.machine.history.was_rolled_back(before + 1):
+            # A client that resumes inside a transaction waits for that revision, which will never come.
+            self._write(self.form.progress(self.position))
         if self._paused:
             return Taken.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
         caught_up = self._feed.is_caught_up(batch.position)
