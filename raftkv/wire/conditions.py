@@ -90,7 +90,7 @@ def _if_match_revisions(if_match: str) -> tuple[int, ...]:
         if weak or not REVISION.fullmatch(tag) or int(tag) > INTEGER_MAX:
             raise BadRequest(
                 f'header If-Match: must be * or unmodified ETags, such as "57", not {quoted(if_match)} (a '
-                "weak ETag, W/…, was changed by a proxy: use ?if_revision=57 instead)"
+                'weak ETag was changed by a proxy: for W/"57", use ?if_revision=57 instead)'
             )
         revisions.append(int(tag))
     return tuple(dict.fromkeys(revisions))

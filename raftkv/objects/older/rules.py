@@ -106,7 +106,8 @@ class HookRule:
         if self._chosen is None and rule in _GUESSES and self._is_first("call_deferred"):
             advice = (
                 "a replicated method made a call through a hook, a table or an alias, so that call runs "
-                'afterwards and returns a future. Declare the hooks, and pass hooks="declared" to the Replica'
+                "afterwards and returns a future. Declare each hook exactly as its HookWarning says, and "
+                'then pass hooks="declared" to the Replica'
             )
             log.warning("call_deferred prefix=%r advice=%s", self._prefix, advice)
 
