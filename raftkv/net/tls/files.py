@@ -19,6 +19,7 @@ from pathlib import Path
 from raftkv.errors import ConfigError
 from raftkv.net.tls.contexts import client_context, harden, load_ca, load_pair, read_pem, reason_of
 from raftkv.net.tls.members import PEER_SUFFIX, names_host, names_member
+from raftkv.net.tls.slices import FlushingSSLObject
 
 # An expiry warning is logged this far ahead, at startup and once a day. Short-lived certificates are usually
 # renewed after half or two thirds of their lifetime, so for them the warning waits until a quarter is left.
@@ -88,6 +89,7 @@ class ApiFiles:
         """Raises ConfigError."""
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         harden(server)
+        server.sslobject_class = FlushingSSLObject
         server.set_alpn_protocols(["h2", "http/1.1"])
         load_pair(server, "--tls-cert", self.cert, "--tls-key", self.key)
         certificates = [_leaf("api", "--tls-cert", self.cert)]

@@ -7,6 +7,7 @@ connection would thus keep more memory than its largest response, and no budget 
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final, cast
@@ -17,6 +18,26 @@ SLICE_BYTES: Final = 64 << 10
 QUEUED_BYTES_MAX: Final = 512 << 10  # asyncio's own limit for TLS
 
 
+class FlushingSSLObject(ssl.SSLObject):
+    """Encrypts the slices that still wait when TLS shuts down. It is the `sslobject_class` of the API's port.
+
+    A client may close its half of the TCP connection, and go on reading. The transport then accepts no more
+    writes, but still sends what is encrypted. uvloop tells no protocol of this, and only calls `unwrap`.
+    """
+
+    unsent: deque[memoryview] | None = None
+
+    def flush(self) -> None:
+        while self.unsent:
+            data = self.unsent.popleft()
+            while data:
+                data = data[self.write(data) :]
+
+    def unwrap(self) -> None:
+        self.flush()
+        super().unwrap()
+
+
 class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     """Stands between a TLS transport and `protocol`, and plays each of them for the other.
 
@@ -25,6 +46,7 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     """
 
     _transport: asyncio.Transport  # from `connection_made` on
+    _tls: FlushingSSLObject
 
     def __init__(self, protocol: asyncio.Protocol) -> None:
         self._is_full = False  # The transport has paused this object. Otherwise `_unsent` is empty.
@@ -40,6 +62,8 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(SLICE_BYTES // 2)
+        self._tls = transport.get_extra_info("ssl_object")
+        self._tls.unsent = self._unsent
         self._protocol.connection_made(self)
 
     def write(self, data: Any) -> None:
@@ -99,8 +123,7 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
 
     def eof_received(self) -> bool | None:
         stays_open = self._protocol.eof_received()
-        while self._unsent:  # TLS shuts down next, and takes nothing more then.
-            self._transport.write(self._unsent.popleft())
+        self._tls.flush()  # TLS shuts down next, for which asyncio doesn't always call `unwrap`.
         return stays_open
 
     def abort(self) -> None:

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from pathlib import Path
 from random import Random
 
 import pytest
+import uvloop
 
-from raftkv.net.tls.slices import QUEUED_BYTES_MAX, SLICE_BYTES, SlicedWrites
+from raftkv.net.tls.contexts import client_context
+from raftkv.net.tls.slices import QUEUED_BYTES_MAX, SLICE_BYTES, FlushingSSLObject, SlicedWrites
+from tests.certificates import Certificates
 from tests.seeds import sample
 
 
 class Ends(asyncio.Protocol):
-    """The protocol above `SlicedWrites`, and the transport below it, which fills up at random."""
+    """The protocol above `SlicedWrites`, and the transport and TLS below it, which fill up at random."""
+
+    flush = FlushingSSLObject.flush
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -23,13 +29,14 @@ class Ends(asyncio.Protocol):
         self.sliced = SlicedWrites(self)
         self.sliced.connection_made(self)
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes) -> int:
         assert self.is_ending or (len(data) <= SLICE_BYTES and not self.is_full)
         assert not self.is_closed
         self.received += data
         if not self.is_full and self.random.random() < 0.3:
             self.is_full = True
             self.sliced.pause_writing()
+        return len(data)
 
     def pause_writing(self) -> None:
         assert not self.is_paused
@@ -42,7 +49,7 @@ class Ends(asyncio.Protocol):
     def set_write_buffer_limits(self, high: int) -> None: ...
 
     def get_extra_info(self, name: str) -> object:
-        return self.socket
+        return self if name == "ssl_object" else self.socket
 
     def is_closing(self) -> bool:
         return self.is_closed
@@ -82,3 +89,37 @@ def test_nothing_is_encrypted_for_a_client_that_has_gone() -> None:
     with socket.socket() as ends.socket:
         ends.sliced.write(bytes(10 * SLICE_BYTES))
     assert (ends.received, ends.is_closed) == (b"", True)
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
+def test_a_long_response_survives_a_tcp_half_close(tmp_path: Path, new_loop) -> None:
+    certificates, response = Certificates(tmp_path), Random(0).randbytes(32 * SLICE_BYTES)
+    accepted, dialed = socket.socketpair()
+    dialed.settimeout(30)
+
+    class Responder(asyncio.Protocol):
+        def connection_made(self, transport) -> None:
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            self.transport.write(response)
+
+    def fetch() -> bytes:
+        with client_context(certificates.ca).wrap_socket(dialed, server_hostname="127.0.0.1") as tls:
+            tls.sendall(b"request")
+            first = tls.recv(1)
+            socket.socket.shutdown(tls, socket.SHUT_WR)  # The subclass's method would drop TLS.
+            return first + b"".join(iter(lambda: tls.recv(SLICE_BYTES), b""))
+
+    async def serve() -> bytes:
+        accepting = asyncio.get_running_loop().connect_accepted_socket(
+            lambda: SlicedWrites(Responder()), accepted, ssl=certificates.api().server
+        )
+        _, received = await asyncio.gather(accepting, asyncio.to_thread(fetch))
+        return received
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        received = runner.run(serve())
+
+    assert len(received) == len(response)
+    assert received == response
