@@ -353,3 +353,15 @@ def test_the_last_node_is_copied_without_a_quorum(tmp_path: Path) -> None:
 
         assert (stale.returncode, "may be stale" in stale.stderr) == (0, True)
         assert "earth" in cluster.run("backup", "export", "planet", "--from", tmp_path / "stale").stdout
+
+
+def test_a_cluster_is_copied_while_its_store_is_down(tmp_path: Path) -> None:
+    with deployed(tmp_path / "cluster", nodes=1) as cluster, cluster.client() as client:
+        client.create_snapshot()
+        (cluster.data_dir / "store").rename(tmp_path / "unmounted")
+        client.put("planet", "earth")
+
+        copied = cluster.run("backup", "create", tmp_path / "copy")
+
+        assert (copied.returncode, "instead of the store" in copied.stderr) == (0, True)
+        assert "earth" in cluster.run("backup", "export", "planet", "--from", tmp_path / "copy").stdout

@@ -10,7 +10,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from cluster.backups.freshness import choose_node
+from cluster.backups.freshness import ChosenNode, choose_node
 from cluster.commands.backups import maintenance, status
 from cluster.commands.backups.past import changes, diff, export
 from cluster.commands.backups.restore import restore
@@ -21,7 +21,7 @@ from cluster.commands.backups.store_options import store_option
 from cluster.commands.connection import client_settings, with_client
 from cluster.commands.group import Group
 from cluster.commands.progress import showing_progress
-from raftkv.client import BadRequest, SyncClient
+from raftkv.client import BadRequest, SyncClient, Unavailable
 from raftkv.snapshot.codec import cluster_of
 
 
@@ -101,19 +101,27 @@ def _create_copy(client: SyncClient, node: Mapping[str, Any], url: str | None, d
     def connect(*endpoints: str) -> SyncClient:
         return SyncClient(tuple(dict.fromkeys(endpoints)), timeout_s=timeout_s, **client_settings())
 
-    chosen, staleness = choose_node(client, node)
-    has_store, name = bool(node.get("archive")), None
-    if staleness or not has_store:
+    def copy_from_disk(chosen: ChosenNode) -> bool:
         try:
-            name = _take_snapshot(client, chosen, local=has_store)
-        except BadRequest as error:  # A node before 0.6.0 can only wait for a leader.
+            name = _take_snapshot(client, chosen.url, local=has_store)
+        except BadRequest as error:  # A node before 0.6.0 needs both its store and a leader.
             click.echo(f"raftkv: warning: {error}", err=True)
-    if name is not None:
-        with connect(chosen) as only, opened_source(None, "", only, local=has_store) as snapshots:
-            copy_snapshot(snapshots, name, directory, staleness)
+            return False
+        with connect(chosen.url) as only, opened_source(None, "", only, local=has_store) as snapshots:
+            copy_snapshot(snapshots, name, directory, chosen.warning)
+        return True
+
+    chosen, has_store = choose_node(client, node), bool(node.get("archive"))
+    if (chosen.warning or not has_store) and copy_from_disk(chosen):
         return
-    with connect(chosen, *client.endpoints) as current:
-        name = _take_snapshot(current)
+    with connect(chosen.url, *client.endpoints) as current:
+        try:
+            name = _take_snapshot(current)
+        except Unavailable as error:
+            click.echo(f"raftkv: warning: trying a node's disk instead of the store: {error}", err=True)
+            if copy_from_disk(choose_node(client, client.status())):  # The quorum may be lost by now.
+                return
+            raise
         with opened_source(url, cluster_of(name), current) as snapshots:
             copy_snapshot(snapshots, name, directory, staleness="")
 
