@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftkv.backup.buckets.timeouts import is_refusal
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
 from raftkv.backup.layout.damage import NO_END, UNCHECKED, Damage, Extent
 from raftkv.backup.layout.snapshots import PublishedSnapshots, read_object_table
@@ -26,7 +27,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import report_suspects
 from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.backup.restore.replay import Progress, Reporter
-from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import ObjectTable
@@ -101,7 +102,7 @@ class Check:
         finally:
             for cluster, index in sorted(suspects):
                 with _if_possible():
-                    StoredBackups(self.store, cluster).verify_state(index)
+                    StoredBackups(self.store.for_findings(), cluster).verify_state(index)
 
     def values(self, cluster: str, machine: Machine) -> str:
         """Reads the values of a state. Returns why it is not sound, or ""."""
@@ -133,7 +134,7 @@ class Check:
     def record_snapshot(self, cluster: str, name: str) -> None:
         """Finds out which of its chunks are damaged, if any, because other snapshots may share them."""
         with _if_possible():
-            self._snapshots(cluster).verify(name)
+            PublishedSnapshots(self.store.for_findings(), cluster).verify(name)
 
     def record_values(self, cluster: str, machine: Machine, lost: Lost, read: Collection[int]) -> None:
         """Records that of the objects which were `read` for this state, just the `lost` ones have failed."""
@@ -145,8 +146,7 @@ class Check:
             if not (lost or catalogue.damaged_values) or not catalogue.has_state(Extent(index, index)):
                 return
             used = {number for number, _, _ in chain.from_iterable(referring(machine, {*read, *lost}))}
-            # During a change of the backup key, the nodes may have one that this process lacks.
-            proven = {number: error for number, error in lost.items() if error.reason != "other_key"}
+            proven = {number: error for number, error in lost.items() if _is_proven(error)}
             found = list(self._damage_of(catalogue, machine, proven, used))
             unused = {each.number for each in catalogue.damaged_values} - live_objects(machine).keys()
             decide = partial(
@@ -175,6 +175,11 @@ class Check:
 
     def _snapshots(self, cluster: str) -> PublishedSnapshots:
         return PublishedSnapshots(self.store.with_object_errors(), cluster)
+
+
+def _is_proven(error: ValueLost) -> bool:
+    """The nodes may have a permission that this process lacks, or a backup key while that is changed."""
+    return error.reason != "other_key" and not is_refusal(error.__cause__)
 
 
 def _if_possible() -> AbstractContextManager[None]:

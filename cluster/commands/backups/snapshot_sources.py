@@ -13,7 +13,14 @@ import click
 from cluster.backups.freshness import NODE_S, describe_staleness
 from cluster.backups.node_snapshots import NodeReader
 from cluster.backups.progress import ProgressBar
-from cluster.commands.backups.store_options import backup_key_option, cluster_option, opened_store, store_of
+from cluster.backups.restore import open_store
+from cluster.commands.backups.store_options import (
+    backup_key_option,
+    backup_keys,
+    cluster_option,
+    opened_store,
+    store_of,
+)
 from cluster.commands.connection import with_client
 from cluster.commands.output import escaped
 from cluster.commands.progress import showing_progress
@@ -27,7 +34,8 @@ from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import Download, records_of, staleness_of
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.client.encoding import key_text
-from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.levels import WITH_VERIFIED_VALUES
 from raftkv.replicas.check import Check
 from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
@@ -147,13 +155,34 @@ class _NodeSnapshots:
         while len(intact) > keep:
             try:
                 self._verify(intact[keep - 1], self._client.node)
+                self._verify_for_older_node(intact[keep - 1])
                 return intact[keep:]
-            except ClientError as error:
-                if error.problem.code != "snapshot_failed":
+            except (ClientError, SnapshotDamaged) as error:
+                if isinstance(error, ClientError) and error.problem.code != "snapshot_failed":
                     raise
                 click.echo(f"not counted: {error}", err=True)
                 del intact[keep - 1]
         return []
+
+    def _verify_for_older_node(self, name: str) -> None:
+        """Reads the values that a node before 0.6.0 skips. Raises SnapshotDamaged. It only warns if this
+        machine can't read the store, because a prune through a node has never needed that."""
+        if not cluster_of(name):
+            return
+        node = self._client.status(self._client.node)
+        if not (node.get("values") and node.get("archive")) or node["protocol_level"] >= WITH_VERIFIED_VALUES:
+            return
+        try:
+            with open_store(node["archive"]["store"], backup_keys()) as store, ProgressBar(click.echo) as bar:
+                Check(store, progress=bar.show).snapshot(choose_cluster(store, cluster_of(name)), name)
+        except SnapshotDamaged:
+            raise
+        except RaftkvError as error:
+            click.echo(
+                f"raftkv: warning: nodes before 0.6.0 don't check the values of {name}, and this command "
+                f"could not: {error}",
+                err=True,
+            )
 
 
 class _StoreSnapshots:

@@ -244,5 +244,21 @@ class BlockedRegisters(ObjectErrors):
             return Register(version="", data=b"")
 
 
+class ExceptRefusals(ObjectErrors):
+    """Wraps an `ObjectErrors`, and raises StoreUnavailable for an object that this user may not read."""
+
+    def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
+        try:
+            return self._bucket.read(name, offset, size)
+        except ObjectUnreadable as error:
+            if is_refusal(error):
+                raise StoreUnavailable(str(error), reason=error.reason) from error
+            raise
+
+
+def is_refusal(error: BaseException | None) -> bool:
+    return isinstance(error, ObjectUnreadable) and error.reason == "refused"
+
+
 def describe_blocked(name: str, url: str) -> str:
     return f"requests for {name} get no response, while {url} serves other objects"

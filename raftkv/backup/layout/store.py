@@ -32,7 +32,7 @@ from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, is_full
 from raftkv.backup.buckets.encrypted import EncryptedBucket
-from raftkv.backup.buckets.timeouts import BlockedRegisters, ObjectErrors
+from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptRefusals, ObjectErrors
 from raftkv.backup.layout.catalogue import Catalogue, decode
 from raftkv.backup.layout.damage import UNCHECKED
 from raftkv.backup.layout.documents import Loaded, checked, encode
@@ -97,6 +97,11 @@ class BackupStore:
     def with_object_errors(self) -> BackupStore:
         """Returns this store for a reader that goes on without an unreadable object. See `ObjectErrors`."""
         return BackupStore(self.guarded, self._clock, self._unrecorded)
+
+    def for_findings(self) -> BackupStore:
+        """Like `with_object_errors`, for a command that records damage. Its lack of a permission is none,
+        because the nodes may run as another user."""
+        return BackupStore(ExceptRefusals(self.guarded, self._clock), self._clock, self._unrecorded)
 
     def for_restore(self) -> BackupStore:
         """Like `with_object_errors`, but a register that blocks counts as damaged too. Use it only to
