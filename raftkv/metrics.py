@@ -87,11 +87,12 @@ Derive = Callable[[Mapping[str, list[Metric]]], Iterable[Metric]]  # derives met
 class RequestTimes:
     """The latency histogram and status counts of one route and method."""
 
-    __slots__ = ("buckets", "lines", "seconds", "statuses")
+    __slots__ = ("buckets", "failures", "lines", "seconds", "statuses")
 
     def __init__(self) -> None:
         self.buckets = [0] * (len(BUCKETS) + 1)
         self.seconds = 0.0
+        self.failures = Histogram(BUCKETS)  # those of the requests that the cluster could not serve
         self.lines = 0  # of batches, counted as they start, because one request may last for hours
         self.statuses: defaultdict[int, int] = defaultdict(int)
 
@@ -99,6 +100,8 @@ class RequestTimes:
         self.statuses[status] += 1
         self.seconds += seconds
         self.buckets[bisect_left(BUCKETS, seconds)] += 1
+        if status >= 429 and (status == 429 or status >= 500):  # A success takes one comparison.
+            self.failures.add(seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,18 +209,28 @@ class Metrics:
         times = HistogramMetricFamily(
             "raftkv_key_request_seconds", "Latency of reads and writes of keys.", labels=["kind"]
         )
+        failures = HistogramMetricFamily(
+            "raftkv_key_failure_seconds",
+            "The part of raftkv_key_request_seconds that ended in 429 or 5xx.",
+            labels=["kind"],
+        )
         for kind, pattern in _KEY_ROUTES.items():
             total = RequestTimes()
+            failed = total.failures
             count = 0
             for (route, method), each in self.requests.items():
                 if pattern.fullmatch(f"{method} {route}"):
                     count += each.lines if route == "/v1/batch" else sum(each.buckets)
                     total.seconds += each.seconds
                     total.buckets = [a + b for a, b in zip(total.buckets, each.buckets, strict=True)]
+                    failed.sum += each.failures.sum
+                    failed.counts = [a + b for a, b in zip(failed.counts, each.failures.counts, strict=True)]
             counts.add_metric([kind], count)
+            failures.add_metric([kind], cumulated(BUCKETS, failed.counts), failed.sum)
             times.add_metric([kind], cumulated(BUCKETS, total.buckets), total.seconds)
         yield counts
         yield times
+        yield failures
 
 
 def _family(samples: Mapping[tuple[str, ...], Sample]) -> Metric:
