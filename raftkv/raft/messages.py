@@ -225,6 +225,9 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
     majority_ms: float | None = None  # see `preference.Distance`
     is_distant: bool = False
     lags: dict[str, Number] = {}  # from a leader: how many entries each member lacks
+    backup_lag_s: float | None = None
+    mirror_lag_s: float | None = None
+    drilled_at: float | None = None
 
 
 class Marks(_Message, frozen=True, tag="mk"):

@@ -115,6 +115,9 @@ class NodeServer:
         self._capacity: CapacityCheck | None = None
         self._api: ApiServer | None = None
         self._alarms: tuple[tuple[str, str], ...] = ()  # `_share_alarms` updates these two.
+        self._backup_lag_s: float | None = None
+        self._mirror_lag_s: float | None = None
+        self._drilled_at: float | None = None
         self._shared_settings: dict[str, str] = {}
         self._ending = asyncio.Event()  # set by `stop`, and by a fatal error
         self._failure: Fatal | None = None  # the first fatal error, which `run` raises
@@ -193,6 +196,10 @@ class NodeServer:
             (each.name, each.detail) for each in alarms(service, status, self.security, audit)
         )
         self._shared_settings = settings_of(status, self.security)
+        shipped, mirror, drill = status.log_archive, status.mirror, status.drill
+        self._backup_lag_s = None if shipped is None or shipped.state == "standby" else shipped.lag_s
+        self._mirror_lag_s = None if mirror is None else mirror.lag_s
+        self._drilled_at = None if drill is None else drill.succeeded_at or None
         return SHARE_ALARMS_S
 
     def _surroundings(self) -> Condition:
@@ -204,6 +211,9 @@ class NodeServer:
             data_bytes_max=self._capacity.data_bytes_max,
             idempotency_bytes_max=limits.idempotency_bytes_max if limits.memory_bytes_max else None,
             history_bytes_max=self._history_bytes_max,
+            backup_lag_s=self._backup_lag_s,
+            mirror_lag_s=self._mirror_lag_s,
+            drilled_at=self._drilled_at,
             alarms=self._alarms,
             settings=self._shared_settings,
         )

@@ -65,6 +65,9 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     not_ready: str = ""
     alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
     settings: dict[str, str] = {}
+    backup_lag_s: float | None = None
+    mirror_lag_s: float | None = None
+    drilled_at: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,6 +150,9 @@ class FitnessMonitor:
             majority_ms=self._distance.majority_ms,
             is_distant=core.members.is_voter and self._distance.exceeds(others_ms),
             lags={name: core.last_index - index for name, index in matches.items()},
+            backup_lag_s=self._condition.backup_lag_s,
+            mirror_lag_s=self._condition.mirror_lag_s,
+            drilled_at=self._condition.drilled_at,
         )
 
     def _own_report(self) -> FitnessReport:
@@ -283,6 +286,9 @@ class FitnessMonitor:
             is_distant=is_distant,
             round_trips_ms=report.round_trips_ms,
             lag=None if leader is None else self._last_report(leader).lags.get(name),
+            backup_lag_s=report.backup_lag_s,
+            mirror_lag_s=report.mirror_lag_s,
+            drilled_at=report.drilled_at,
         )
 
     def _last_report(self, peer: str) -> FitnessReport:

@@ -74,6 +74,12 @@ class MemberRecord:
     """Its round trip to each member that it is connected to."""
     lag: int | None = None
     """The number of entries that it lacked at the leader's last report, or None if unknown."""
+    backup_lag_s: float | None = None
+    """If it sends the log to the store, its `log_archive.lag_s`."""
+    mirror_lag_s: float | None = None
+    """If it updates the mirror, its `mirror.lag_s`."""
+    drilled_at: float | None = None
+    """The Unix time of its last successful restore drill, or None if there was none since it started."""
 
     @property
     def has_reported(self) -> bool:

@@ -71,6 +71,9 @@ class Backups(TypedDict):
 
     cluster: ClusterId
     restorable: Annotated[list[BackupSpan], doc("Oldest first. Between two spans is a gap.")]
+    restorable_until: Annotated[
+        Time | None, doc("The latest restorable time. In an idle cluster, it is after the last span's end.")
+    ]
     snapshots: Count
     snapshot_bytes: Count
     bytes_of: Annotated[dict[str, int], doc("What each snapshot has added to the store, by its id.", {})]
@@ -129,9 +132,11 @@ def inspect_snapshot(manifest: Manifest) -> SnapshotDetails:
 def describe_backups(timeline: Timeline) -> Backups:
     """Blocks, because it reads the heads of the newest ranges."""
     catalogue, snapshots = timeline.catalogue, timeline.catalogue.snapshots
+    until_ms = timeline.last_time_ms if timeline.offered else 0
     return {
         "cluster": timeline.cluster,
         "restorable": [{"from": _moment(span.begin), "to": _moment(span.end)} for span in timeline.offered],
+        "restorable_until": text_of(until_ms) if until_ms else None,
         "snapshots": len(snapshots),
         "snapshot_bytes": sum(each.sent_bytes for each in snapshots),
         "bytes_of": {each.snapshot: each.sent_bytes for each in snapshots},
