@@ -35,6 +35,9 @@ POLICY = "; ".join(
         "frame-ancestors 'none'",
     )
 )
+REFERENCE_POLICY = (
+    "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
+)
 
 
 async def console(request: Request) -> Response:
@@ -42,7 +45,20 @@ async def console(request: Request) -> Response:
 
 
 async def console_file(request: Request) -> Response:
-    return await _respond(request, path_parameter(request, "name"))
+    name = path_parameter(request, "name")
+    return await (reference(request) if name == "reference" else _respond(request, name))
+
+
+async def reference(request: Request) -> Response:
+    """Serves the page of `/docs`. That route needs a token, which a link can't carry, so the page is also one
+    of the console's files. It is empty until it has read `/openapi.json` with the console's token."""
+    headers = (("Content-Security-Policy", REFERENCE_POLICY), ("X-Frame-Options", "DENY"))
+    return Response(200, _reference_page(), TYPES["html"], headers)
+
+
+@cache
+def _reference_page() -> bytes:
+    return resources.files("raftkv.rest").joinpath("static/docs.html").read_bytes()
 
 
 async def _respond(request: Request, name: str) -> Response:

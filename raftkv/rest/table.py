@@ -80,7 +80,7 @@ def handlers(
         "get_operation": operations.get_operation,
         "metrics": node_handlers.metrics,
         "openapi": node_handlers.openapi,
-        "docs": node_handlers.docs,
+        "docs": console.reference,
         "console": console.console,
         "console_file": console.console_file,
     }

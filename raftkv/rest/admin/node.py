@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
-from importlib import resources
 from importlib.metadata import PackageNotFoundError, version
 from typing import cast
 
@@ -98,7 +97,6 @@ class NodeHandlers:
         self._metrics = metrics
         self._security = security
         self._document: bytes | None = None  # built on first use
-        self._page = resources.files("raftkv.rest").joinpath("static/docs.html").read_bytes()
 
     async def status(self, request: Request) -> Response:
         service = request.service
@@ -146,9 +144,3 @@ class NodeHandlers:
             tokens = self._security.auth == "tokens"
             self._document = await asyncio.to_thread(_api_description, tokens)  # don't block the event loop
         return Response(200, self._document)
-
-    async def docs(self, request: Request) -> Response:
-        policy = (
-            "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
-        )
-        return Response(200, self._page, "text/html; charset=utf-8", (("Content-Security-Policy", policy),))
