@@ -10,6 +10,8 @@ const WATCH_TIMEOUT_MS = 25_000; // A watch sends progress every 10 s.
 const END_LINE_BYTES_MAX = 1024;
 const SEARCHED_BYTES = 4 << 20;
 const LIMITED_BY = { limit: 'list_items_max', timeout: 'timeout_seconds_max' };
+const MAY_BE_STALE = /^\/v1\/(kv|history|watch|usage|locks)$/;
+const NEEDS_LEADER = /^\/v1\/(leases.*|tokens|roles|quotas)$/;
 
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
@@ -28,15 +30,42 @@ export class Problem extends Error {
   }
 }
 
+let leaderless = false;
+
+/** While the node can't serve linearizable reads, its own copy is read. Reads that need a leader then fail at once,
+ * because waiting for one would occupy the browser's few connections. */
+export function setLeaderless(value) {
+  leaderless = value;
+}
+
+const consistencyOf = (path) => (leaderless && MAY_BE_STALE.test(path) ? 'stale' : null);
+
 /** Reads JSON. Parameters that are null are left out. `limit` and `timeout` are lowered to what the node allows, so a
  * caller that needs all of its `limit` follows the cursor. */
 export async function read(path, query = {}, signal = null) {
-  const fitted = { ...query };
+  if (leaderless && NEEDS_LEADER.test(path))
+    throw new Problem(503, { detail: 'this node is not in step with a leader' });
+  const fitted = { ...query, consistency: consistencyOf(path) };
   for (const [name, limit] of Object.entries(LIMITED_BY)) {
     if (query[name] != null) fitted[name] = Math.min(query[name], (await readLimits())[limit]);
   }
   const response = await send('GET', path, fitted, { signal: withTimeout(READ_MS, signal) });
-  return parsed(await response.text());
+  const text = await response.text().catch((error) => {
+    throw signal?.aborted ? error : new Problem(0, { detail: 'the response was cut off', code: 'unreachable' });
+  });
+  return parsed(text);
+}
+
+/** Follows the cursor until it has `limit` entries of the list `name`. Returns them, and whether there are `more`. */
+export async function readPages(path, name, query, limit, signal) {
+  const entries = [];
+  let cursor = null;
+  do {
+    const page = await read(path, { ...query, limit: limit - entries.length, cursor }, signal);
+    entries.push(...page[name]);
+    cursor = page.next_cursor;
+  } while (cursor && entries.length < limit);
+  return { entries, more: Boolean(cursor) };
 }
 
 let knownLimits = null; // A failed request resets it, because the node may have restarted with other limits.
@@ -75,9 +104,9 @@ export async function write(method, path, query = {}, { body, type } = {}) {
 }
 
 /** Sends JSON without retrying, for the requests that take no idempotency key. */
-export async function writeOnce(method, path, document) {
+export async function writeJson(method, path, query, document) {
   const options = { body: JSON.stringify(document), headers: { 'Content-Type': 'application/json' } };
-  return (await send(method, path, {}, { ...options, signal: withTimeout(WRITE_MS) })).json();
+  return (await send(method, path, query, { ...options, signal: withTimeout(WRITE_MS) })).json();
 }
 
 /** Returns the export of a prefix as a `blob` of NDJSON, and its number of `keys`. */
@@ -123,9 +152,9 @@ export function transfer(method, query, { file = null, headers = {}, progress, s
 }
 
 /** Loads a range and then watches it, until the signal aborts. `load` returns the revision that it has loaded, and is
- * called again if the history since then is compacted. `onChange` gets each later revision. `onError` gets the errors
- * that leave nothing to show. */
-export async function follow(range, signal, { load, onChange, onError }) {
+ * called again if the history since then is compacted. `onChange` gets each later revision. `note` is an element, which
+ * says why the range is not being followed. */
+export async function follow(range, signal, { load, onChange, note }) {
   let position = null;
   while (!signal.aborted) {
     await untilVisible(signal);
@@ -135,13 +164,14 @@ export async function follow(range, signal, { load, onChange, onError }) {
     signal.addEventListener('abort', () => connection.abort(), { signal: connection.signal });
     try {
       position ??= await load();
-      for await (const message of messages({ ...range, after: position }, connection)) {
+      for await (const message of messages({ ...range, after: position }, connection, () => note.replaceChildren())) {
         if (message.changes) onChange(message);
         position = message.revision;
       }
     } catch (problem) {
       if (problem.code === 'compacted') position = null;
-      else if (position === null || problem.status === 403) onError(problem);
+      else if (problem instanceof Problem && !signal.aborted)
+        note.textContent = `${position === null ? "This can't be read now" : 'Newer changes may be missing'}: ${problem.message}.`;
       if (problem.status === 403) return;
     } finally {
       connection.abort();
@@ -151,9 +181,11 @@ export async function follow(range, signal, { load, onChange, onError }) {
 }
 
 /** Yields the messages of a watch. */
-async function* messages(query, connection) {
+async function* messages(range, connection, onOpen) {
+  const query = { ...range, consistency: consistencyOf('/v1/watch') };
   const headers = { Accept: 'application/x-ndjson' };
   const response = await send('GET', '/v1/watch', query, { headers, signal: connection.signal });
+  onOpen();
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
   for (;;) {
@@ -170,8 +202,10 @@ async function* messages(query, connection) {
   }
 }
 
-function urlOf(path, query) {
-  const parameters = Object.entries(query).filter(([, value]) => value != null).map(([name, value]) => parameter(name, value));
+export function urlOf(path, query) {
+  const parameters = Object.entries(query)
+    .filter(([, value]) => value != null)
+    .map(([name, value]) => parameter(name, value));
   return parameters.length ? `${path}?${new URLSearchParams(parameters)}` : path;
 }
 

@@ -16,8 +16,8 @@ const PREVIEW_LENGTH = 120;
 class ChangeList extends Part {
   begin() {
     this.list = make('ol');
-    this.emptyNote = make('p', { class: 'quiet' }, 'Loading…');
-    this.replaceChildren(this.list, this.emptyNote);
+    this.extent = make('p', { class: 'quiet loading' }, 'Loading…');
+    this.replaceChildren(this.list, this.extent);
   }
 
   /** Shows the latest changes of a range, and returns the revision at which they were read. */
@@ -25,16 +25,26 @@ class ChangeList extends Part {
     const page = await read('/v1/history', { ...range, previous: true, limit: INITIAL_ROWS });
     this.showsKeys = range.key == null;
     this.list.replaceChildren(...page.changes.map((change) => this.row(change, change.time)));
-    this.emptyNote.textContent = 'The history has no changes here.';
-    this.emptyNote.hidden = page.changes.length > 0;
+    this.extent.classList.remove('loading');
+    this.oldest = page.oldest_revision;
+    this.showExtent();
     return page.revision;
   }
 
   /** Adds the changes of one revision. */
   add(revision, changes) {
-    this.emptyNote.hidden = true;
     this.list.prepend(...changes.map((change) => this.row({ revision, ...change }, new Date())).reverse());
     while (this.list.childElementCount > ROWS_MAX) this.list.lastChild.remove();
+    this.showExtent();
+  }
+
+  showExtent() {
+    const rows = this.list.childElementCount;
+    const shown = rows
+      ? `The latest ${rows === 1 ? 'change' : `${rows} changes`}.`
+      : 'The history has no changes here.';
+    this.extent.textContent =
+      this.oldest > 1 ? `${shown} Those up to revision ${this.oldest} are no longer kept.` : shown;
   }
 
   row(change, time) {
@@ -93,7 +103,7 @@ class ChangesView extends Part {
       autocomplete: 'off',
       onchange: () => this.watch(),
     });
-    this.note = make('p', { class: 'note', role: 'status' });
+    this.note = make('p', { class: 'note freshness failed', role: 'status' });
     this.list = make('change-list');
     this.replaceChildren(
       make('div', { class: 'tools' }, make('label', {}, 'Keys that begin with', this.prefixField)),
@@ -109,11 +119,14 @@ class ChangesView extends Part {
     this.watching?.abort();
     this.watching = new AbortController();
     this.note.textContent = '';
+    const list = make('change-list'); // The rows of another prefix must not stay, or arrive late.
+    this.list.replaceWith(list);
+    this.list = list;
     const prefix = this.prefixField.value;
     follow({ prefix, previous: true }, this.watching.signal, {
-      load: () => this.list.load({ prefix }),
-      onChange: ({ revision, changes }) => this.list.add(revision, changes),
-      onError: (problem) => (this.note.textContent = problem.message),
+      load: () => list.load({ prefix }),
+      onChange: ({ revision, changes }) => list.add(revision, changes),
+      note: this.note,
     });
   }
 }

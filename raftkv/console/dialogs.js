@@ -20,7 +20,11 @@ export function choose(title, content, buttons, close = 'Cancel') {
         'footer',
         {},
         buttons.map(([name, label, kind], at) =>
-          make('button', { value: name, class: kind, formnovalidate: at > 0, autofocus: at === 0 && !focusElsewhere }, label),
+          make(
+            'button',
+            { value: name, class: kind, formnovalidate: at > 0, autofocus: at === 0 && !focusElsewhere },
+            label,
+          ),
         ),
         make('button', { value: '', formnovalidate: true, autofocus: destructive }, close),
       ),
@@ -29,6 +33,21 @@ export function choose(title, content, buttons, close = 'Cancel') {
   document.body.append(dialog);
   dialog.showModal();
   return promise.finally(() => dialog.remove());
+}
+
+/** Shows a form until `send` succeeds with the name of the pressed button, and returns its result. Returns null if the
+ * user cancels. The fields keep their content, so that a rejected request can be corrected. */
+export async function submit(title, fields, buttons, send) {
+  const note = make('p', { class: 'note bad', role: 'alert' });
+  const content = make('div', { class: 'fields' }, fields, note);
+  for (let choice; (choice = await choose(title, content, buttons));) {
+    try {
+      return await send(choice);
+    } catch (problem) {
+      note.textContent = `${problem.message}.${problem.outcome === 'unknown' ? ' It may have happened: check the list.' : ''}`;
+    }
+  }
+  return null;
 }
 
 function withResolvers() {

@@ -1,5 +1,7 @@
 // Helpers that create elements and tables.
 
+const NEARLY_FULL = 0.8; // as in the alert on quotas
+
 /** Creates an element. Strings become text nodes, so keys and values never turn into markup. An attribute that is a
  * function is an event listener, as in {onclick: save}. One that is false or null is omitted. */
 export function make(name, attributes = {}, ...children) {
@@ -18,6 +20,37 @@ function populate(element, attributes, children) {
   }
   element.append(...children.flat().filter((child) => child !== false && child != null));
   return element;
+}
+
+export const button = (label, onclick, attributes = {}) =>
+  make('button', { type: 'button', onclick, ...attributes }, label);
+
+/** Creates a section whose heading has `actions` beside it. */
+export const section = (title, actions, ...content) =>
+  make('section', {}, make('div', { class: 'tools heading' }, make('h2', {}, title), actions), content);
+
+/** Returns the children of a <dl> for rows of [term, ...description]. */
+export const facts = (rows) =>
+  rows.map(([term, ...text]) => make('div', {}, make('dt', {}, term), make('dd', {}, text)));
+
+/** Creates a bar that shows how much of a limit is used. It changes its colour near the limit if it `warns`. */
+export function bar(used, limit, label, warns = true) {
+  const share = used >= limit ? 1 : used / limit;
+  const kind = !warns || share < NEARLY_FULL ? 'first' : share < 1 ? 'tight' : 'bad';
+  const filled = make('span');
+  filled.style.width = `${100 * share}%`;
+  return make(
+    'span',
+    { class: `bar ${kind}`, role: 'meter', 'aria-label': label, 'aria-valuenow': Math.floor(100 * share) },
+    filled,
+  );
+}
+
+/** Replaces an element's children only if they differ, so that a selection and the focus survive a refresh. */
+export function update(element, children) {
+  const now = element.childNodes;
+  if (now.length !== children.length || children.some((child, at) => !child.isEqualNode(now[at])))
+    element.replaceChildren(...children);
 }
 
 /** A custom element. `begin` is called when it joins the page, with a signal that aborts when it leaves. */

@@ -1,19 +1,19 @@
 // A folder as a table of its keys and subfolders, with buttons to export and delete it.
 
-import { exportKeys, pause, read, readKeys, write } from './api.js';
+import { exportKeys, read, write } from './api.js';
 import { choose } from './dialogs.js';
 import { Part, fill, make, table } from './elements.js';
 import { download } from './files.js';
 import { addressOf, folderAddress, visibleKey } from './names.js';
-import { whenChanged } from './pulse.js';
+import { Feed, restAfterScan } from './pulse.js';
 import { may } from './session.js';
-import { count, counted, bytes as size } from './units.js';
+import { counted, bytes as size } from './units.js';
 import { bytesOf, textOf, visible } from './values.js';
 
 const PAGE = 100;
-const COUNTED_KEYS_MAX = 20_000;
+const COUNTED_FOLDERS_MAX = 1000; // the largest ones
 const PREVIEW_LENGTH = 120;
-const IDLE_FACTOR = 10; // Refreshing a large folder takes at most a tenth of the time.
+const BYTES_PER_REST_MS = 200; // A folder of large values is refreshed less often.
 
 /** Set `path` before adding it to the page. */
 class FolderPage extends Part {
@@ -32,7 +32,7 @@ class FolderPage extends Part {
       return make('button', { type: 'button', class: kind, onclick }, label);
     };
     const deletable = this.path !== '' && may('write', this.path);
-    this.facts.textContent = 'Loading…';
+    this.facts.append(make('span', { class: 'loading' }, 'Loading…'));
     this.table = table('Contents', ['Name', 'Value', 'Size', 'Revision']);
     this.more = button('Show more', this.showMore);
     this.body = make(
@@ -47,33 +47,30 @@ class FolderPage extends Part {
       this.table,
       make('div', {}, this.more),
     );
-    this.append(this.body);
-    whenChanged(signal, async () => {
-      const began = performance.now();
-      await this.load();
-      await pause((performance.now() - began) * IDLE_FACTOR);
-    });
+    this.feed = new Feed('This folder', signal, () => this.load(), { onChange: true });
+    this.append(this.feed.note, this.body);
   }
 
   async load() {
-    const attempt = (this.attempt = {});
-    try {
-      const [listing, counts] = await Promise.all([this.list(), this.count()]);
-      if (attempt !== this.attempt) return; // A newer load has begun.
-      const folders = listing.prefixes.map((prefix) => this.folderRow(prefix, counts));
+    // Counting visits every key, so the rows don't wait for it.
+    const listing = await this.list();
+    const show = () => {
+      const folders = listing.prefixes.map((prefix) => this.folderRow(prefix));
       fill(this.table, [...folders, ...listing.items.map((item) => this.keyRow(item))]);
-      this.facts.textContent = counts.total ? total(counts) : 'There are no keys here.';
-      this.body.hidden = counts.total === 0;
-      this.more.hidden = !listing.cursor;
-    } catch (problem) {
-      this.facts.textContent = `This folder can't be read now: ${problem.message}.`;
-      throw problem;
-    }
+    };
+    show();
+    this.body.hidden = listing.prefixes.length + listing.items.length === 0;
+    this.more.hidden = !listing.cursor;
+    this.usage = await this.count();
+    show();
+    this.facts.textContent = this.usage.keys ? counted(this.usage.keys, 'key') : 'There are no keys here.';
+    const listedBytes = listing.items.reduce((sum, item) => sum + (item.value ?? item.base64 ?? '').length, 0);
+    return restAfterScan(this.usage.keys) + listedBytes / BYTES_PER_REST_MS;
   }
 
   async list() {
     const listing = { items: [], prefixes: [], cursor: null };
-    for (let left = this.limit; left > 0; ) {
+    for (let left = this.limit; left > 0;) {
       const query = { prefix: this.path, delimiter: '/', limit: left, cursor: listing.cursor };
       const page = await read('/v1/kv', query, this.ending.signal);
       listing.items.push(...page.items);
@@ -84,26 +81,14 @@ class FolderPage extends Part {
     return listing;
   }
 
-  /** Counts the keys, also for each subfolder. If it stops early, `partial` is the subfolder where it did. */
-  async count() {
-    const counts = { total: 0, folders: new Map(), more: false, partial: null };
-    let cursor = null;
-    while (counts.total < COUNTED_KEYS_MAX) {
-      const page = await readKeys({ prefix: this.path, limit: COUNTED_KEYS_MAX - counts.total, cursor }, this.ending.signal);
-      for (const key of page.keys) {
-        counts.partial = key.slice(0, key.indexOf('/', this.path.length) + 1);
-        counts.folders.set(counts.partial, (counts.folders.get(counts.partial) ?? 0) + 1);
-      }
-      counts.total += page.keys.length;
-      cursor = page.next_cursor;
-      if (!cursor) return { ...counts, partial: null };
-    }
-    return { ...counts, more: true };
+  count() {
+    return read('/v1/usage', { prefix: this.path, limit: COUNTED_FOLDERS_MAX }, this.ending.signal);
   }
 
-  folderRow(prefix, { folders, partial }) {
-    const keys = folders.has(prefix) ? total({ total: folders.get(prefix), more: prefix === partial }) : '';
-    return [prefix, this.link(folderAddress(prefix), prefix), make('span', { class: 'quiet' }, keys), '', ''];
+  folderRow(prefix) {
+    const usage = this.usage?.folders.find((folder) => folder.prefix === prefix);
+    const keys = make('span', { class: 'quiet' }, usage && counted(usage.keys, 'key'));
+    return [prefix, this.link(folderAddress(prefix), prefix), keys, usage ? size(usage.bytes) : '', ''];
   }
 
   keyRow(item) {
@@ -122,7 +107,7 @@ class FolderPage extends Part {
 
   showMore() {
     this.limit += PAGE;
-    return this.load();
+    return this.feed.refresh();
   }
 
   async export() {
@@ -133,11 +118,15 @@ class FolderPage extends Part {
   }
 
   async delete() {
-    const warning = make('p', {}, `This deletes ${total(await this.count())}, including those in subfolders.`);
+    const warning = make(
+      'p',
+      {},
+      `This deletes ${counted((await this.count()).keys, 'key')}, including those in subfolders.`,
+    );
     if (!(await choose(`Delete ${visibleKey(this.path)}?`, warning, [['delete', 'Delete', 'danger']]))) return;
     let deleted = 0;
     try {
-      for (let more = true; more; ) {
+      for (let more = true; more;) {
         const result = await write('DELETE', '/v1/kv', { prefix: this.path });
         deleted += result.deleted;
         more = result.more;
@@ -146,7 +135,7 @@ class FolderPage extends Part {
       throw new Error(`Stopped after deleting ${counted(deleted, 'key')}: ${problem.message}.`);
     }
     this.say(`Deleted ${counted(deleted, 'key')}.`, 'good');
-    await this.load();
+    await this.feed.refresh();
   }
 
   say(text, kind = '') {
@@ -154,8 +143,6 @@ class FolderPage extends Part {
     this.note.textContent = text;
   }
 }
-
-const total = (counts) => (counts.more ? `at least ${count(counts.total)} keys` : counted(counts.total, 'key'));
 
 /** The heading of a key or a folder, with a link to each folder above it. */
 export function pathHeading(path) {

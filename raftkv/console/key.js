@@ -1,9 +1,10 @@
 // The page of one key: its value and history. Saving never overwrites another client's change unasked.
 
 import { Problem, follow, read, readKeys, readLimits, transfer, write } from './api.js';
+import { showCurl } from './commands.js';
 import { choose } from './dialogs.js';
 import { sideBySide, differenceOf } from './difference.js';
-import { Part, make } from './elements.js';
+import { Part, button, make } from './elements.js';
 import { chooseFile, download, imageUrl } from './files.js';
 import { pathHeading } from './folder.js';
 import { folderAddress, parameter, visibleKey } from './names.js';
@@ -30,7 +31,10 @@ const valueOf = (item) => ({
 
 /** Unsaved edits by key, which are kept while other keys are open. */
 const drafts = new Map();
-addEventListener('beforeunload', (event) => (drafts.size || document.querySelector('progress')) && event.preventDefault());
+addEventListener(
+  'beforeunload',
+  (event) => (drafts.size || document.querySelector('progress')) && event.preventDefault(),
+);
 
 /** Set `key` before adding it to the page. */
 class KeyPage extends Part {
@@ -44,7 +48,7 @@ class KeyPage extends Part {
       this.say('This token may not read this key.');
       return;
     }
-    this.facts.textContent = 'Loading…';
+    this.facts.append(make('span', { class: 'loading' }, 'Loading…'));
     this.writable = may('write', this.key);
     this.editor = Object.assign(make('value-editor', { onedit: () => this.edited() }), { key: this.key });
     const press = (act) => () => act.call(this).catch((problem) => this.say(problem.message, 'bad'));
@@ -58,6 +62,7 @@ class KeyPage extends Part {
     this.downloadButton = make('button', { type: 'button', onclick: press(this.download) }, 'Download');
     this.ttlButton = make('button', { type: 'button', onclick: press(this.setTtl) }, 'Set TTL…');
     const uploadButton = make('button', { type: 'button', onclick: press(this.upload) }, 'Upload…');
+    const curlButton = button('Copy as curl…', () => showCurl(this.key, this.base, this.writable));
     this.changes = make('change-list', { onrestore: (event) => press(this.restore.bind(this, event.detail))() });
     this.changes.restores = this.writable;
     this.digest = make('code', { class: 'digest' });
@@ -66,8 +71,16 @@ class KeyPage extends Part {
       'div',
       { class: 'buttons' },
       this.writable
-        ? [this.saveButton, this.undoButton, uploadButton, this.downloadButton, this.ttlButton, this.deleteButton]
-        : this.downloadButton,
+        ? [
+            this.saveButton,
+            this.undoButton,
+            uploadButton,
+            this.downloadButton,
+            this.ttlButton,
+            curlButton,
+            this.deleteButton,
+          ]
+        : [this.downloadButton, curlButton],
     );
     this.form = make(
       'div',
@@ -79,12 +92,13 @@ class KeyPage extends Part {
       make('h3', {}, 'History'),
       this.changes,
     );
-    this.append(this.form);
+    const freshness = make('p', { class: 'freshness failed', role: 'status' });
+    this.append(freshness, this.form);
     pulse.addEventListener('poll', () => this.showExpiry(), { signal });
     follow({ key: this.key, previous: true }, signal, {
       load: () => this.load(),
       onChange: (message) => this.changed(message),
-      onError: (problem) => this.say(`This key can't be read now: ${problem.message}.`, 'bad'),
+      note: freshness,
     });
   }
 

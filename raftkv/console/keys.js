@@ -38,7 +38,6 @@ class KeysView extends Part {
   }
 
   search(text) {
-    if (text) import('./search.js');
     this.tree.hidden = text !== '';
     this.results.replaceChildren(...(text ? [make('key-search', { text })] : []));
   }
@@ -49,7 +48,6 @@ class KeysView extends Part {
     Object.assign(this, { name, folder });
     this.classList.toggle('chosen', name !== '');
     if (name || may('read', '')) {
-      import(folder ? './folder.js' : './key.js');
       this.detail.replaceChildren(
         folder ? Object.assign(make('folder-page'), { path: name }) : Object.assign(make('key-page'), { key: name }),
       );
@@ -64,7 +62,8 @@ class KeysView extends Part {
     const warning = make('p', { class: 'note tight', role: 'status' });
     const check = () => {
       const escaped = visibleKey(name.value);
-      warning.textContent = escaped === name.value ? '' : `This name has stray spaces or invisible characters: ${escaped}`;
+      warning.textContent =
+        escaped === name.value ? '' : `This name has stray spaces or invisible characters: ${escaped}`;
     };
     const name = make('input', {
       value: current.slice(0, current.lastIndexOf('/') + 1),

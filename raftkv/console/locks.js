@@ -1,94 +1,46 @@
 // The view of locks, elections and leases.
-//
-// The API has no list of locks. A lock's key is named after its lease, so the list of leases leads to the locks.
 
-import { read, write } from './api.js';
-import { choose } from './dialogs.js';
-import { Part, fill, make, table } from './elements.js';
+import { read, readPages, write } from './api.js';
+import { submit } from './dialogs.js';
+import { Part, button, fill, make, section, table } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
-import { pulse } from './pulse.js';
-import { may } from './session.js';
-import { counted, seconds } from './units.js';
+import { Feed, restAfterScan } from './pulse.js';
+import { may, readable } from './session.js';
+import { count, counted, seconds } from './units.js';
 import { visible } from './values.js';
 
-const PAGE = 50;
+const PAGE = 20;
 const KEYS_SHOWN = 3;
+const WAITERS_SHOWN = 5;
+const REST_MS_PER_ROW = 500; // Each row takes a request for its lease.
 
 class LocksView extends Part {
   begin(signal) {
-    this.limit = PAGE;
-    this.known = new Map(); // the leases of the last refresh, by id
-    this.note = make('p', { class: 'note', role: 'status' });
-    this.locks = table('Locks and elections', ['Name', 'Holder', 'Token', 'Lease ends in', 'Waiting']);
-    this.leases = table('Leases', ['Lease', 'Ends in', 'Keys', 'Action']);
-    this.more = make('button', { type: 'button', hidden: true, onclick: () => this.showMore() }, 'Show more leases');
-    this.replaceChildren(
-      this.note,
-      make('h2', {}, 'Locks and elections'),
-      this.locks,
-      make('h2', {}, 'Leases'),
-      make('p', { class: 'quiet' }, 'Keys are deleted when their lease expires or is revoked.'),
-      this.leases,
-      this.more,
+    const locks = ['Name', 'Holder', 'Token', 'Lease ends in', 'Waiting'];
+    this.lists = [
+      pagedList('Locks and elections', locks, signal, (limit) => this.readLocks(limit, signal)),
+      pagedList('Leases', ['Lease', 'Ends in', 'Keys', 'Action'], signal, (limit) => this.readLeases(limit, signal)),
+    ];
+    this.replaceChildren(...this.lists.map(({ element }) => element));
+  }
+
+  async readLocks(limit, signal) {
+    const pages = await Promise.all(
+      readable().map((prefix) => readPages('/v1/locks', 'locks', { prefix }, limit, signal)),
     );
-    pulse.addEventListener('poll', () => this.refresh(signal), { signal });
-    this.refresh(signal);
+    const locks = pages.flatMap(({ entries }) => entries);
+    // Only a leader knows when a lease ends, and the holder is worth showing without that.
+    const row = async (lock) => lockRow(lock, await readLease(lock.lease, signal).catch(() => null));
+    return {
+      rows: await Promise.all(locks.slice(0, limit).map(row)),
+      more: locks.length > limit || pages.some(({ more }) => more),
+    };
   }
 
-  showMore() {
-    this.limit += PAGE;
-    return this.refresh(this.ending.signal);
-  }
-
-  async refresh(signal) {
-    if (this.refreshing) return;
-    this.refreshing = true;
-    try {
-      const { leases, more } = await this.readLeases(signal);
-      const detailed = (await Promise.all(leases.map((lease) => this.withKeys(lease, signal)))).filter(Boolean);
-      this.known = new Map(detailed.map((lease) => [lease.id, lease]));
-      const names = [...new Set(detailed.flatMap(locksOf))].filter(fitsPath).sort();
-      const locks = await Promise.all(
-        names.map(async (name) => [name, await read(`/v1/locks/${encodeURIComponent(name)}`, {}, signal)]),
-      );
-      const remainingMs = new Map(detailed.map((lease) => [lease.id, lease.expires_in_ms]));
-      fill(
-        this.locks,
-        locks.filter(([, lock]) => lock.token !== null).map(([name, lock]) => lockRow(name, lock, remainingMs)),
-      );
-      fill(
-        this.leases,
-        detailed.map((lease) => this.leaseRow(lease)),
-      );
-      this.more.hidden = !more;
-      this.note.textContent = '';
-    } catch (problem) {
-      this.note.textContent = signal.aborted ? '' : `This list can't be read now: ${problem.message}`;
-    }
-    this.refreshing = false;
-  }
-
-  async readLeases(signal) {
-    const leases = [];
-    let cursor = null;
-    do {
-      const page = await read('/v1/leases', { limit: this.limit - leases.length, cursor }, signal);
-      leases.push(...page.leases);
-      cursor = page.next_cursor;
-    } while (cursor && leases.length < this.limit);
-    return { leases, more: Boolean(cursor) };
-  }
-
-  /** Adds the keys to a lease. Returns null if it has ended since it was listed. */
-  async withKeys(lease, signal) {
-    const known = this.known.get(lease.id);
-    if (known?.keys_total === lease.keys_total) return { ...lease, keys: known.keys };
-    try {
-      return { ...lease, keys: (await read(`/v1/leases/${lease.id}`, {}, signal)).keys };
-    } catch (problem) {
-      if (problem.code !== 'lease_not_found') throw problem;
-      return null;
-    }
+  async readLeases(limit, signal) {
+    const { entries, more } = await readPages('/v1/leases', 'leases', {}, limit, signal);
+    const leases = await Promise.all(entries.map(({ id }) => readLease(id, signal)));
+    return { rows: leases.filter(Boolean).map((lease) => this.leaseRow(lease)), more };
   }
 
   leaseRow(lease) {
@@ -109,35 +61,57 @@ class LocksView extends Part {
     ];
   }
 
-  async end(lease) {
-    const warning = `This deletes ${counted(lease.keys_total, 'key')}. Locks that are held with this lease are released.`;
-    if (!(await choose(`End lease ${lease.id}?`, make('p', {}, warning), [['end', 'End lease', 'danger']]))) return;
-    await write('DELETE', `/v1/leases/${lease.id}`);
-    await this.refresh(this.ending.signal);
+  async end({ id }) {
+    const lease = await readLease(id, this.ending.signal); // It may have gained keys since it was listed.
+    if (lease) {
+      const warning = `This deletes ${counted(lease.keys_total, 'key')}. Locks that are held with this lease are released.`;
+      await submit(`End lease ${id}?`, [make('p', {}, warning)], [['end', 'End lease', 'danger']], () =>
+        write('DELETE', `/v1/leases/${id}`),
+      );
+    }
+    for (const { feed } of this.lists) feed.refresh();
   }
 }
 
-/** Returns the names of the locks that a lease holds or waits for. */
-function locksOf(lease) {
-  const end = `/${lease.id}`;
-  return lease.keys
-    .filter((key) => key.endsWith(end) && key.length > end.length)
-    .map((key) => key.slice(0, -end.length));
+/** A table that grows on request. `load` returns up to so many `rows`, and whether there are `more`. */
+function pagedList(title, columns, signal, load) {
+  let limit = PAGE;
+  const list = table(title, columns);
+  const shown = make('span', { class: 'quiet' });
+  const grow = () => {
+    limit += PAGE;
+    feed.refresh();
+  };
+  const footer = make('div', { class: 'tools', hidden: true }, shown, button('Show more', grow));
+  const feed = new Feed(title, signal, async () => {
+    const { rows, more } = await load(limit);
+    fill(list, rows);
+    shown.textContent = `These are the first ${rows.length}.`;
+    footer.hidden = !more;
+    return restAfterScan() + REST_MS_PER_ROW * rows.length;
+  });
+  return { feed, element: section(title, [], feed.note, list, footer) };
 }
 
-/** Browsers resolve `.` and `..` in a path, even if they are percent-encoded. */
-const fitsPath = (name) => name.isWellFormed() && name !== '.' && name !== '..';
+/** Returns a lease with its keys, or null if it has ended. */
+async function readLease(id, signal) {
+  try {
+    return await read(`/v1/leases/${id}`, {}, signal);
+  } catch (problem) {
+    if (problem.code !== 'lease_not_found') throw problem;
+    return null;
+  }
+}
 
-function lockRow(name, lock, remainingMs) {
-  const waiting = lock.waiting.map((claim) => visible(claim.value || claim.lease)).join(', ');
-  const ms = remainingMs.get(lock.lease);
+function lockRow({ name, value, token, lease: id, waiting, waiters }, lease) {
+  const next = waiting.slice(0, WAITERS_SHOWN).map((claim) => visible(claim.value || claim.lease));
   return [
     name,
-    make('a', { href: addressOf(`${name}/${lock.lease}`) }, visibleKey(name)),
-    visible(lock.value) || make('span', { class: 'quiet' }, 'no name given'),
-    `${lock.token}`,
-    ms === undefined ? '' : seconds(ms / 1000),
-    lock.waiting.length ? `${lock.waiting.length}: ${waiting}` : 'nobody',
+    make('a', { href: addressOf(`${name}/${id}`) }, visibleKey(name)),
+    value ? visible(value) : make('span', { class: 'quiet' }, value === null ? 'too long to show' : 'no name given'),
+    `${token}`,
+    lease ? seconds(lease.expires_in_ms / 1000) : 'unknown',
+    waiters ? `${count(waiters)}: ${next.join(', ')}${waiters > next.length ? ', …' : ''}` : 'nobody',
   ];
 }
 

@@ -4,9 +4,10 @@
 //   session.js    the user's permissions          pulse.js       polls the node every two seconds
 //   keys.js       the keys view, with tree.js, search.js, folder.js, key.js and editor.js
 //   changes.js    the changes view, and the history of one key
-//   cluster.js    the cluster view, with metrics.js and charts.js
-//   locks.js      the view of locks and leases    tokens.js      the tokens view
-//   usage.js      the view of who uses what, and of quotas
+//   cluster.js    the cluster view, with members.js, alarms.js, charts.js, activity.js and metrics.js
+//   backups.js    the timeline of backups         commands.js    commands to copy
+//   locks.js      the view of locks and leases    tokens.js      the tokens view, with roles.js
+//   usage.js      the view of who uses what, with quotas.js
 //   elements.js   creates elements and tables     dialogs.js     modal dialogs
 //   values.js     bytes as text, hex and Base64   difference.js  diffs of values
 //   syntax.js     checks and highlights values    yaml.js        the YAML scanner
@@ -14,18 +15,29 @@
 //   files.js      uploads, downloads and images
 //
 // There is no build step: the node serves these files as they are. The API is the only source of data. The page first
-// loads only what the tree of keys needs (`modulepreload` in index.html), and the other modules on demand.
+// loads only what the tree of keys needs (`modulepreload` in index.html), and the other modules right after, so that
+// every view opens even if the node dies.
 
 import { Problem, token } from './api.js';
-import { make } from './elements.js';
+import { make, update } from './elements.js';
 import { addressOf, folderAddress, parseAddress, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
-import { loadSession, managesTokens, session, signOut } from './session.js';
+import { isOperator, loadSession, managesTokens, session, signOut } from './session.js';
 import { moment } from './units.js';
 import './keys.js';
 
 const RETRY_MS = 1000;
-const VIEWS = { keys: 'Keys', changes: 'Changes', locks: 'Locks', usage: 'Usage', cluster: 'Cluster', tokens: 'Tokens' };
+const VIEWS = {
+  keys: 'Keys',
+  changes: 'Changes',
+  locks: 'Locks',
+  usage: 'Usage',
+  cluster: 'Cluster',
+  backups: 'Backups',
+  tokens: 'Tokens',
+};
+const RESTRICTED = { backups: isOperator, tokens: managesTokens };
+const FAILURE_SHOWN_MS = 8000;
 
 const main = document.querySelector('main');
 const health = document.querySelector('#health');
@@ -34,16 +46,13 @@ const warning = document.querySelector('#warning');
 /** Shows the view that the URL names. `#/keys/app%2Fconfig` is the key app/config. */
 function show() {
   const [, name, ...rest] = location.hash.split('/'); // A user may type a key's slashes unencoded.
-  const chosen = Object.hasOwn(VIEWS, name) && (name !== 'tokens' || managesTokens()) ? name : 'keys';
+  const chosen = Object.hasOwn(VIEWS, name) && (RESTRICTED[name]?.() ?? true) ? name : 'keys';
   for (const link of document.querySelectorAll('nav a')) {
     if (link.hash === `#/${chosen}`) link.setAttribute('aria-current', 'page');
     else link.removeAttribute('aria-current');
   }
   const tag = `${chosen}-view`;
-  if (main.firstElementChild?.localName !== tag) {
-    import(`./${chosen}.js`); // The module defines the element.
-    main.replaceChildren(make(tag));
-  }
+  if (main.firstElementChild?.localName !== tag) main.replaceChildren(make(tag));
   const target = parseAddress(rest.join('/'));
   if (target.name) history.replaceState(null, '', (target.folder ? folderAddress : addressOf)(target.name));
   document.title = `${visibleKey(target.name) || VIEWS[chosen]} · raftkv`;
@@ -52,30 +61,58 @@ function show() {
 
 /** Shows the node's verdict on the cluster, and how many more members may fail. */
 function showHealth() {
-  const { cluster, status, responding } = pulse;
-  warning.hidden = responding;
+  const { status, responding } = pulse;
+  const text = warningOf(pulse);
+  warning.hidden = text.length === 0;
+  update(warning, [make('span', {}, text)]);
   if (!responding) {
-    const others = (cluster?.members ?? []).filter(
-      (member) => member.name !== status.name && /^https?:/.test(member.client_url),
-    );
-    const links = others.flatMap((member) => [' ', make('a', { href: member.client_url }, member.name)]);
-    const nodeName = status?.name ?? 'This node';
-    health.className = 'bad';
-    health.textContent = `${nodeName} is not responding`;
-    warning.replaceChildren(
-      `${nodeName} has not responded since ${moment(pulse.since)}. This page keeps trying.`,
-      links.length ? ' Other members:' : '',
-      ...links,
-    );
+    Object.assign(health, {
+      className: 'bad',
+      title: '',
+      textContent: `${status?.name ?? 'This node'} is not responding`,
+    });
     return;
   }
-  if (!cluster) return;
   const { state, summary, problems, reachable, voters, failures_tolerated: spare } = status.health;
   health.className = { healthy: spare ? 'good' : 'tight', degraded: 'tight', down: 'bad' }[state];
   health.title = problems.join('\n');
   const line = `${reachable} of ${voters} members reachable; ${spare || 'none'} may fail`;
-  const text = { healthy: line, degraded: `Degraded: ${line}`, down: summary }[state];
-  if (health.textContent !== text) health.textContent = text;
+  const verdict = { healthy: line, degraded: `Degraded: ${line}`, down: summary }[state];
+  if (health.textContent !== verdict) health.textContent = verdict;
+}
+
+let failure = { until: 0 }; // the last action that failed without a place of its own to say so
+
+/** Returns the parts of the warning above every view, which says why all data may be old. */
+function warningOf({ status, responding, since }) {
+  const failed = Date.now() < failure.until ? [`That did not work: ${failure.message}. `] : [];
+  if (responding && status.ready) return failed;
+  const others = (status?.peers ?? []).filter(
+    ({ name, client_url: url }) => name !== status.name && /^https?:/.test(url),
+  );
+  const links = others.flatMap(({ name, client_url: url }) => [
+    ' ',
+    make('a', { href: `${url}/${location.hash}` }, name),
+  ]);
+  const reason = responding
+    ? `${status.name} ${status.leader ? 'is not ready' : 'has no leader'}. You see its own copy at revision ${status.revision}, which may be out of date.`
+    : `${status?.name ?? 'This node'} has not responded since ${moment(since)}, so what you see may be out of date. This page keeps trying.`;
+  return [...failed, reason, links.length ? ' Other members:' : '', ...links];
+}
+
+/** Loads a module of the console. Browsers remember that an import has failed, so the page is then reloaded once the
+ * node responds. */
+function load(name) {
+  import(`./${name}.js`).catch((error) => {
+    const waiting = new AbortController();
+    const reload = () => {
+      if (!pulse.responding || !document.querySelector('main :not(:defined)')) return;
+      waiting.abort();
+      location.reload();
+    };
+    if (!(error instanceof TypeError)) throw error;
+    pulse.addEventListener('poll', reload, { signal: waiting.signal });
+  });
 }
 
 function signIn(problem = '') {
@@ -94,7 +131,17 @@ function signIn(problem = '') {
       make('label', {}, 'Token', field),
       make('p', { class: 'note bad', role: 'alert' }, problem),
       make('button', { class: 'main' }, 'Sign in'),
-      make('p', { class: 'quiet' }, 'The token stays in this tab. To create one, run “raftkv token create”.'),
+      make('p', { class: 'quiet' }, 'Ask an administrator for a token. It stays in this tab.'),
+      make(
+        'p',
+        { class: 'quiet' },
+        [
+          'A new cluster’s first token is in the file that ',
+          make('code', {}, '--bootstrap-token-file'),
+          ' names. After ',
+        ],
+        [make('code', {}, 'raftkv up'), ', that is ', make('code', {}, 'admin-token'), ' in the data directory.'],
+      ),
     ),
   );
   field.focus();
@@ -113,12 +160,15 @@ async function begin(rejection = '') {
     return;
   }
   document.querySelector('nav').hidden = false;
-  document.querySelector('nav [href="#/tokens"]').hidden = !managesTokens();
+  for (const [name, isPermitted] of Object.entries(RESTRICTED))
+    document.querySelector(`nav [href="#/${name}"]`).hidden = !isPermitted();
   const signOutButton = document.querySelector('#leave');
   signOutButton.hidden = !session.authenticated;
   signOutButton.title = `Signed in as ${session.name}`;
-  pulse.start();
+  await pulse.start(); // The status decides how the views read.
+  addEventListener('hashchange', show);
   show();
+  [...Object.keys(VIEWS), 'folder', 'key', 'search'].forEach(load); // Each module defines its element.
 }
 
 document.querySelector('#leave').addEventListener('click', signOut);
@@ -128,12 +178,11 @@ document.querySelector('#skip').addEventListener('click', (event) => {
 });
 pulse.addEventListener('poll', showHealth);
 pulse.addEventListener('unauthenticated', signOut);
-addEventListener('hashchange', show);
 addEventListener('unhandledrejection', (event) => {
   if (event.reason.name === 'AbortError') event.preventDefault();
   if (!(event.reason instanceof Problem)) return;
   event.preventDefault();
-  warning.hidden = false;
-  warning.textContent = `That did not work: ${event.reason.message}.`;
+  failure = { message: event.reason.message, until: Date.now() + FAILURE_SHOWN_MS };
+  showHealth();
 });
 begin();

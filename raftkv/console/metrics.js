@@ -2,13 +2,13 @@
 
 import { readText } from './api.js';
 
-const WANTED = /^raftkv_(key_requests_total|key_request_seconds_bucket|journal_sync_seconds_bucket)/;
+const WANTED = /^raftkv_(key_requests_total|key_(request|failure)_seconds_bucket|journal_sync_seconds_bucket)/;
 const LINE = /^(\w+)(?:\{(.*)\})? (\S+)$/;
 const LABEL = /(\w+)="((?:[^"\\]|\\.)*)"/g;
 
-export async function scrape(signal) {
+export async function scrape() {
   const samples = [];
-  for (const line of (await readText('/metrics', signal)).split('\n')) {
+  for (const line of (await readText('/metrics')).split('\n')) {
     const match = WANTED.test(line) && LINE.exec(line);
     if (!match) continue;
     const labels = Object.fromEntries([...(match[2] ?? '').matchAll(LABEL)].map(([, name, value]) => [name, value]));
@@ -17,39 +17,38 @@ export async function scrape(signal) {
   return { at: performance.now(), samples };
 }
 
-/** Returns the requests per second and the latencies in seconds between two scrapes. A latency is null without data. */
+/** Returns the requests per second and the latencies in seconds between two scrapes. A request that failed counts only
+ * as an error, because a prompt refusal is no fast write. A latency is null without data. */
 export function between(before, after) {
-  const isRead = ({ kind }) => kind === 'read';
-  const isWrite = ({ kind }) => kind === 'write';
+  // A counter that went down was reset by a restart, and then so were all others.
+  const restarted = after.samples.some(({ name, labels, value }) => value < valueOf(before, name, labels));
+  const increase = (name, labels) => valueOf(after, name, labels) - (restarted ? 0 : valueOf(before, name, labels));
+  const failed = (kind, le = '+Inf') => increase('raftkv_key_failure_seconds_bucket', { kind, le });
   const elapsed = (after.at - before.at) / 1000;
-  const rate = (filter) => increase(before, after, 'raftkv_key_requests_total', filter) / elapsed;
-  const times = (name, filter) => [0.5, 0.99].map((fraction) => quantile(fraction, before, after, name, filter));
+  const rate = (kind) => Math.max(0, increase('raftkv_key_requests_total', { kind }) - failed(kind)) / elapsed;
+  const times = (name, kind) => {
+    const buckets = after.samples.filter((sample) => sample.name === name && sample.labels.kind === kind);
+    const counts = buckets.map(({ labels }) => [
+      Number(labels.le.replace('+Inf', 'Infinity')),
+      increase(name, labels) - failed(kind, labels.le),
+    ]);
+    return [0.5, 0.99].map((fraction) => quantile(fraction, counts));
+  };
   return {
-    reads: rate(isRead),
-    writes: rate(isWrite),
-    read_times: times('raftkv_key_request_seconds_bucket', isRead),
-    write_times: times('raftkv_key_request_seconds_bucket', isWrite),
-    sync_times: times('raftkv_journal_sync_seconds_bucket', () => true),
+    reads: rate('read'),
+    writes: rate('write'),
+    errors: (failed('read') + failed('write')) / elapsed,
+    readTimes: times('raftkv_key_request_seconds_bucket', 'read'),
+    writeTimes: times('raftkv_key_request_seconds_bucket', 'write'),
+    syncTimes: times('raftkv_journal_sync_seconds_bucket'),
   };
 }
 
-const total = ({ samples }, name, filter) =>
-  samples.reduce((sum, sample) => (sample.name === name && filter(sample.labels) ? sum + sample.value : sum), 0);
+const valueOf = ({ samples }, name, { kind, le }) =>
+  samples.find((sample) => sample.name === name && sample.labels.kind === kind && sample.labels.le === le)?.value ?? 0;
 
-/** A counter that went down was reset by a restart. */
-function increase(before, after, name, filter) {
-  const [old, now] = [total(before, name, filter), total(after, name, filter)];
-  return now >= old ? now - old : now;
-}
-
-/** As in Prometheus, values are assumed to be spread evenly within their bucket. */
-function quantile(fraction, before, after, name, filter) {
-  const bounds = [...new Set(after.samples.filter((sample) => sample.name === name).map((sample) => sample.labels.le))];
-  const counts = bounds.map((bound) => [
-    Number(bound.replace('+Inf', 'Infinity')),
-    increase(before, after, name, (labels) => labels.le === bound && filter(labels)),
-  ]);
-  counts.sort(([one], [other]) => one - other);
+/** `counts` are cumulative pairs of a bound and a count. As in Prometheus, values are spread evenly in their bucket. */
+function quantile(fraction, counts) {
   const all = counts.at(-1)?.[1];
   if (!all) return null;
   let [lower, below] = [0, 0];

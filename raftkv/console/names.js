@@ -11,9 +11,11 @@ const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 /** Parses a response of the API. Its keys become strings, whatever their bytes. */
 export function parsed(json) {
   return JSON.parse(json, (_, value) => {
-    if (value?.key_base64) value.key = fromBase64(value.key_base64);
-    if (value?.prefix_base64) value.prefix = fromBase64(value.prefix_base64);
-    for (const name of ['keys', 'prefixes']) value?.[`${name}_base64`]?.forEach((encoded) => value[name].push(fromBase64(encoded)));
+    for (const name of ['key', 'prefix', 'name', 'start', 'end']) {
+      if (typeof value?.[`${name}_base64`] === 'string') value[name] = fromBase64(value[`${name}_base64`]);
+    }
+    for (const name of ['keys', 'prefixes'])
+      value?.[`${name}_base64`]?.forEach((encoded) => value[name].push(fromBase64(encoded)));
     return value;
   });
 }

@@ -1,14 +1,18 @@
-// Polls the node every two seconds, and dispatches `poll` for the views to refresh.
+// Polls the node's status every two seconds, and keeps the views' data fresh.
 
-import { Problem, read } from './api.js';
+import { Problem, read, setLeaderless } from './api.js';
+import { make } from './elements.js';
+import { moment } from './units.js';
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 4000;
+const REFUSED_REST_MS = 30_000; // Prompt retries would fill the log with denials, or repeat work that takes too long.
+const SCAN_REST_MS = 0.2; // for each key. A scan takes about a microsecond for each, and so half a percent of a core.
 
+/** Dispatches `poll` after each attempt. */
 class Pulse extends EventTarget {
-  cluster = null; // the last /v1/cluster
   status = null; // the last /v1/status
-  responding = true;
+  responding = true; // whether that is from the last attempt
   since = new Date(); // the time of the last response
 
   start() {
@@ -20,18 +24,15 @@ class Pulse extends EventTarget {
   async poll() {
     if (this.polling) return;
     this.polling = true;
-    const timeout = AbortSignal.timeout(TIMEOUT_MS);
     try {
-      [this.cluster, this.status] = await Promise.all([
-        read('/v1/cluster', {}, timeout),
-        read('/v1/status', {}, timeout),
-      ]);
+      this.status = await read('/v1/status', {}, AbortSignal.timeout(TIMEOUT_MS));
       this.responding = true;
       this.since = new Date();
     } catch (problem) {
-      this.responding = problem.status !== 0;
+      this.responding = false; // The error may be a proxy's, which answers for a dead node.
       if (problem.status === 401) this.dispatchEvent(new Event('unauthenticated'));
     }
+    setLeaderless(this.responding && !this.status.ready);
     this.polling = false;
     this.dispatchEvent(new Event('poll'));
   }
@@ -39,24 +40,60 @@ class Pulse extends EventTarget {
 
 export const pulse = new Pulse();
 
-/** Calls `refresh` now, and after each poll that finds a new revision, until the signal aborts. If a request in it
- * fails, it is called again after the next poll. */
-export function whenChanged(signal, refresh) {
-  let seen = null;
-  let busy = false;
-  const poll = async () => {
+/** Returns how long to rest after a request that visits so many keys. */
+export const restAfterScan = (keys = pulse.status?.keys ?? 0) => keys * SCAN_REST_MS;
+
+/** Calls `load` now and after each poll, until the signal aborts. Its `note` says when `what` is old or missing.
+ *
+ * `load` may return how many milliseconds to rest, if it was expensive. With `onChange`, it is called again only for a
+ * new revision. A load that fails is repeated after the next poll. */
+export class Feed {
+  note = make('p', { class: 'note freshness' });
+  dueAt = 0;
+  pending = 0;
+  last = Promise.resolve();
+
+  constructor(what, signal, load, { onChange = false } = {}) {
+    Object.assign(this, { what, signal, load, onChange });
+    pulse.addEventListener('poll', () => this.poll(), { signal });
+    this.refresh();
+  }
+
+  poll() {
+    if (!pulse.responding) return this.fail('the node is not responding');
+    const isCurrent = this.onChange && this.revision === pulse.status.revision;
+    return this.pending || isCurrent || Date.now() < this.dueAt || this.refresh();
+  }
+
+  /** Loads take turns, so that a slow one can't replace the result of a later one. */
+  refresh() {
+    this.pending += 1;
+    const attempt = () => this.attempt().finally(() => (this.pending -= 1));
+    return (this.last = this.last.then(attempt, attempt));
+  }
+
+  async attempt() {
     const revision = pulse.status?.revision;
-    if (busy || revision === seen || !pulse.responding) return;
-    busy = true;
     try {
-      await refresh();
-      seen = revision;
+      const restMs = (await this.load()) ?? 0;
+      Object.assign(this, { revision, loadedAt: Date.now(), dueAt: Date.now() + restMs });
+      const again = make('button', { type: 'button', class: 'link', onclick: () => this.refresh() }, 'Refresh');
+      this.note.classList.remove('failed');
+      this.note.replaceChildren(
+        ...(restMs > 2 * INTERVAL_MS ? [`${this.what} as of ${moment(this.loadedAt)}.`, again] : []),
+      );
     } catch (problem) {
+      if (this.signal.aborted) return;
       if (!(problem instanceof Problem)) throw problem;
-    } finally {
-      busy = false;
+      this.fail(problem.message);
+      if (problem.status === 403 || problem.status === 504) this.dueAt = Date.now() + REFUSED_REST_MS;
     }
-  };
-  pulse.addEventListener('poll', poll, { signal });
-  poll();
+  }
+
+  fail(reason) {
+    Object.assign(this, { revision: null, dueAt: 0 });
+    const shown = this.loadedAt ? ` This is from ${moment(this.loadedAt)}.` : '';
+    this.note.classList.add('failed');
+    this.note.textContent = `${this.what} can't be read now: ${reason}.${shown}`;
+  }
 }

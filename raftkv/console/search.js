@@ -4,6 +4,7 @@
 import { readKeys } from './api.js';
 import { Part, make } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
+import { Feed } from './pulse.js';
 import { readable } from './session.js';
 import { count, counted } from './units.js';
 
@@ -15,12 +16,20 @@ class KeySearch extends Part {
   begin(signal) {
     this.list = make('ul', { class: 'found' });
     this.note = make('p', { class: 'quiet', role: 'status' }, 'Searching…');
-    this.more = make('button', { type: 'button', hidden: true, onclick: () => this.scan(signal) }, 'Search further');
-    this.replaceChildren(this.list, this.note, this.more);
-    this.start(signal);
+    this.more = make('button', { type: 'button', hidden: true, onclick: () => feed.refresh() }, 'Search further');
+    // A search is repeated only if it has failed.
+    const feed = new Feed('The results', signal, () => this.search(signal).then(() => Infinity));
+    this.replaceChildren(feed.note, this.list, this.note, this.more);
+  }
+
+  async search(signal) {
+    this.note.replaceChildren(make('span', { class: 'loading' }, 'Searching…'));
+    if (!this.scanned || !this.ranges.length) await this.start(signal);
+    await this.scan(signal);
   }
 
   async start(signal) {
+    this.list.replaceChildren();
     const text = this.getAttribute('text');
     this.results = new Set();
     this.scanned = 0;
@@ -31,13 +40,11 @@ class KeySearch extends Part {
       const page = await readKeys({ prefix: narrow, limit: MATCHES_MAX }, signal);
       this.add(page.keys);
     }
-    await this.scan(signal);
   }
 
   /** Scans the next pages. */
   async scan(signal) {
     const text = this.getAttribute('text').toLowerCase();
-    this.note.textContent = 'Searching…';
     const limit = this.results.size + MATCHES_MAX;
     for (let pages = 0; pages < PAGES && this.ranges.length && this.results.size < limit; pages += 1) {
       const range = this.ranges[0];

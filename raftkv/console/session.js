@@ -28,10 +28,11 @@ export function may(role, key) {
 
 /** Whether the token may see snapshots and change the cluster. */
 export function isOperator() {
-  return session.grants.some(
-    (grant) => grant.role === 'operator' || (grant.role === 'admin' && grant.prefix === ''),
-  );
+  return isAdministrator() || session.grants.some(({ role }) => role === 'operator');
 }
+
+/** Whether the token administers every key, and so may change roles and quotas. */
+export const isAdministrator = () => session.grants.some(({ role, prefix }) => role === 'admin' && prefix === '');
 
 export const managesTokens = () => session.authenticated && session.grants.some((grant) => grant.role === 'admin');
 

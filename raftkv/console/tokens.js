@@ -1,14 +1,14 @@
-// The view in which administrators list, create and revoke tokens.
+// The view in which administrators list, create and revoke tokens. It also shows the roles.
 
-import { read, write, writeOnce } from './api.js';
-import { choose } from './dialogs.js';
-import { Part, fill, make, table } from './elements.js';
-import { visibleKey } from './names.js';
-import { pulse } from './pulse.js';
-import { session } from './session.js';
-import { moment } from './units.js';
+import { read, write, writeJson } from './api.js';
+import { choose, submit } from './dialogs.js';
+import { Part, fill, make, section, table } from './elements.js';
+import { Feed } from './pulse.js';
+import { GrantFields, PREFIX_ROLES, describeGrant } from './roles.js';
+import { isAdministrator, session } from './session.js';
+import { counted, moment } from './units.js';
 
-const PREFIX_ROLES = ['read', 'write', 'admin'];
+const REST_MS_PER_TOKEN = 10;
 const DAY_SECONDS = 86_400;
 const LIFETIMES = { 'In 1 day': 1, 'In 30 days': 30, 'In 1 year': 365, Never: 0 };
 
@@ -17,10 +17,11 @@ class TokensView extends Part {
     this.note = make('p', { class: 'note', role: 'status' });
     this.table = table('Tokens', ['Name', 'ID', 'Grants', 'Created', 'Expires', 'Action']);
     const create = make('button', { type: 'button', onclick: () => this.attempt(this.create()) }, 'New token');
-    this.replaceChildren(make('div', { class: 'tools' }, make('h2', {}, 'Tokens'), create), this.note, this.table);
-    // Tokens don't change the store's revision, so there is no change to wait for.
-    pulse.addEventListener('poll', () => this.load().catch(() => {}), { signal });
-    this.attempt(this.load());
+    this.feed = new Feed('The tokens', signal, () => this.load());
+    this.replaceChildren(
+      section('Tokens', [create], this.note, this.feed.note, this.table),
+      isAdministrator() ? make('role-list') : '',
+    );
   }
 
   attempt(action) {
@@ -34,6 +35,7 @@ class TokensView extends Part {
       this.table,
       tokens.map((token) => this.row(token)),
     );
+    return REST_MS_PER_TOKEN * tokens.length;
   }
 
   row(token) {
@@ -51,35 +53,53 @@ class TokensView extends Part {
   }
 
   async create() {
-    const form = new TokenForm(await this.roles());
-    // The form keeps its content, so that a rejected request can be corrected.
-    while (await choose('New token', form.element, [['create', 'Create', 'main']])) {
-      try {
-        const created = await writeOnce('POST', '/v1/tokens', form.request);
-        await reveal(created);
-        this.say(`Created ${created.name}.`, 'good');
-        break;
-      } catch (problem) {
-        const unknown = problem.outcome === 'unknown' ? ' It may have been created: check the list.' : '';
-        form.note.textContent = `${problem.message}.${unknown}`;
-      }
-    }
-    await this.load();
+    const name = make('input', { required: true, autofocus: true, autocomplete: 'off', spellcheck: 'false' });
+    const lifetimes = Object.entries(LIFETIMES).map(([label, days]) =>
+      make('option', { value: days, selected: days === 30 }, label),
+    );
+    const lifetime = make('select', {}, lifetimes);
+    const grants = new GrantFields(await this.roles());
+    const fields = [make('label', {}, 'Name', name), make('label', {}, 'Expires', lifetime), grants.element];
+    const created = await submit('New token', fields, [['create', 'Create', 'main']], () => {
+      const request = {
+        name: name.value.trim(),
+        grants: grants.value,
+        expires_in_seconds: lifetime.value * DAY_SECONDS,
+      };
+      return writeJson('POST', '/v1/tokens', {}, request);
+    });
+    if (!created) return;
+    this.feed.refresh();
+    await reveal(created);
+    this.say(`Created ${created.name}.`, 'good');
   }
 
   /** Only an administrator of every key may grant the roles that have no prefix. */
   async roles() {
-    if (!session.grants.some(({ role, prefix }) => role === 'admin' && prefix === '')) return PREFIX_ROLES;
+    if (!isAdministrator()) return PREFIX_ROLES;
     return [...PREFIX_ROLES, 'operator', ...(await read('/v1/roles')).roles.map((role) => role.name)];
   }
 
   async revoke(token) {
-    const own = token.id === session.id ? ' It is the token that you are signed in with.' : '';
-    const warning = make('p', {}, `Clients that use it lose access immediately. This can't be undone.${own}`);
-    if (!(await choose(`Revoke ${token.name}?`, warning, [['revoke', 'Revoke', 'danger']]))) return;
-    await write('DELETE', `/v1/tokens/${encodeURIComponent(token.id)}`);
-    this.say(`Revoked ${token.name}.`, 'good');
-    await this.load();
+    const { tokens } = await read('/v1/tokens');
+    const dependents = dependentsOf(token, tokens);
+    const endsSession = [token, ...dependents].some(({ id }) => id === session.id);
+    const own = endsSession ? ' You will be signed out.' : '';
+    const content = [make('p', {}, `Clients that use it lose access immediately. This can't be undone.${own}`)];
+    const buttons = [['revoke', 'Revoke', 'danger']];
+    if (dependents.length) {
+      const items = dependents.map(({ id, name }) => make('li', {}, `${name} `, make('code', { class: 'quiet' }, id)));
+      content.push(make('b', {}, `This also revokes ${counted(items.length, 'token')}:`), make('ul', {}, items));
+      if (!endsSession) buttons.push(['keep', 'Hand them over to me first']);
+    }
+    const path = `/v1/tokens/${encodeURIComponent(token.id)}`;
+    const revoked = await submit(`Revoke ${token.name}?`, content, buttons, async (choice) => {
+      if (choice === 'keep') await writeJson('POST', `${path}/handover`, {}, { to: session.id });
+      return write('DELETE', path);
+    });
+    if (revoked)
+      this.say(`Revoked ${[token, ...(revoked.dependents ?? [])].map(({ name }) => name).join(', ')}.`, 'good');
+    await this.feed.refresh();
   }
 
   say(text, kind) {
@@ -88,62 +108,14 @@ class TokensView extends Part {
   }
 }
 
-class TokenForm {
-  constructor(roles) {
-    this.roles = roles;
-    this.name = make('input', { required: true, autofocus: true, autocomplete: 'off', spellcheck: 'false' });
-    this.lifetime = make(
-      'select',
-      {},
-      Object.entries(LIFETIMES).map(([label, days]) => make('option', { value: days, selected: days === 30 }, label)),
-    );
-    this.grants = make('div', { class: 'fields' });
-    this.note = make('p', { class: 'note bad', role: 'alert' });
-    this.element = make(
-      'div',
-      { class: 'fields' },
-      make('label', {}, 'Name', this.name),
-      make('label', {}, 'Expires', this.lifetime),
-      this.grants,
-      make('div', {}, make('button', { type: 'button', onclick: () => this.addGrant() }, 'Add a grant')),
-      this.note,
-    );
-    this.addGrant();
-  }
-
-  addGrant() {
-    const own = session.grants.find((grant) => grant.role === 'admin');
-    const prefix = make('input', { value: own?.prefix, placeholder: 'every key', spellcheck: 'false' });
-    const role = make(
-      'select',
-      { onchange: () => (prefix.parentElement.hidden = !PREFIX_ROLES.includes(role.value)) },
-      this.roles.map((name) => make('option', {}, name)),
-    );
-    const row = make(
-      'div',
-      { class: 'tools' },
-      make('label', {}, 'Role', role),
-      make('label', {}, 'Prefix', prefix),
-      this.grants.firstChild && make('button', { type: 'button', onclick: () => row.remove() }, 'Remove'),
-    );
-    this.grants.append(row);
-  }
-
-  get request() {
-    const grants = Array.from(this.grants.children, (row) => {
-      const role = row.querySelector('select').value;
-      return PREFIX_ROLES.includes(role) ? { role, prefix: row.querySelector('input').value } : { role };
-    });
-    return { name: this.name.value.trim(), grants, expires_in_seconds: this.lifetime.value * DAY_SECONDS };
-  }
+/** Returns the tokens that end with `token`, directly or through others. */
+function dependentsOf(token, tokens) {
+  const ending = new Set([token.id]);
+  for (const id of ending) tokens.filter((each) => each.ends_with === id).forEach((each) => ending.add(each.id));
+  return tokens.filter(({ id }) => id !== token.id && ending.has(id));
 }
 
-function describeGrant({ role, prefix }) {
-  const scope = prefix ? make('code', {}, visibleKey(prefix)) : prefix === '' && 'every key';
-  return make('div', {}, `${role} `, scope);
-}
-
-function reveal({ name, token }) {
+function reveal({ name, token, warning }) {
   const field = make('input', { value: token, readonly: true, autofocus: true, onfocus: () => field.select() });
   const copy = async ({ target }) => {
     await navigator.clipboard.writeText(token);
@@ -153,6 +125,7 @@ function reveal({ name, token }) {
     'div',
     { class: 'fields secret' },
     make('p', {}, "Copy it now. The cluster stores only a hash, so it can't be shown again."),
+    warning && make('p', { class: 'tight' }, warning),
     // Browsers offer the clipboard only on HTTPS and localhost.
     make('label', {}, 'Token', field, navigator.clipboard && make('button', { type: 'button', onclick: copy }, 'Copy')),
   );

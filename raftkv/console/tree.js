@@ -4,10 +4,11 @@
 import { readKeys } from './api.js';
 import { Part, make } from './elements.js';
 import { addressOf, folderAddress, visibleKey } from './names.js';
-import { whenChanged } from './pulse.js';
+import { Feed } from './pulse.js';
 import { readable } from './session.js';
 
 const PAGE = 200;
+const REST_MS_PER_ROW = 3;
 const ARROW_PX = 22; // The width of the arrow in front of a folder.
 
 /** The keys that begin with `prefix`, up to the next slash. */
@@ -99,35 +100,30 @@ async function setOpen(row, open) {
 export class KeyTree extends Part {
   begin(signal) {
     const list = make('ul', { role: 'tree', 'aria-label': 'Keys', hidden: true });
-    this.note = make('p', { class: 'quiet' }, 'Loading…');
-    this.replaceChildren(list, this.note);
+    this.note = make('p', { class: 'quiet' }, make('span', { class: 'loading' }, 'Loading…'));
     this.root = new Folder('', 1, list);
     this.addEventListener('click', (event) => this.onClick(event), { signal });
     this.addEventListener('keydown', (event) => this.onKeyDown(event), { signal });
     addEventListener('hashchange', () => this.mark(), { signal });
-    whenChanged(signal, () => this.load());
+    const feed = new Feed('The keys', signal, () => this.load(), { onChange: true });
+    this.replaceChildren(feed.note, list, this.note);
   }
 
   async load() {
     const prefixes = readable();
-    try {
-      await (prefixes[0] === '' ? this.root.load() : this.loadPrefixes(prefixes));
-    } catch (problem) {
-      this.note.hidden = false;
-      this.note.textContent = `The keys can't be read now: ${problem.message}.`;
-      throw problem;
-    }
+    await (prefixes[0] === '' ? this.root.load() : this.loadPrefixes(prefixes));
     const empty = this.root.rows.size === 0;
     this.root.list.hidden = empty;
     this.note.hidden = !empty;
     this.note.textContent = prefixes.length ? 'There are no keys yet.' : 'This token may not read any key.';
     this.mark();
     await this.expandToPending();
+    return REST_MS_PER_ROW * this.querySelectorAll('li').length;
   }
 
   /** For a token that may read only some prefixes: each of them is a folder. */
   async loadPrefixes(prefixes) {
-    const first = this.root.rows.size === 0;
+    const first = this.root.list.hidden; // until a load has succeeded
     this.root.show(
       prefixes.map((prefix) => [prefix, true]),
       false,

@@ -3,91 +3,89 @@
 // Counting folders reads every key, so it happens only on request. The other two tables follow the node.
 
 import { read } from './api.js';
-import { Part, fill, make, table } from './elements.js';
+import { Part, bar, button, fill, make, section, table } from './elements.js';
 import { visibleKey } from './names.js';
-import { pulse } from './pulse.js';
+import { Feed, pulse } from './pulse.js';
 import { readable } from './session.js';
-import { bytes, count, rate } from './units.js';
+import { bytes, count, counted, rate } from './units.js';
+import './quotas.js';
 
 const CLIENTS_SHOWN = 20;
 const COUNT_S = 9; // `read` gives up after 10 s, and the node's error says more.
-const NEARLY_FULL = 0.8; // as in the alert
+const REST_MS_PER_CONNECTION = 1;
 const HELD = ['connections', 'streams', 'watches', 'waiters', 'leases'];
 
 class UsageView extends Part {
   begin(signal) {
     this.earlier = null; // the previous reading of the clients, for rates
-    this.note = make('p', { class: 'note', role: 'status' });
-    this.field = make('input', { type: 'text', autocomplete: 'off', spellcheck: 'false' });
+    this.path = readable()[0] ?? '';
+    this.field = make('input', {
+      value: this.path,
+      placeholder: 'every key',
+      autocomplete: 'off',
+      spellcheck: 'false',
+    });
     this.total = make('p', { class: 'quiet', role: 'status' });
-    this.folders = table('Largest folders', ['Folder', 'Keys', 'Size']);
+    this.folders = table('Largest folders', ['Folder', 'Keys', 'Size', 'Share']);
     this.clients = table('Clients', [
       ...['Client', 'Requests/s', 'Busy'],
       ...['Connections', 'Streams', 'Watches', 'Waiters', 'Leases', 'Buffers'],
     ]);
-    this.quotas = table('Quotas', ['For', 'What', 'Used', 'Limit', 'Full']);
-    const submit = (event) => {
+    this.scope = make('p', { class: 'quiet' });
+    this.counts = new Feed('The sizes', signal, () => this.loadFolders(signal));
+    const clients = new Feed('The clients', signal, () => this.loadClients(signal));
+    const onsubmit = (event) => {
       event.preventDefault();
-      this.countKeys(this.field.value);
+      this.open(this.field.value);
     };
-    this.replaceChildren(
-      this.note,
-      make('h2', {}, 'Largest folders'),
-      make('form', { onsubmit: submit }, make('label', {}, 'Prefix ', this.field), ' ', make('button', {}, 'Count')),
-      this.total,
-      this.folders,
-      make('h2', {}, 'Clients of this node'),
-      make('p', { class: 'quiet' }, 'Busy is the share of time that long requests take. “raftkv usage” adds up all nodes.'),
-      this.clients,
-      make('h2', {}, 'Quotas'),
-      this.quotas,
+    const form = make(
+      'form',
+      { class: 'tools', onsubmit },
+      make('label', {}, 'Prefix', this.field),
+      make('button', {}, 'Count'),
     );
-    pulse.addEventListener('poll', () => this.refresh(signal), { signal });
-    this.refresh(signal);
-    this.countKeys(readable()[0] ?? '');
+    this.replaceChildren(
+      make('quota-list'),
+      section('Largest folders', [form], this.total, this.counts.note, this.folders),
+      section('Clients of this node', [], this.scope, clients.note, this.clients),
+    );
   }
 
-  async countKeys(prefix) {
-    this.counting?.abort();
-    this.counting = new AbortController();
-    const signal = AbortSignal.any([this.counting.signal, this.ending.signal]);
-    this.field.value = prefix;
-    this.total.textContent = 'Counting…';
-    try {
-      const usage = await read('/v1/usage', { prefix, timeout: COUNT_S }, signal);
-      this.total.textContent = `Keys: ${count(usage.keys)}. Size: ${bytes(usage.bytes)}. Folders: ${count(usage.folders_total)}.`;
-      fill(
-        this.folders,
-        usage.folders.map((folder) => this.folderRow(folder)),
-      );
-    } catch (problem) {
-      if (signal.aborted) return;
-      this.total.textContent = `These keys can't be counted: ${problem.message}`;
-      fill(this.folders, []);
-    }
+  open(prefix) {
+    this.path = this.field.value = prefix;
+    this.counts.refresh();
   }
 
-  folderRow({ prefix, keys, bytes: size }) {
-    const open = make('button', { type: 'button', onclick: () => this.countKeys(prefix) }, visibleKey(prefix));
-    return [prefix, open, count(keys), bytes(size)];
+  async loadFolders(signal) {
+    const usage = await read('/v1/usage', { prefix: this.path, timeout: COUNT_S }, signal);
+    const { folders, folders_total: all } = usage;
+    const part = folders.length < all ? ` These are the largest ${folders.length} of ${count(all)} folders.` : '';
+    const total = `${counted(usage.keys, 'key')}, with ${bytes(usage.bytes)} of names and values`;
+    const memory =
+      !usage.prefix && pulse.status ? ` In memory, with their metadata, they take ${bytes(pulse.status.bytes)}.` : '';
+    this.total.textContent = `${visibleKey(usage.prefix) || 'The cluster'} has ${total}.${memory}${part}`;
+    const rows = folders.map(({ prefix, keys, bytes: size }) => [
+      prefix,
+      button(visibleKey(prefix), () => this.open(prefix), { class: 'link' }),
+      count(keys),
+      bytes(size),
+      bar(size, usage.bytes, 'Share of the size', false),
+    ]);
+    fill(this.folders, rows);
+    return Infinity;
   }
 
-  async refresh(signal) {
-    if (this.refreshing) return;
-    this.refreshing = true;
-    try {
-      const { clients } = await read('/v1/usage/clients', {}, signal);
-      const now = { at: performance.now() / 1000, clients: new Map(clients.map((each) => [each.client, each])) };
-      const loads = clients.map((each) => withRates(each, this.earlier, now.at)).filter(weight);
-      this.earlier = now;
-      loads.sort((one, other) => weight(other) - weight(one));
-      fill(this.clients, loads.slice(0, CLIENTS_SHOWN).map(clientRow));
-      fill(this.quotas, quotaRows(await read('/v1/quotas', {}, signal)));
-      this.note.textContent = '';
-    } catch (problem) {
-      this.note.textContent = signal.aborted ? '' : `The usage can't be read now: ${problem.message}`;
-    }
-    this.refreshing = false;
+  async loadClients(signal) {
+    const { node, clients } = await read('/v1/usage/clients', {}, signal);
+    const now = { at: performance.now() / 1000, clients: new Map(clients.map((each) => [each.client, each])) };
+    const loads = clients.map((each) => withRates(each, this.earlier, now.at)).filter(weight);
+    this.earlier = now;
+    loads.sort((one, other) => weight(other) - weight(one));
+    fill(this.clients, loads.slice(0, CLIENTS_SHOWN).map(clientRow));
+    const which =
+      loads.length > CLIENTS_SHOWN ? `busiest ${CLIENTS_SHOWN} of the ${count(loads.length)} clients` : 'clients';
+    this.scope.textContent = `Only the ${which} of ${node}; “raftkv usage” adds up all nodes. Busy is the share of time that long requests take.`;
+    return REST_MS_PER_CONNECTION * clients.reduce((sum, each) => sum + each.connections, 0);
   }
 }
 
@@ -111,23 +109,6 @@ function clientRow(load) {
     ...HELD.map((name) => count(load[name])),
     bytes(load.buffer_bytes),
   ];
-}
-
-function quotaRows({ prefixes, tokens }) {
-  const owners = [
-    ...prefixes.map((quota) => [visibleKey(quota.prefix) || 'every key', quota]),
-    ...tokens.map((quota) => [`token ${quota.name ?? ''} ${quota.token}`, quota]),
-  ];
-  return owners.flatMap(([owner, quota]) =>
-    ['bytes', 'keys', 'leases', 'watches']
-      .filter((what) => quota[`${what}_max`] != null)
-      .map((what) => {
-        const [used, limit, text] = [quota[what], quota[`${what}_max`], what === 'bytes' ? bytes : count];
-        const full = limit ? `${Math.floor((100 * used) / limit)}%` : '';
-        const mark = make('span', { class: used >= NEARLY_FULL * limit && 'bad' }, full);
-        return [`${what} ${owner}`, owner, what, text(used), text(limit), mark];
-      }),
-  );
 }
 
 customElements.define('usage-view', UsageView);

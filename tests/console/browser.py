@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser, Page, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
 
@@ -30,6 +30,18 @@ int socket(int domain, int type, int protocol) {
     return syscall(SYS_socket, domain, type, protocol);
 }
 """
+
+
+def sign_in(page: Page, token: str | None) -> None:
+    assert token is not None
+    page.get_by_role("textbox", name="Token").fill(token)
+    page.get_by_role("button", name="Sign in").click()
+
+
+def visit(page: Page, view: str) -> None:
+    """A real click waits for several frames, which are expensive without a GPU."""
+    page.locator(f'nav [href="#/{view.lower()}"]:visible').dispatch_event("click")
+    page.locator(f"{view.lower()}-view:defined").wait_for()
 
 
 @contextmanager

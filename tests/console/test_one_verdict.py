@@ -188,8 +188,9 @@ def check_console(page: Page, expected: Verdict) -> None:
         re.compile("^NO QUORUM" if expected.state == "down" else f"^Degraded: .*{line}")
     )
     expect(page.locator(".alarms")).to_contain_text(expected.words)
+    expect(page.locator(".alarms")).not_to_contain_text("A member has a problem")  # which lacks a remedy
     if "log_archive_failing" in expected.words:
-        expect(page.locator("snapshot-list")).to_contain_text("Backups are failing")
+        expect(page.locator(".summary dd").last).to_have_text("failing")
     page.close()
 
 

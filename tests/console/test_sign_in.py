@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import expect
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import ClientError, SyncClient
+from tests.console.browser import sign_in
 from tests.console.conftest import OpenPage
 from tests.console.test_views import find_violations
 
@@ -27,12 +28,6 @@ def admin(nodes: LocalCluster) -> Iterator[SyncClient]:
         client.put("app/limits", "{}")
         client.put("other/secret", "hidden")
         yield client
-
-
-def sign_in(page: Page, token: str | None) -> None:
-    assert token is not None
-    page.get_by_role("textbox", name="Token").fill(token)
-    page.get_by_role("button", name="Sign in").click()
 
 
 def test_a_token_signs_a_user_in_until_sign_out(
@@ -76,7 +71,7 @@ def test_a_restricted_token_sees_only_what_it_may_access(
         page.get_by_role("link", name=view).click()
         expect(page.locator("main > *")).to_be_visible()
     expect(page.get_by_role("region", name="Members")).to_contain_text("n3")
-    expect(page.get_by_role("heading", name="Backups")).to_have_count(0)
+    expect(page.get_by_role("link", name="Backups")).to_have_count(0)
     assert page.get_by_role("alert").filter(visible=True).count() == 0
 
 

@@ -42,7 +42,10 @@ def test_one_lease_or_name_does_not_hide_the_others(
         page = open_page(nodes.api_url("n1"))
         page.route("**/v1/leases?*", add_expired_lease)
         page.get_by_role("link", name="Locks").click()
-        expect(page.get_by_role("region", name="Locks and elections").get_by_text("hourly")).to_be_visible()
+        expect(page.get_by_role("region", name="Locks and elections").get_by_role("link")).to_have_text(
+            ["..", "hourly"]
+        )
+        expect(page.get_by_role("region", name="Leases")).to_contain_text("hourly")
 
 
 def test_revoking_a_lease_requires_confirmation(
@@ -69,7 +72,7 @@ def test_the_changes_view_updates_live(nodes: LocalCluster, client: SyncClient, 
 def test_the_cluster_shows_members_rates_and_snapshots(
     nodes: LocalCluster, client: SyncClient, open_page: OpenPage
 ) -> None:
-    """Runs on a follower, which must ask the leader for the other members' lag."""
+    """Runs on a follower, which knows the members' lag only from the leader's reports."""
     follower = next(name for name in nodes.names if name != nodes.wait_leader())
     page = open_page(nodes.api_url(follower), view="cluster")
     members = page.get_by_role("region", name="Members").get_by_role("row")
@@ -77,10 +80,46 @@ def test_the_cluster_shows_members_rates_and_snapshots(
     for name in nodes.names:
         expect(members.filter(has_text=name)).to_contain_text("none")
     expect(page.get_by_role("img", name="Requests per second")).to_be_visible()
+    page.get_by_role("img", name="Requests per second").hover()
+    expect(page.locator(".chart time").first).not_to_be_empty()
+    page.get_by_role("link", name="Backups").click()
     page.get_by_role("button", name="Take a snapshot").click()
     expect(page.get_by_text("Done.")).to_be_visible()
     page.get_by_role("button", name="Take a snapshot").click()  # of the same state
     expect(page.get_by_text("Taking a snapshot")).to_have_count(0)
+
+
+def test_a_view_whose_module_was_lost_recovers(nodes: LocalCluster, open_page: OpenPage) -> None:
+    page = open_page(nodes.api_url("n1"), view="cluster")
+    expect(page.get_by_role("heading", name="Members")).to_be_visible()
+    page.route("**/console/cluster.js", lambda route: route.abort(), times=1)
+    with page.expect_event("requestfailed", lambda request: request.url.endswith("cluster.js")):
+        page.reload()
+    expect(page.get_by_role("heading", name="Members")).to_be_visible()
+
+
+def test_the_timeline_offers_no_moment_in_a_gap(nodes: LocalCluster, open_page: OpenPage) -> None:
+    def moment(day: int) -> dict[str, object]:
+        return {"index": day, "revision": day, "time": f"2020-01-0{day}T00:00:00Z"}
+
+    status = nodes.status("n1") | {"archive": {"store": "s3://kv"}}
+    status["members"][1] |= {"drilled_at": status["time"], "zone": "<b>far"}
+    backup = {"cluster": "c", "pinned": {}, "damaged": {}, "lost_values": []} | {
+        "restorable": [{"from": moment(day), "to": moment(day + 1)} for day in (1, 3)],
+        "restorable_until": moment(5)["time"],
+        "lost_entries": [{"from": 7, "to": 9}],
+    }
+    page = open_page(nodes.api_url("n1"), view="cluster", timezone_id="Asia/Tokyo")
+    page.route("**/v1/status", lambda route: route.fulfill(json=status))
+    page.route("**/v1/backups", lambda route: route.fulfill(json={"backups": [backup]}))
+    expect(page.locator(".zone")).to_have_text("<b>far")
+    page.get_by_role("link", name="Backups").click()
+    expect(page.locator("rect.gap, svg.drill")).to_have_count(2)
+    expect(page.get_by_text("Log entries 7 to 9 are lost")).to_be_visible()
+    for day, is_offered in {1: True, 2: False, 4: True, 5: False}.items():
+        page.get_by_label("Moment").fill(f"2020-01-0{day}T12:00")
+        text = f"--to-time 2020-01-0{day}T03:00:00" if is_offered else "can't be restored"
+        expect(page.locator(".timeline")).to_contain_text(text)
 
 
 def show_conflict(page: Page, client: SyncClient) -> None:
@@ -131,7 +170,7 @@ def show_usage(page: Page, client: SyncClient) -> None:
 
 
 def show_charts(page: Page, client: SyncClient) -> None:
-    expect(page.get_by_role("img")).to_have_count(4)
+    expect(page.get_by_role("img")).to_have_count(5)
 
 
 VIEWS: dict[str, tuple[dict[str, str], Callable[[Page, SyncClient], None]]] = {
@@ -155,6 +194,11 @@ def test_axe_finds_no_violations(
     page = open_page(nodes.api_url("n1"), **location, color_scheme="light", viewport=SCREEN)
     expect(page.get_by_text("members reachable")).to_be_visible()
     prepare(page, client)
+    check_accessibility(page)
+
+
+def check_accessibility(page: Page) -> None:
+    """Leaves the page dark and narrow."""
     assert find_violations(page) == []
     page.emulate_media(color_scheme="dark")
     assert find_violations(page, "color-contrast") == []
@@ -170,8 +214,7 @@ def test_axe_finds_no_violations(
 @pytest.mark.parametrize(
     ("view", "delayed", "part"),
     [
-        ("locks", "**/v1/leases?*", "tbody"),
-        ("cluster", "**/console/cluster.js", "cluster-view"),
+        ("locks", "**/v1/locks?*", "tbody"),
         ("changes", "**/v1/history?*", "change-list p"),
         ("keys/app%2Flimits", "**/v1/history?*", ".facts"),
     ],

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv.api.telemetry.alarms import ALARMS
+from raftkv.metrics import Metrics
 from raftkv.rest.console import PAGE
 from tests.contract.plain import Http
 
@@ -81,6 +83,19 @@ def test_the_page_preloads_every_module_of_its_first_view() -> None:
     preloaded = re.findall(r'(?:href|src)="/console/([\w.]+)"', (STATIC_DIR / PAGE).read_text())
     assert sorted(preloaded) == sorted([*modules, "icon.svg", "style.css"])
     assert len(modules) < len([name for name in FILES if name.endswith(".js")])
+
+
+def test_every_alarm_has_a_remedy() -> None:
+    """The verdict reports `no_leader` as a member that is not ready."""
+    advised = re.findall(r"^  (\w+): \[", (STATIC_DIR / "alarms.js").read_text(), re.MULTILINE)
+    assert {*advised, "no_leader"} == set(ALARMS)
+
+
+@pytest.mark.parametrize(("status", "failures"), [(200, 0), (412, 0), (429, 1), (431, 0), (500, 1), (507, 1)])
+def test_the_charts_can_tell_failed_writes_from_served_ones(status: int, failures: int) -> None:
+    metrics = Metrics(process=False)
+    metrics.request("/v1/kv/{key}", "PUT", status, 0.002)
+    assert b'raftkv_key_failure_seconds_bucket{kind="write",le="0.0025"} %d.0' % failures in metrics.text()
 
 
 def test_scripts_never_insert_text_as_markup() -> None:

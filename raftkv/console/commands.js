@@ -1,0 +1,47 @@
+// Commands to copy into a shell.
+
+import { urlOf } from './api.js';
+import { choose } from './dialogs.js';
+import { make } from './elements.js';
+import { session } from './session.js';
+
+/** Quotes a word for a POSIX shell. zsh expands a leading =. */
+export const quoted = (word) => (/^[\w/-][\w/:.,=+@%-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+/** Shows a command with a button that copies it. */
+export function command(title, text) {
+  const code = make('code', {}, text);
+  const copy = async ({ target }) => {
+    getSelection().selectAllChildren(code);
+    // Browsers offer the clipboard only on HTTPS and localhost.
+    const copied = await navigator.clipboard?.writeText(text).then(
+      () => true,
+      () => false,
+    );
+    target.textContent = copied || document.execCommand('copy') ? 'Copied' : 'Selected';
+  };
+  const button = make('button', { type: 'button', onclick: copy }, 'Copy');
+  return make('div', { class: 'command', role: 'group', 'aria-label': title }, make('h3', {}, title), code, button);
+}
+
+/** Offers the requests for a key. The key is in the query, because curl would resolve `..` in a path. */
+export function showCurl(key, { revision, type, lease }, writable) {
+  const curl = session.authenticated ? 'curl -H "Authorization: Bearer $RAFTKV_TOKEN"' : 'curl';
+  const url = (query) => quoted(location.origin + urlOf('/v1/kv', { key, ...query }));
+  const put = `-X PUT -H ${quoted(`Content-Type: ${type}`)} --data-binary @value ${url({ if_revision: revision, lease })}`;
+  const content = make(
+    'div',
+    { class: 'fields' },
+    command('Read it', `${curl} ${url()}`),
+    writable && command('Write the file “value”, unless the key has changed', `${curl} ${put}`),
+    make(
+      'p',
+      { class: 'quiet' },
+      session.authenticated && 'Set RAFTKV_TOKEN to your token. ',
+      location.protocol === 'https:' && 'For a private CA, add --cacert FILE. ',
+      make('a', { href: '/console/reference' }, 'The API’s reference'),
+      ' has the other options.',
+    ),
+  );
+  return choose('This key with curl', content, [], 'Done');
+}

@@ -1,0 +1,116 @@
+// The quotas, with a bar for each limit. An administrator of every key can edit them.
+
+import { read, write, writeJson } from './api.js';
+import { submit } from './dialogs.js';
+import { Part, bar, button, fill, make, section, table } from './elements.js';
+import { visibleKey } from './names.js';
+import { Feed } from './pulse.js';
+import { isAdministrator, managesTokens } from './session.js';
+import { bytes, count } from './units.js';
+
+const LIMITS = { prefix: { bytes: 'Size', keys: 'Keys' }, token: { leases: 'Leases', watches: 'Watches on a node' } };
+const UNITS = { GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, bytes: 1 };
+const REST_MS_PER_QUOTA = 10;
+
+class QuotaList extends Part {
+  begin(signal) {
+    this.feed = new Feed('The quotas', signal, () => this.load(signal));
+    this.table = table('Quotas', ['For', 'Use', ...(isAdministrator() ? ['Action'] : [])]);
+    const actions = [
+      button('Limit a prefix', () => this.edit('prefix')),
+      managesTokens() && button('Limit a token', () => this.edit('token')),
+    ];
+    this.replaceChildren(section('Quotas', isAdministrator() ? actions : [], this.feed.note, this.table));
+  }
+
+  async load(signal) {
+    const { prefixes, tokens } = await read('/v1/quotas', {}, signal);
+    this.quotas = { prefix: prefixes, token: tokens };
+    fill(this.table, [
+      ...prefixes.map((quota) => this.row('prefix', quota)),
+      ...tokens.map((quota) => this.row('token', quota)),
+    ]);
+    return REST_MS_PER_QUOTA * (prefixes.length + tokens.length);
+  }
+
+  row(kind, quota) {
+    const owner = ownerOf(quota);
+    const limits = Object.entries(LIMITS[kind]).filter(([what]) => quota[`${what}_max`] !== null);
+    const uses = limits.map(([what, label]) => {
+      const [used, limit, print] = [quota[what], quota[`${what}_max`], what === 'bytes' ? bytes : count];
+      const share = make('b', {}, `${limit ? Math.floor((100 * used) / limit) : 100}%`);
+      const text = make(
+        'span',
+        {},
+        make('small', {}, what === 'watches' ? 'Watches on this node' : label),
+        ` ${print(used)} of ${print(limit)}`,
+      );
+      return make('div', {}, text, share, bar(used, limit, `${label} of ${owner}`));
+    });
+    // The button outlives this reading of the quota.
+    const edit = button('Edit…', () => this.edit(kind, this.find(kind, quota[kind])), {
+      'aria-label': `Edit the quota of ${owner}`,
+    });
+    return [
+      `${kind} ${quota[kind]}`,
+      owner,
+      make('div', { class: 'uses' }, uses),
+      ...(isAdministrator() ? [edit] : []),
+    ];
+  }
+
+  find(kind, owner) {
+    return this.quotas?.[kind].find((quota) => quota[kind] === owner);
+  }
+
+  async edit(kind, quota = null) {
+    const owner = quota ? null : await ownerField(kind);
+    const fields = Object.entries(LIMITS[kind]).map(([what, label]) => limitField(what, label, quota?.[`${what}_max`]));
+    const content = [
+      owner && make('label', {}, kind === 'prefix' ? 'Prefix' : 'Token', owner),
+      ...fields.map(({ element }) => element),
+    ];
+    const buttons = [['save', 'Save', 'main'], ...(quota ? [['remove', 'Remove the quota', 'danger']] : [])];
+    await submit(quota ? `Quota of ${ownerOf(quota)}` : `Limit a ${kind}`, content, buttons, (choice) => {
+      const name = quota ? quota[kind] : owner.value;
+      const [path, query] =
+        kind === 'prefix'
+          ? ['/v1/quotas/prefix', { prefix: name }]
+          : [`/v1/quotas/tokens/${encodeURIComponent(name)}`, {}];
+      if (choice === 'remove') return write('DELETE', path, query);
+      const limits = fields.map(({ entry }) => entry());
+      if (!quota && this.find(kind, name)) throw new Error(`This ${kind} has a quota already. Edit that one`);
+      if (limits.every(([, limit]) => limit === null)) throw new Error('Give at least one limit');
+      return writeJson('PUT', path, query, Object.fromEntries(limits));
+    });
+    await this.feed.refresh();
+  }
+}
+
+const ownerOf = ({ token, name, prefix }) => (token ? `token ${name ?? token}` : visibleKey(prefix) || 'every key');
+
+async function ownerField(kind) {
+  // A forgotten prefix must not limit every key.
+  if (kind === 'prefix') return make('input', { required: true, autofocus: true, spellcheck: 'false' });
+  const { tokens } = await read('/v1/tokens');
+  const options = tokens.map(({ id, name }) => make('option', { value: id }, `${name} (${id})`));
+  return make('select', { required: true, autofocus: true }, make('option', { value: '' }, 'Choose…'), options);
+}
+
+/** A size appears in the largest unit that divides it, so that saving it unchanged rounds nothing. */
+function limitField(what, label, limit) {
+  const isSize = what === 'bytes';
+  const factor = isSize ? Object.values(UNITS).find((each) => (limit || UNITS.MiB) % each === 0) : 1;
+  const value = limit == null ? null : limit / factor;
+  const amount = make('input', { type: 'number', min: 0, step: isSize ? 'any' : 1, placeholder: 'no limit', value });
+  const units = Object.entries(UNITS).map(([name, each]) =>
+    make('option', { value: each, selected: each === factor }, name),
+  );
+  const unit = make('select', { 'aria-label': 'Unit', hidden: !isSize }, units);
+  return {
+    element: make('div', { class: 'tools' }, make('label', {}, label, amount), unit),
+    entry: () => [`${what}_max`, amount.value === '' ? null : Math.round(amount.value * unit.value)],
+  };
+}
+
+customElements.define('quota-list', QuotaList);

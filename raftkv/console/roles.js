@@ -1,0 +1,145 @@
+// The custom roles, and the grants of which both roles and tokens consist.
+
+import { read, write, writeJson } from './api.js';
+import { submit } from './dialogs.js';
+import { Part, button, fill, make, section, table } from './elements.js';
+import { visibleKey } from './names.js';
+import { Feed } from './pulse.js';
+import { session } from './session.js';
+
+export const PREFIX_ROLES = ['read', 'write', 'admin'];
+const REST_MS_PER_ROLE = 10;
+
+const pathOf = (name) => `/v1/roles/${encodeURIComponent(name)}`;
+
+class RoleList extends Part {
+  begin(signal) {
+    this.feed = new Feed('The roles', signal, () => this.load(signal));
+    this.table = table('Roles', ['Name', 'Grants', 'Action']);
+    const hint = make(
+      'p',
+      { class: 'quiet' },
+      'A team needs a role, a token with that role, and ',
+      make('a', { href: '#/usage' }, 'quotas'),
+      '.',
+    );
+    this.replaceChildren(section('Roles', [button('New role', () => this.edit())], hint, this.feed.note, this.table));
+  }
+
+  async load(signal) {
+    const { roles } = await read('/v1/roles', {}, signal);
+    this.roles = new Map(roles.map(({ name, grants }) => [name, grants]));
+    const rows = roles.map(({ name, grants }) => [
+      ...[name, name, grants.map(describeGrant)],
+      [
+        grants.every(fitsForm)
+          ? button('Edit…', () => this.edit(name), { 'aria-label': `Edit the role ${name}` })
+          : make('small', {}, 'Edit it with etcdctl.'),
+        button('Delete…', () => this.delete(name), { class: 'danger', 'aria-label': `Delete the role ${name}` }),
+      ],
+    ]);
+    fill(this.table, rows);
+    return REST_MS_PER_ROLE * roles.length;
+  }
+
+  async edit(existing = null) {
+    const name = make('input', { required: true, autofocus: true, autocomplete: 'off', spellcheck: 'false' });
+    const before = this.roles?.get(existing);
+    const grants = new GrantFields([...PREFIX_ROLES, 'operator'], before);
+    const first = existing
+      ? make('p', {}, 'A change applies at once to every token with this role.')
+      : make('label', {}, 'Name', name);
+    await submit(
+      existing ? `Role ${existing}` : 'New role',
+      [first, grants.element],
+      [['save', 'Save', 'main']],
+      async () => {
+        const chosen = existing ?? name.value.trim();
+        await this.load(this.ending.signal);
+        if (JSON.stringify(this.roles.get(chosen)) !== JSON.stringify(before))
+          throw new Error(
+            existing ? 'This role has changed meanwhile. Open it again' : 'A role of this name exists already',
+          );
+        return writeJson('PUT', pathOf(chosen), {}, { grants: grants.value });
+      },
+    );
+    await this.feed.refresh();
+  }
+
+  async delete(name) {
+    const { tokens } = await read('/v1/tokens');
+    const users = tokens.filter(
+      ({ grants, user }) => grants.some(({ role }) => role === name) || user?.roles.includes(name),
+    );
+    const text = users.length
+      ? `These tokens have it: ${users.map((token) => token.name).join(', ')}.`
+      : 'No token has it.';
+    await submit(`Delete the role ${name}?`, [make('p', {}, text)], [['delete', 'Delete', 'danger']], () =>
+      write('DELETE', pathOf(name)),
+    );
+    await this.feed.refresh();
+  }
+}
+
+/** etcd's API can also grant a key, a range, or a prefix that a text field would change. Saving must not lose those. */
+const fitsForm = ({ role, prefix }) =>
+  !PREFIX_ROLES.includes(role) || (prefix?.isWellFormed() && !/[\r\n]/.test(prefix));
+
+/** The fields for a list of grants, each of which is one of `roles`. */
+export class GrantFields {
+  constructor(roles, grants = [{}]) {
+    this.roles = roles;
+    this.rows = make('div', { class: 'fields' });
+    this.element = make(
+      'div',
+      { class: 'fields' },
+      this.rows,
+      make(
+        'div',
+        {},
+        button('Add a grant', () => this.add({})),
+      ),
+    );
+    grants.forEach((grant) => this.add(grant));
+  }
+
+  add(grant) {
+    const value = grant.prefix ?? session.grants.find(({ role }) => role === 'admin')?.prefix;
+    const prefix = make('label', {}, 'Prefix', make('input', { value, placeholder: 'every key', spellcheck: 'false' }));
+    const onchange = () => (prefix.hidden = !PREFIX_ROLES.includes(role.value));
+    const role = make(
+      'select',
+      { onchange },
+      this.roles.map((name) => make('option', { selected: name === grant.role }, name)),
+    );
+    const row = make(
+      'div',
+      { class: 'tools' },
+      make('label', {}, 'Role', role),
+      prefix,
+      button('Remove', () => row.remove()),
+    );
+    onchange();
+    this.rows.append(row);
+  }
+
+  get value() {
+    return Array.from(this.rows.children, (row) => {
+      const role = row.querySelector('select').value;
+      return PREFIX_ROLES.includes(role) ? { role, prefix: row.querySelector('input').value } : { role };
+    });
+  }
+}
+
+export function describeGrant({ role, prefix, key, start, end }) {
+  const code = (text) => make('code', {}, visibleKey(text));
+  const scope = [
+    prefix != null && (prefix ? code(prefix) : 'every key'),
+    key != null && ['the key ', code(key)],
+    start != null && ['from ', code(start)],
+    end != null && [' until ', code(end)],
+  ];
+  return make('div', {}, `${role} `, ...scope);
+}
+
+customElements.define('role-list', RoleList);

@@ -1,0 +1,71 @@
+"""What the console costs a node of seven, with 300,000 keys and 30,000 leases. `-s` prints the figures."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.console.browser import sign_in, visit
+from tests.deployed.cluster import deployed
+
+pytestmark = pytest.mark.soak
+
+KEYS = 300_000
+REQUESTS_MAX = 50
+WINDOW_S = 65  # longer than the rest after a scan of all keys
+CORE_SHARE_MAX = 0.02
+
+
+def cpu_seconds(pid: int) -> float:
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
+def test_every_view_takes_few_requests_and_little_cpu(tmp_path, open_page):
+    settings = {"memory_bytes_max": "1GiB", "snapshot_entries_max": 1_000_000}
+    with deployed(tmp_path, settings, nodes=7) as cluster, cluster.client() as client:
+        for first in range(0, KEYS, 100):
+            # The leases are spread over all keys, which is the worst case for the search for locks.
+            puts = (
+                {"key": f"team{n // 3000}/{n}", "value": "v"} | ({} if n % 10 else {"ttl": "2h"})
+                for n in range(first, first + 100)
+            )
+            client.txn(success=[{"put": put} for put in puts])
+        client.create_snapshot()
+        # Each view has a node of its own, so that all are measured at once.
+        views = dict(
+            zip(
+                cluster.stopping_order(),
+                ("Keys", "Changes", "Locks", "Usage", "Cluster", "Backups", "Tokens"),
+                strict=True,
+            )
+        )
+
+        def core_shares() -> dict[str, float]:
+            """Writes meanwhile, because some views refresh only after a change."""
+            began, before = time.monotonic(), {node: cpu_seconds(cluster.pid(node)) for node in views}
+            while (elapsed_s := time.monotonic() - began) < WINDOW_S:
+                client.put("team0/busy", "")
+                time.sleep(1)
+            return {node: (cpu_seconds(cluster.pid(node)) - before[node]) / elapsed_s for node in views}
+
+        with client.lock("zeta", ttl_s=600, value="worker-7"):
+            without, opening = core_shares(), {}
+            for node, view in views.items():
+                page, urls = open_page(cluster.api_url(node), view=view.lower(), ignore_https_errors=True), []
+                page.on("request", lambda request, urls=urls: urls.append(request.url))
+                sign_in(page, cluster.token)
+                visit(page, view)
+                expect(page.locator("[aria-busy], .loading, main :not(:defined)")).to_have_count(0)
+                expect(page.locator("main")).to_contain_text(
+                    {"Locks": "worker-7", "Keys": "300,002 keys"}.get(view, "")
+                )
+                opening[view] = sum("/v1/" in url and "/v1/status" not in url for url in urls)
+            costs = {views[node]: round(share - without[node], 4) for node, share in core_shares().items()}
+    print(f"requests: {opening}\nshares of a core: {costs}\nwithout a console: {without}")
+    assert max(opening.values()) <= REQUESTS_MAX
+    assert max(costs.values()) < CORE_SHARE_MAX
