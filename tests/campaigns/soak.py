@@ -18,6 +18,7 @@
     etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
     cluster      the other tests that are marked `soak`: real nodes under more kinds of faults, and every k6
                  script with its limits on latency
+    console      tests/console: what each view costs a node of a large cluster
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
     releases     tests/releases: the older releases' own tests, and upgrades from them
     siege        scripts/campaigns/siege.py: abusive low-privilege clients alongside well-behaved ones
@@ -212,6 +213,7 @@ def campaigns() -> list[Campaign]:
         Campaign("etcd-suite", 0.005, suite("etcd"), overrun_s=2 * 3600),
         Campaign("etcd", 0.01, pytest("-m", "soak", "tests/etcd")),
         Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster", "tests/chart"), overrun_s=3 * 3600),
+        Campaign("console", 0.005, pytest("-m", "soak", "tests/console")),
         Campaign("objects", 0.01, pytest("-m", "soak", "tests/embedded")),
         Campaign("releases", 0.01, pytest("-m", "soak", "tests/releases"), overrun_s=2 * 3600),
         Campaign("dependencies", 0.005, pytest("-m", "soak", "tests/campaigns/test_dependencies.py")),

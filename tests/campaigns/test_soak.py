@@ -31,6 +31,7 @@ MOMENTS = [
     moment("python", "-- -k test_get_unknown_key", "etcdctl", "namespaces"),
     moment("etcd", "--collect-only"),  # Its tests build etcd first.
     moment("cluster", "-k test_a_new_idempotency_key_is_used"),
+    moment("console", "--collect-only", "chromium"),  # Its test fills seven nodes first.
     moment("objects", "-m 'not soak' -k test_random_hooks"),
     moment("releases", "-k 347a8e21-objects", "git history"),
     moment("dependencies", "--collect-only"),  # Its tests install two environments first.

@@ -229,7 +229,7 @@ def test_copied_curl_commands_read_and_write_an_awkward_key(cluster, shop, conso
         assert (client.get(key).value, client.get(key).content_type) == (b"new", kind)
     assert find_violations(page) == []
     page.get_by_role("dialog").get_by_role("link", name="reference").click()
-    expect(page.get_by_text("Read one key")).to_be_visible()
+    expect(page.get_by_text("Read one key", exact=True)).to_be_visible()
 
 
 def test_a_team_is_set_up_without_a_terminal(cluster, console):
