@@ -18,7 +18,7 @@ const ALARMS = {
   store_unreachable: ['The backup store is unreachable', CHECK_STORE],
   job_failing: ['A background job keeps failing', 'Remove the cause that `job_failed` in the log names.'],
   disk_low: ['A disk is nearly full', 'Free some space, but delete nothing in the data directory.'],
-  no_room: ['There is no room for more data', 'Delete keys, or add what is short: disk space, memory or quota.', 'bad'],
+  no_room: ['A member has no room for data', 'Delete keys, or add what is short: disk space, memory or quota.', 'bad'],
   quota_near: ['The cluster’s quota is nearly used up', 'Delete keys, or raise `--quota-bytes` on every node.'],
   idempotency_full: [
     'Writes with an idempotency key are refused',

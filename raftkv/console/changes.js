@@ -103,7 +103,7 @@ class ChangesView extends Part {
       autocomplete: 'off',
       onchange: () => this.watch(),
     });
-    this.note = make('p', { class: 'note freshness failed', role: 'status' });
+    this.note = make('p', { class: 'freshness failed', role: 'status' });
     this.list = make('change-list');
     this.replaceChildren(
       make('div', { class: 'tools' }, make('label', {}, 'Keys that begin with', this.prefixField)),

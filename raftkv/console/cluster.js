@@ -88,7 +88,9 @@ function verdictOf({ name, health: { state, reachable, voters, quorum, failures_
       `Writes fail. As ${name} sees it, ${respond}, and a write needs a leader and ${quorum} of them.`,
     ];
   }
-  const sentence = `The cluster tolerates ${spare ? counted(spare, 'failure') : 'no failure'}: ${respond}, and a write needs ${quorum}.`;
+  const tolerated = spare ? counted(spare, 'failure') : 'no failure';
+  const doubt = spare < reachable - quorum ? ', but not all can be counted on' : '';
+  const sentence = `The cluster tolerates ${tolerated}: ${respond}${doubt}, and a write needs ${quorum}.`;
   return state === 'healthy' ? ['good', 'Healthy', sentence] : ['tight', 'Degraded', sentence];
 }
 

@@ -7,7 +7,7 @@ import { moment } from './units.js';
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 4000;
 const REFUSED_REST_MS = 30_000; // Prompt retries would fill the log with denials, or repeat work that takes too long.
-const SCAN_REST_MS = 0.2; // for each key. A scan takes about a microsecond for each, and so half a percent of a core.
+const SCAN_REST_MS = 0.2; // for each key, so that repeated scans take a small share of the node's time
 
 /** Dispatches `poll` after each attempt. */
 class Pulse extends EventTarget {
@@ -48,7 +48,7 @@ export const restAfterScan = (keys = pulse.status?.keys ?? 0) => keys * SCAN_RES
  * `load` may return how many milliseconds to rest, if it was expensive. With `onChange`, it is called again only for a
  * new revision. A load that fails is repeated after the next poll. */
 export class Feed {
-  note = make('p', { class: 'note freshness' });
+  note = make('p', { class: 'freshness' });
   dueAt = 0;
   pending = 0;
   last = Promise.resolve();
