@@ -79,7 +79,7 @@ export class Chart {
     this.plot.replaceChildren(
       ...scale,
       ...timeAxis(from, to, 3),
-      draw('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' }, curves),
+      draw('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', 'aria-hidden': 'true' }, curves),
       ...elections.map(({ at }) => rule(at, 'election')),
       last
         ? draw('text', { class: 'elected', x: `${Math.min(x(last.at), 88)}%`, y: -5 }, `${last.leader} elected`)

@@ -146,7 +146,7 @@ def test_every_view_tells_the_truth_through_outages(cluster, shop, follower, con
     team.evaluate("location.hash = '#/keys/shop/motd'")
     team.reload()
     expect(team.get_by_role("textbox", name="Value")).to_have_value("welcome")
-    for view in TEAM_VIEWS:
+    for view in TEAM_VIEWS:  # Their modules must arrive before the node dies.
         team.evaluate(f"customElements.whenDefined('{view.lower()}-view').then(() => 0)")
 
     cluster.kill(follower)

@@ -15,6 +15,8 @@ from tests.deployed.cluster import deployed
 pytestmark = pytest.mark.soak
 
 KEYS = 300_000
+VIEWS = [("Keys",), ("Locks",), ("Cluster",), ("Changes", "Usage"), ("Backups", "Tokens")]  # by follower
+SHOWN = {"Locks": "worker-7", "Keys": "300,001 keys"}
 REQUESTS_MAX = 50
 WINDOW_S = 65  # longer than the rest after a scan of all keys
 CORE_SHARE_MAX = 0.02
@@ -36,36 +38,25 @@ def test_every_view_takes_few_requests_and_little_cpu(tmp_path, open_page):
             )
             client.txn(success=[{"put": put} for put in puts])
         client.create_snapshot()
-        # Each view has a node of its own, so that all are measured at once.
-        views = dict(
-            zip(
-                cluster.stopping_order(),
-                ("Keys", "Changes", "Locks", "Usage", "Cluster", "Backups", "Tokens"),
-                strict=True,
-            )
-        )
-
-        def core_shares() -> dict[str, float]:
-            """Writes meanwhile, because some views refresh only after a change."""
-            began, before = time.monotonic(), {node: cpu_seconds(cluster.pid(node)) for node in views}
-            while (elapsed_s := time.monotonic() - began) < WINDOW_S:
-                client.put("team0/busy", "")
-                time.sleep(1)
-            return {node: (cpu_seconds(cluster.pid(node)) - before[node]) / elapsed_s for node in views}
-
+        # An idle node's CPU time drifts, so the control is a follower without a console at the same time.
+        control, *followers, _leader = cluster.stopping_order()
+        views, opening = dict(zip(followers, VIEWS, strict=True)), {}
         with client.lock("zeta", ttl_s=600, value="worker-7"):
-            without, opening = core_shares(), {}
-            for node, view in views.items():
+            for node, view in ((node, view) for node in views for view in views[node]):
                 page, urls = open_page(cluster.api_url(node), view=view.lower(), ignore_https_errors=True), []
                 page.on("request", lambda request, urls=urls: urls.append(request.url))
                 sign_in(page, cluster.token)
                 visit(page, view)
                 expect(page.locator("[aria-busy], .loading, main :not(:defined)")).to_have_count(0)
-                expect(page.locator("main")).to_contain_text(
-                    {"Locks": "worker-7", "Keys": "300,002 keys"}.get(view, "")
-                )
+                expect(page.locator("main")).to_contain_text(SHOWN.get(view, ""))
                 opening[view] = sum("/v1/" in url and "/v1/status" not in url for url in urls)
-            costs = {views[node]: round(share - without[node], 4) for node, share in core_shares().items()}
-    print(f"requests: {opening}\nshares of a core: {costs}\nwithout a console: {without}")
+            before = {node: cpu_seconds(cluster.pid(node)) for node in (control, *followers)}
+            began = time.monotonic()
+            while (elapsed_s := time.monotonic() - began) < WINDOW_S:
+                client.put("team0/busy", "")  # Some views refresh only after a change.
+                page.wait_for_timeout(1000)
+            shares = {node: (cpu_seconds(cluster.pid(node)) - before[node]) / elapsed_s for node in before}
+    costs = {views[node]: round(shares[node] - shares[control], 4) for node in followers}
+    print(f"requests: {opening}\nshares of a core: {costs}\nthe control's: {shares[control]:.4f}")
     assert max(opening.values()) <= REQUESTS_MAX
     assert max(costs.values()) < CORE_SHARE_MAX

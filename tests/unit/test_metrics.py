@@ -19,6 +19,6 @@ def test_a_scrape_of_many_routes_is_rendered_in_small_parts() -> None:
     families = {family.name: family for family in text_string_to_metric_families(b"".join(parts).decode())}
     assert set(families) == {
         f"raftkv_{kind}_{name}" for kind in ("http", "key") for name in ("requests", "request_seconds")
-    }
+    } | {"raftkv_key_failure_seconds"}
     assert len(families["raftkv_http_requests"].samples) == 50
     assert len(families["raftkv_http_request_seconds"].samples) == 50 * (len(BUCKETS) + 3)
