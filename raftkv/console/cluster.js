@@ -65,7 +65,7 @@ class ClusterView extends Part {
     update(this.picture, [picture(members)]);
     fill(this.members, members.map(memberRow));
     const events = activity.events.slice(-EVENTS_SHOWN).reverse().map(eventItem);
-    const calm = make('li', { class: 'quiet' }, 'No election and no failure since this page was opened.');
+    const calm = make('li', { class: 'quiet' }, 'No election and no lost member since this page was opened.');
     update(this.events, events.length ? events : [calm]);
     this.node.textContent = `This node, ${status.name}${responding ? '' : `, as of ${moment(since)}`}`;
     update(this.facts, facts(factsOf(status)));

@@ -94,6 +94,6 @@ export class Feed {
     Object.assign(this, { revision: null, dueAt: 0 });
     const shown = this.loadedAt ? ` This is from ${moment(this.loadedAt)}.` : '';
     this.note.classList.add('failed');
-    this.note.textContent = `${this.what} can't be read now: ${reason}.${shown}`;
+    this.note.textContent = `${this.what} can't be read now: ${reason.replace(/[^.?]$/, '$&.')}${shown}`;
   }
 }

@@ -42,7 +42,7 @@ def test_every_view_takes_few_requests_and_little_cpu(tmp_path, open_page):
         control, *followers, _leader = cluster.stopping_order()
         views, opening = dict(zip(followers, VIEWS, strict=True)), {}
         with client.lock("zeta", ttl_s=600, value="worker-7"):
-            for node, view in ((node, view) for node in views for view in views[node]):
+            for node, view in ((name, each) for name in views for each in views[name]):
                 page, urls = open_page(cluster.api_url(node), view=view.lower(), ignore_https_errors=True), []
                 page.on("request", lambda request, urls=urls: urls.append(request.url))
                 sign_in(page, cluster.token)
