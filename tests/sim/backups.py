@@ -294,6 +294,7 @@ class BackupWorld(World):
         self.acknowledged_ms: dict[int, int] = {}
         self.had_gap = False  # entries were dropped before the store had them
         self.damaged: list[str] = []
+        self._interrupts_repair = seed % 100 >= 90  # One seed in ten has no other fault of the store.
         # For each term whose leader's clock reached the store, the last index that this leader sent.
         self.last_sent: dict[int, int] = {}
         reference = Reference()
@@ -315,6 +316,9 @@ class BackupWorld(World):
     # --- faults ---------------------------------------------------------------------------------------
 
     def _plan_store_faults(self, rng: random.Random) -> None:
+        if self._interrupts_repair:
+            self.scheduler.after(rng.uniform(0.3, 0.7) * DURATION_S, None, self._interrupt_a_repair)
+            return
         kinds = rng.sample(("hang", "fill", "unmount", "jump", "spoil"), rng.randint(0, 4))
         for kind in kinds:
             for _ in range(rng.choice((1, 1, 3))):
@@ -327,6 +331,20 @@ class BackupWorld(World):
                     lasts_s,
                     rng.getrandbits(32),
                 )
+
+    def _interrupt_a_repair(self) -> None:
+        """Destroys the log's register, and fills the store as soon as the leader has begun a new one.
+        Chance alone seldom ends a run at that moment."""
+        register, swap = f"{CLUSTER}.log", self.store.swap
+
+        def swap_and_fill(name: str, data: bytes, version: str | None) -> str | None:
+            swapped = swap(name, data, version)
+            self.store.full |= name == register and swapped is not None
+            return swapped
+
+        self.damaged.append(register)
+        self.store.objects.pop(register, None)
+        self.store.swap = swap_and_fill
 
     def _inject_store_fault(self, kind: str, lasts_s: float, seed: int) -> None:
         rng = random.Random(seed)

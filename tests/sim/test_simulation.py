@@ -68,7 +68,7 @@ def test_a_leader_that_fails_just_after_its_clock_stepped_back_is_dated_by_its_e
 
 
 def test_a_restore_warns_if_the_leader_died_while_it_sent_a_destroyed_register_again() -> None:
-    result = simulate("--backups", "--level", "1", "--start", "59092", "--seeds", "1")
+    result = simulate("--backups", "--start", "94", "--seeds", "1")
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert "1 restores of a half-repaired log" in result.stdout, "find a new seed"
