@@ -71,15 +71,20 @@ class QuotaList extends Part {
       ...fields.map(({ element }) => element),
     ];
     const buttons = [['save', 'Save', 'main'], ...(quota ? [['remove', 'Remove the quota', 'danger']] : [])];
-    await submit(quota ? `Quota of ${ownerOf(quota)}` : `Limit a ${kind}`, content, buttons, (choice) => {
+    await submit(quota ? `Quota of ${ownerOf(quota)}` : `Limit a ${kind}`, content, buttons, async (choice) => {
       const name = quota ? quota[kind] : owner.value;
       const [path, query] =
         kind === 'prefix'
           ? ['/v1/quotas/prefix', { prefix: name }]
           : [`/v1/quotas/tokens/${encodeURIComponent(name)}`, {}];
+      await this.load(this.ending.signal);
+      const now = this.find(kind, name);
+      if (Object.keys(LIMITS[kind]).some((what) => now?.[`${what}_max`] !== quota?.[`${what}_max`]))
+        throw new Error(
+          quota ? 'This quota has changed meanwhile. Open it again' : `This ${kind} has a quota already. Edit that one`,
+        );
       if (choice === 'remove') return write('DELETE', path, query);
       const limits = fields.map(({ entry }) => entry());
-      if (!quota && this.find(kind, name)) throw new Error(`This ${kind} has a quota already. Edit that one`);
       if (limits.every(([, limit]) => limit === null)) throw new Error('Give at least one limit');
       return writeJson('PUT', path, query, Object.fromEntries(limits));
     });

@@ -104,7 +104,9 @@ export class GrantFields {
   }
 
   add(grant) {
-    const value = grant.prefix ?? session.grants.find(({ role }) => role === 'admin')?.prefix;
+    // A forgotten prefix must not open every key to a team, so a row begins with that of the row above.
+    const above = this.value.findLast((each) => each.prefix != null);
+    const value = grant.prefix ?? above?.prefix ?? session.grants.find(({ role }) => role === 'admin')?.prefix;
     const prefix = make('label', {}, 'Prefix', make('input', { value, placeholder: 'every key', spellcheck: 'false' }));
     const onchange = () => (prefix.hidden = !PREFIX_ROLES.includes(role.value));
     const role = make(
