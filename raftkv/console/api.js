@@ -6,7 +6,9 @@ const TOKEN = 'raftkv-token'; // The key in sessionStorage, which ends with the 
 const READ_MS = 10_000;
 const WRITE_MS = 20_000; // An election takes less.
 const RETRY_MS = 500;
+export const REFUSED_REST_MS = 30_000; // Prompt retries would fill the log with denials, or repeat slow work.
 const WATCH_TIMEOUT_MS = 25_000; // A watch sends progress every 10 s.
+const REPLAYED_MS_MAX = 5000;
 const END_LINE_BYTES_MAX = 1024;
 const SEARCHED_BYTES = 4 << 20;
 const LIMITED_BY = { limit: 'list_items_max', timeout: 'timeout_seconds_max' };
@@ -49,11 +51,25 @@ export async function read(path, query = {}, signal = null) {
   for (const [name, limit] of Object.entries(LIMITED_BY)) {
     if (query[name] != null) fitted[name] = Math.min(query[name], (await readLimits())[limit]);
   }
-  const response = await send('GET', path, fitted, { signal: withTimeout(READ_MS, signal) });
+  const response = await getWithinRate(path, fitted, withTimeout(READ_MS, signal));
   const text = await response.text().catch((error) => {
     throw signal?.aborted ? error : new Problem(0, { detail: 'the response was cut off', code: 'unreachable' });
   });
   return parsed(text);
+}
+
+/** Waits out the token's rate limit until the signal aborts, because a view may need more requests than one burst. */
+async function getWithinRate(path, query, signal) {
+  let refusal = null;
+  for (;;) {
+    try {
+      return await send('GET', path, query, { signal });
+    } catch (problem) {
+      if (problem.code !== 'rate_limited') throw (signal.reason?.name === 'TimeoutError' && refusal) || problem;
+      refusal = problem;
+      await pause(RETRY_MS * (1 + 2 * Math.random()));
+    }
+  }
 }
 
 /** Follows the cursor until it has `limit` entries of the list `name`. Returns them, and whether there are `more`. */
@@ -152,19 +168,28 @@ export function transfer(method, query, { file = null, headers = {}, progress, s
 }
 
 /** Loads a range and then watches it, until the signal aborts. `load` returns the revision that it has loaded, and is
- * called again if the history since then is compacted. `onChange` gets each later revision. `note` is an element, which
- * says why the range is not being followed. */
+ * called again if the history since then is compacted, or after a long break: a watch doesn't say when the changes that
+ * it replays happened. `onChange` gets each later revision. `note` is an element, which says why the range is not being
+ * followed. */
 export async function follow(range, signal, { load, onChange, note }) {
   let position = null;
+  let currentAt = 0; // when the range was last known to be up to date
   while (!signal.aborted) {
     await untilVisible(signal);
     const connection = new AbortController();
     const hidden = () => document.hidden && connection.abort();
     document.addEventListener('visibilitychange', hidden, { signal: connection.signal });
     signal.addEventListener('abort', () => connection.abort(), { signal: connection.signal });
+    const onOpen = () => {
+      note.replaceChildren();
+      connection.signal.addEventListener('abort', () => (currentAt = Date.now()));
+    };
     try {
-      position ??= await load();
-      for await (const message of messages({ ...range, after: position }, connection, () => note.replaceChildren())) {
+      if (position === null || Date.now() - currentAt > REPLAYED_MS_MAX) {
+        position = await load();
+        currentAt = Date.now();
+      }
+      for await (const message of messages({ ...range, after: position }, connection, onOpen)) {
         if (message.changes) onChange(message);
         position = message.revision;
       }
@@ -172,7 +197,7 @@ export async function follow(range, signal, { load, onChange, note }) {
       if (problem.code === 'compacted') position = null;
       else if (problem instanceof Problem && !signal.aborted)
         note.textContent = `${position === null ? "This can't be read now" : 'Newer changes may be missing'}: ${problem.message}.`;
-      if (problem.status === 403) return;
+      if (problem.status === 403) await pause(REFUSED_REST_MS);
     } finally {
       connection.abort();
     }
@@ -232,7 +257,7 @@ async function send(method, path, query, { body, headers = {}, signal }) {
     throw new Problem(0, { detail: 'the node is not responding', code: 'unreachable' });
   }
   if (response.ok) return response;
-  knownLimits = null;
+  if (response.status !== 429) knownLimits = null;
   throw new Problem(response.status, await response.json().catch(() => ({})));
 }
 

@@ -4,7 +4,7 @@ import { follow, read } from './api.js';
 import { differenceOf, newPart } from './difference.js';
 import { Part, make } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
-import { readable } from './session.js';
+import { readable, scopeNote } from './session.js';
 import { moment, bytes as size } from './units.js';
 import { bytesOf, textOf, visible } from './values.js';
 
@@ -24,7 +24,8 @@ class ChangeList extends Part {
   async load(range) {
     const page = await read('/v1/history', { ...range, previous: true, limit: INITIAL_ROWS });
     this.showsKeys = range.key == null;
-    this.list.replaceChildren(...page.changes.map((change) => this.row(change, change.time)));
+    const shown = new Map(Array.from(this.list.children, (row) => [row.changeId, row])); // They may be open.
+    this.list.replaceChildren(...page.changes.map((each) => shown.get(idOf(each)) ?? this.row(each, each.time)));
     this.extent.classList.remove('loading');
     this.oldest = page.oldest_revision;
     this.showExtent();
@@ -62,7 +63,7 @@ class ChangeList extends Part {
     );
     const row = make('details', {}, summary);
     row.addEventListener('toggle', () => row.append(...this.details(change)), { once: true });
-    return make('li', {}, row);
+    return Object.assign(make('li', {}, row), { changeId: idOf(change) });
   }
 
   details(change) {
@@ -83,6 +84,8 @@ class ChangeList extends Part {
     ];
   }
 }
+
+const idOf = ({ revision, key }) => `${revision} ${key}`;
 
 function preview(change) {
   const text = textOf(bytesOf(change));
@@ -107,6 +110,10 @@ class ChangesView extends Part {
     this.list = make('change-list');
     this.replaceChildren(
       make('div', { class: 'tools' }, make('label', {}, 'Keys that begin with', this.prefixField)),
+      scopeNote((prefix) => {
+        this.prefixField.value = prefix;
+        this.watch();
+      }),
       this.note,
       this.list,
     );

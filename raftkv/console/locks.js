@@ -5,7 +5,7 @@ import { submit } from './dialogs.js';
 import { Part, button, fill, make, section, table } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
 import { Feed, restAfterScan } from './pulse.js';
-import { may, readable } from './session.js';
+import { may, readable, scopeNote } from './session.js';
 import { count, counted, seconds } from './units.js';
 import { visible } from './values.js';
 
@@ -21,7 +21,7 @@ class LocksView extends Part {
       pagedList('Locks and elections', locks, signal, (limit) => this.readLocks(limit, signal)),
       pagedList('Leases', ['Lease', 'Ends in', 'Keys', 'Action'], signal, (limit) => this.readLeases(limit, signal)),
     ];
-    this.replaceChildren(...this.lists.map(({ element }) => element));
+    this.replaceChildren(scopeNote(), ...this.lists.map(({ element }) => element));
   }
 
   async readLocks(limit, signal) {

@@ -37,6 +37,7 @@ const VIEWS = {
   tokens: 'Tokens',
 };
 const RESTRICTED = { backups: isOperator, tokens: managesTokens };
+const SESSION_REST_MS = 10_000;
 const FAILURE_SHOWN_MS = 8000;
 
 const main = document.querySelector('main');
@@ -61,15 +62,15 @@ function show() {
 
 /** Shows the node's verdict on the cluster, and how many more members may fail. */
 function showHealth() {
-  const { status, responding } = pulse;
+  const { status, responding, throttled } = pulse;
   const text = warningOf(pulse);
   warning.hidden = text.length === 0;
   update(warning, [make('span', {}, text)]);
-  if (!responding) {
+  if (!responding || throttled) {
     Object.assign(health, {
       className: 'bad',
       title: '',
-      textContent: `${status?.name ?? 'This node'} is not responding`,
+      textContent: throttled ? 'The health is unknown' : `${status?.name ?? 'This node'} is not responding`,
     });
     return;
   }
@@ -84,8 +85,9 @@ function showHealth() {
 let failure = { until: 0 }; // the last action that failed without a place of its own to say so
 
 /** Returns the parts of the warning above every view, which says why all data may be old. */
-function warningOf({ status, responding, since }) {
+function warningOf({ status, responding, throttled, since }) {
   const failed = Date.now() < failure.until ? [`That did not work: ${failure.message}. `] : [];
+  if (throttled) return [...failed, `This token is over its rate limit. What you see is from ${moment(since)}.`];
   if (responding && status.ready) return failed;
   const others = (status?.peers ?? []).filter(
     ({ name, client_url: url }) => name !== status.name && /^https?:/.test(url),
@@ -120,7 +122,12 @@ function signIn(problem = '') {
   const field = make('input', { type: 'password', autocomplete: 'off', required: true });
   const submit = (event) => {
     event.preventDefault();
-    token.set(field.value.trim());
+    const text = field.value.trim();
+    if (/[^ -~]/.test(text)) {
+      signIn('This is not a token: it has a character other than ASCII. Copy it again.'); // No header could carry it.
+      return;
+    }
+    token.set(text);
     begin('This node does not know that token.');
   };
   main.replaceChildren(
@@ -147,6 +154,25 @@ function signIn(problem = '') {
   field.focus();
 }
 
+function showPermittedLinks() {
+  for (const [name, isPermitted] of Object.entries(RESTRICTED))
+    document.querySelector(`nav [href="#/${name}"]`).hidden = !isPermitted();
+}
+
+/** Builds the view again when a role of the token has changed, but not during a dialog or a transfer. */
+function followGrants() {
+  let shown = JSON.stringify(session.grants);
+  setInterval(async () => {
+    if (document.hidden || !pulse.responding) return;
+    await loadSession().catch(() => null); // The pulse reports failures.
+    if (shown === JSON.stringify(session.grants) || document.querySelector('dialog, progress')) return;
+    shown = JSON.stringify(session.grants);
+    showPermittedLinks();
+    main.replaceChildren();
+    show();
+  }, SESSION_REST_MS);
+}
+
 /** Shows the views, or the sign-in form if the node requires a valid token. */
 async function begin(rejection = '') {
   try {
@@ -160,14 +186,14 @@ async function begin(rejection = '') {
     return;
   }
   document.querySelector('nav').hidden = false;
-  for (const [name, isPermitted] of Object.entries(RESTRICTED))
-    document.querySelector(`nav [href="#/${name}"]`).hidden = !isPermitted();
+  showPermittedLinks();
   const signOutButton = document.querySelector('#leave');
   signOutButton.hidden = !session.authenticated;
   signOutButton.title = `Signed in as ${session.name}`;
   await pulse.start(); // The status decides how the views read.
   addEventListener('hashchange', show);
   show();
+  followGrants();
   [...Object.keys(VIEWS), 'folder', 'key', 'search'].forEach(load); // Each module defines its element.
 }
 

@@ -1,18 +1,18 @@
 // Polls the node's status every two seconds, and keeps the views' data fresh.
 
-import { Problem, read, setLeaderless } from './api.js';
+import { Problem, REFUSED_REST_MS, read, setLeaderless } from './api.js';
 import { make } from './elements.js';
 import { moment } from './units.js';
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 4000;
-const REFUSED_REST_MS = 30_000; // Prompt retries would fill the log with denials, or repeat work that takes too long.
 const SCAN_REST_MS = 0.2; // for each key, so that repeated scans take a small share of the node's time
 
 /** Dispatches `poll` after each attempt. */
 class Pulse extends EventTarget {
   status = null; // the last /v1/status
-  responding = true; // whether that is from the last attempt
+  responding = true; // whether that is from the last attempt that the rate limit let through
+  throttled = false; // whether the token's rate limit refused the last attempt
   since = new Date(); // the time of the last response
 
   start() {
@@ -27,9 +27,12 @@ class Pulse extends EventTarget {
     try {
       this.status = await read('/v1/status', {}, AbortSignal.timeout(TIMEOUT_MS));
       this.responding = true;
+      this.throttled = false;
       this.since = new Date();
     } catch (problem) {
-      this.responding = false; // The error may be a proxy's, which answers for a dead node.
+      this.throttled = problem.code === 'rate_limited';
+      // Any other error may be a proxy's, which answers for a dead node.
+      if (!this.throttled || !this.status) this.responding = false;
       if (problem.status === 401) this.dispatchEvent(new Event('unauthenticated'));
     }
     setLeaderless(this.responding && !this.status.ready);
@@ -60,7 +63,10 @@ export class Feed {
   }
 
   poll() {
+    if (pulse.throttled) return this.fail('this token is over its rate limit');
     if (!pulse.responding) return this.fail('the node is not responding');
+    // The warning about the node's own copy ends now, so what was read from that copy must go too.
+    if (this.ready === false && pulse.status.ready) return this.pending || this.refresh();
     const isCurrent = this.onChange && this.revision === pulse.status.revision;
     return this.pending || isCurrent || Date.now() < this.dueAt || this.refresh();
   }
@@ -74,6 +80,7 @@ export class Feed {
 
   async attempt() {
     const revision = pulse.status?.revision;
+    this.ready = pulse.status?.ready;
     try {
       const restMs = (await this.load()) ?? 0;
       Object.assign(this, { revision, loadedAt: Date.now(), dueAt: Date.now() + restMs });

@@ -1,6 +1,8 @@
 // The signed-in user's permissions. The console hides what they do not permit.
 
 import { read, token } from './api.js';
+import { button, make } from './elements.js';
+import { visibleKey } from './names.js';
 
 export const session = { grants: [], id: '', name: '', authenticated: false };
 
@@ -40,6 +42,14 @@ export const managesTokens = () => session.authenticated && session.grants.some(
 export function readable() {
   const all = prefixes('read');
   return all.filter((prefix) => !all.some((other) => other !== prefix && prefix.startsWith(other)));
+}
+
+/** Says that a view shows only a part of the keys, if that is so. With `open`, each prefix is a button. */
+export function scopeNote(open = null) {
+  if (may('read', '')) return '';
+  const item = (each) => (open ? button(visibleKey(each), () => open(each), { class: 'link' }) : visibleKey(each));
+  const [, ...list] = readable().flatMap((prefix) => [', ', item(prefix)]);
+  return make('p', { class: 'quiet' }, `This token may read${list.length ? ': ' : ' no prefix.'}`, list);
 }
 
 function prefixes(role) {

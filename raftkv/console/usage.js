@@ -6,7 +6,7 @@ import { read } from './api.js';
 import { Part, bar, button, fill, make, section, table } from './elements.js';
 import { visibleKey } from './names.js';
 import { Feed, pulse } from './pulse.js';
-import { readable } from './session.js';
+import { readable, scopeNote } from './session.js';
 import { bytes, count, counted, rate } from './units.js';
 import './quotas.js';
 
@@ -44,9 +44,10 @@ class UsageView extends Part {
       make('label', {}, 'Prefix', this.field),
       make('button', {}, 'Count'),
     );
+    const prefixes = scopeNote((prefix) => this.open(prefix));
     this.replaceChildren(
       make('quota-list'),
-      section('Largest folders', [form], this.total, this.counts.note, this.folders),
+      section('Largest folders', [form], prefixes, this.total, this.counts.note, this.folders),
       section('Clients of this node', [], this.scope, clients.note, this.clients),
     );
   }

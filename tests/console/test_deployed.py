@@ -9,6 +9,7 @@ import shlex
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
@@ -294,3 +295,85 @@ def test_revoking_a_token_names_those_that_go_with_it(cluster, console):
     press(dialog, "Revoke")
     expect(page.get_by_text("Revoked deputy, robot.")).to_be_visible()
     check_accessibility(page)
+
+
+def test_edits_neither_widen_a_role_nor_undo_a_change_of_a_quota(cluster, console):
+    with cluster.client() as client:
+        client.set_prefix_quota("mail/", keys_max=5)
+        page = console(view="usage")
+        dialog = page.get_by_role("dialog")
+        press(page, "Edit the quota of mail/")
+        dialog.get_by_label("Keys").fill("6")
+        client.set_prefix_quota("mail/", keys_max=5, bytes_max=1000)
+        press(dialog, "Save")
+        expect(dialog).to_contain_text("has changed meanwhile")
+        press(dialog, "Cancel")
+        expect(page.get_by_role("row", name="mail/")).to_contain_text("of 1,000 bytes")
+    visit(page, "Tokens")
+    press(page, "New role")
+    dialog.get_by_label("Prefix").fill("mail/")
+    press(dialog, "Add a grant")
+    expect(dialog.get_by_label("Prefix").last).to_have_value("mail/")
+
+
+def test_an_open_console_follows_its_role(cluster, shop, console):
+    page = console(cluster.add_team("guest"), view="locks")
+    expect(page.locator("[aria-busy]")).to_have_count(0)
+    with cluster.client() as client:
+        client.set_role("guest", [("read", "guest/"), ("read", "shop/")])
+    expect(page.locator("main")).to_contain_text("worker-7")
+    expect(page.locator("main")).to_contain_text("may read: guest/, shop/")
+    visit(page, "Usage")
+    press(page.get_by_text("This token may read"), "shop/")
+    expect(page.locator("main")).to_contain_text("shop/carts/")
+    visit(page, "Changes")
+    press(page.get_by_text("This token may read"), "shop/")
+    expect(page.locator("summary").first).to_contain_text("shop/")
+
+
+def test_a_rate_limit_is_not_an_outage(cluster, shop, console):
+    with cluster.client() as client:
+        token = client.create_token("slow", ["shop"], rate=5)["token"]
+    page = console(SimpleNamespace(token=token), view="locks")
+    expect(page.get_by_role("region", name="Leases")).to_contain_text("shop/carts/")
+    page.route("**/v1/status", lambda route: route.fulfill(status=429, json={"code": "rate_limited"}))
+    expect(page.locator("#warning")).to_contain_text("over its rate limit")
+    page.unroute("**/v1/status")
+    expect(page.locator("#warning")).to_be_hidden()
+
+
+def test_a_badly_pasted_token_can_be_corrected(cluster, follower, open_page):
+    page = open_page(cluster.api_url(follower), ignore_https_errors=True)
+    sign_in(page, "rkv_12…")
+    expect(page.get_by_text("This is not a token")).to_be_visible()
+    sign_in(page, cluster.token)
+    expect(page.locator("#health")).not_to_be_empty()
+
+
+def test_changes_that_a_hidden_tab_missed_show_their_own_time(cluster, shop, console):
+    set_hidden = """(value) => {
+        Object.defineProperty(document, 'hidden', { value, configurable: true });
+        document.dispatchEvent(new Event('visibilitychange'));
+    }"""
+    page = console(shop, view="cluster")
+    with page.expect_response("**/v1/watch?*"):
+        visit(page, "Changes")
+    page.evaluate(set_hidden, True)
+    with cluster.client(shop) as client:
+        client.put("shop/missed", "")
+    page.clock.set_system_time("2100-01-01")  # Only a time of another day has a date.
+    page.evaluate(set_hidden, False)
+    expect(page.locator("summary").first).to_contain_text(re.compile(r"^20\d\d-.*shop/missed"))
+
+
+def test_sizes_from_a_stale_copy_are_counted_again(cluster, shop, follower, console):
+    page = console(shop, view="cluster")
+    status = cluster.status(follower) | {"ready": False}
+    page.route("**/v1/status", lambda route: route.fulfill(json=status))
+    expect(page.locator("#warning")).to_contain_text("You see its own copy")
+    visit(page, "Usage")
+    expect(page.locator("main")).to_contain_text("shop/carts/")
+    with cluster.client(shop) as client:
+        client.put("shop/later/1", "")
+    page.unroute("**/v1/status")
+    expect(page.locator("main")).to_contain_text("shop/later/")
