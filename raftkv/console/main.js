@@ -23,7 +23,7 @@ import { make, update } from './elements.js';
 import { addressOf, folderAddress, parseAddress, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
 import { isOperator, loadSession, managesTokens, session, signOut } from './session.js';
-import { moment } from './units.js';
+import { counted, moment } from './units.js';
 import './keys.js';
 
 const RETRY_MS = 1000;
@@ -77,7 +77,8 @@ function showHealth() {
   const { state, summary, problems, reachable, voters, failures_tolerated: spare } = status.health;
   health.className = { healthy: spare ? 'good' : 'tight', degraded: 'tight', down: 'bad' }[state];
   health.title = problems.join('\n');
-  const line = `${reachable} of ${voters} members reachable; ${spare || 'none'} may fail`;
+  const tolerated = spare ? counted(spare, 'failure') : 'no failure';
+  const line = `${reachable} of ${voters} members reachable; tolerates ${tolerated}`;
   const verdict = { healthy: line, degraded: `Degraded: ${line}`, down: summary }[state];
   if (health.textContent !== verdict) health.textContent = verdict;
 }

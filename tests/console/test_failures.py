@@ -20,15 +20,15 @@ def test_a_value_is_saved_while_the_leader_dies(
     leader = nodes.wait_leader()
     follower = next(name for name in nodes.names if name != leader)
     page = open_page(nodes.api_url(follower), key="app/saved")
-    expect(page.get_by_text("3 of 3 members reachable; 1 may fail")).to_be_visible()
+    expect(page.get_by_text("3 of 3 members reachable; tolerates 1 failure")).to_be_visible()
     nodes.kill(leader)
     edit(page, "after")
     expect(page.get_by_text("Saved as revision")).to_be_visible()
-    expect(page.get_by_text("2 of 3 members reachable; none may fail")).to_be_visible()
+    expect(page.get_by_text("2 of 3 members reachable; tolerates no failure")).to_be_visible()
     expect(page.locator(".facts")).to_contain_text("written 2 times")
     assert client.get("app/saved").value == b"after"
     nodes.start(leader)
-    expect(page.get_by_text("3 of 3 members reachable; 1 may fail")).to_be_visible()
+    expect(page.get_by_text("3 of 3 members reachable; tolerates 1 failure")).to_be_visible()
 
 
 def test_the_page_recovers_when_its_node_restarts(
@@ -67,4 +67,4 @@ def test_quorum_loss_is_reported(nodes: LocalCluster, client: SyncClient, open_p
     finally:
         nodes.resume("n2")
         nodes.resume("n3")
-    expect(page.get_by_text("3 of 3 members reachable; 1 may fail")).to_be_visible()
+    expect(page.get_by_text("3 of 3 members reachable; tolerates 1 failure")).to_be_visible()

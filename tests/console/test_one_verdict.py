@@ -183,7 +183,7 @@ def wait_until_all_agree(operator: Operator, name: str, expected: Verdict) -> No
 
 
 def check_console(page: Page, expected: Verdict) -> None:
-    line = f"members reachable; {expected.failures_tolerated or 'none'} may fail"
+    line = f"members reachable; tolerates {expected.failures_tolerated or 'no'} failure"
     expect(page.locator("#health")).to_have_text(
         re.compile("^NO QUORUM" if expected.state == "down" else f"^Degraded: .*{line}")
     )
