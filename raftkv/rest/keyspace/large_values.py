@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 from time import monotonic
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple
 
 from raftkv.api import writes
 from raftkv.api.request import Request, RequestConnection, Streamed
@@ -222,23 +222,23 @@ def _check_preconditions(request: Request, put: Put) -> None:
     machine = request.service.machine
     current = machine.lookup(put.key)
     if put.condition is not None and not put.condition.holds(current):
-        _refuse(PreconditionFailed(0 if current is None else record.mod_revision(current)))
+        raise _early_refusal(PreconditionFailed(0 if current is None else record.mod_revision(current)))
     if any(machine.leases.get(lease) is None for lease in put.leases()):
-        _refuse(LeaseRefused("missing"))
+        raise _early_refusal(LeaseRefused("missing"))
     _check_quota(request, put.key, request.body.length or 0)
 
 
 def _check_quota(request: Request, key: bytes, value_bytes: int) -> None:
     machine = request.service.machine
     if beyond := machine.quotas.refusal(key, machine.lookup(key), value_bytes):
-        _refuse(beyond)
+        raise _early_refusal(beyond)
 
 
-def _refuse(result: Result) -> NoReturn:
+def _early_refusal(result: Result) -> Exception:
     error = refusal(result)
     assert error is not None
     error.settled = False  # The state machine has not stored this outcome.
-    raise error
+    return error
 
 
 def _too_large(request: Request, size: int | None) -> ValueTooLarge:

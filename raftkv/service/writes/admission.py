@@ -158,13 +158,17 @@ class Admission:
         machine = self._consensus.machine
         count = capacity.fits(commands, machine, self.bytes_in_flight, size_bytes)
         if not count:
-            error = capacity.reject(
-                commands[0], machine, self.bytes_in_flight, values_leave=self._expects_room()
-            )
-            if is_long_lived(commands[0]) and commands[0].growth(Sizes(machine)) <= 0:
-                error.args = (f"{error}. A long-lived key counts as data, so omit idempotency_ttl for now",)
-            raise error
+            raise self._lack_of_space(commands[0])  # An error in a local would form a cycle with this frame.
         return count
+
+    def _lack_of_space(self, command: Command) -> RaftkvError:
+        machine = self._consensus.machine
+        error = self._capacity.reject(
+            command, machine, self.bytes_in_flight, values_leave=self._expects_room()
+        )
+        if is_long_lived(command) and command.growth(Sizes(machine)) <= 0:
+            error.args = (f"{error}. A long-lived key counts as data, so omit idempotency_ttl for now",)
+        return error
 
     def _passes_full_outcomes(self, command: Command, owner: str) -> bool:
         return command.idempotency is None or is_long_lived(command) or self.keys.admit_delete(command, owner)
