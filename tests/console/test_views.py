@@ -243,7 +243,7 @@ def find_violations(page: Page, *rules: str) -> list[str]:
     ("rule", "markup"),
     [
         ("button-name", "document.querySelector('main').append(document.createElement('button'))"),
-        ("color-contrast", "document.querySelector('h1 a').style.color = '#8888'"),
+        ("color-contrast", "document.querySelector('nav a').style.color = '#8888'"),
     ],
 )
 def test_axe_finds_a_planted_violation(
