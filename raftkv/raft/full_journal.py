@@ -25,7 +25,7 @@ class FullJournal:
 
     def wait(self, retry: Callable[[], None], cause: BaseException | None = None) -> None:
         if not self.waits:
-            log.error("journal_waits_for_space node=%s cause=%s", self._node, cause)
+            log.error("journal_waits_for_space node=%s cause=%s", self._node, cause or "unknown")
         self.waits, self._retry, self._retry_at = True, retry, self._clock() + RETRY_S
 
     def tick(self) -> None:
