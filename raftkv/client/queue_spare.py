@@ -16,19 +16,21 @@ Producers of earlier releases don't write them, so whoever removes a job puts mi
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, TypeVar
 
 from raftkv.client.encoding import Json, fields_of_key, fields_of_keys, key_of
 from raftkv.client.queue_backlog import Backlogs
 from raftkv.client.responses import BadRequest, ClientError
-from raftkv.client.room import lacks_room
+from raftkv.client.room import Room, Size, lacks_room
 from raftkv.client.transactions import Compare, Delete, Get, Operation, Put, nested
 from raftkv.client.transport.requests import requests_of
 
 LEASE_DIGITS: Final = 16  # The value of a borrowed fence pads a shorter id to this length.
 NO_JOB: Final = "0" * 12
 _PADDING: Final = " " * (len(f"taken/fence/{NO_JOB}/") + LEASE_DIGITS - len("spare/claim" + "spare/fence"))
+_AMPLE: Final = Size(keys=16, bytes=64 << 10, stored_bytes=64 << 10)  # for an attempt, whatever the name
 _LISTED_JOBS: Final = 32  # at a time, in the search for a free one
 
 _Result = TypeVar("_Result")
@@ -66,6 +68,15 @@ class Spare:
     def unless(self, condition: Compare) -> Json:
         """Returns an operation that writes the spare keys unless the condition holds."""
         return nested([condition], [], self.puts())
+
+    async def for_retry(self) -> list[Json]:
+        """Returns choices of an operation for a dead letter's return. As after a put, a lone job gets no
+        spare keys, unless a limit may leave no other room for its claim."""
+        with suppress(BadRequest):  # The token may not read the jobs.
+            is_alone = not [each async for each in self._client.list(self._jobs, keys_only=True, limit=1)]
+            if is_alone and (await Room.read(self._client)).refusal([(self._claim, _AMPLE)]) is None:
+                return []
+        return [self.unless(self.exists)]
 
     def probe(self, number: str) -> Json:
         """Returns the operation whose response `adjust` needs: do the next job and the spare keys exist?"""

@@ -283,7 +283,7 @@ class Queue:
             ]
             result = await self._spare.along_with(
                 lambda *spare: self._client.txn([unchanged], [*moved, *spare]),
-                [self._spare.unless(self._spare.exists)],
+                await self._spare.for_retry(),
             )
             if result.succeeded:
                 return
