@@ -21,7 +21,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 # In seconds, from a read served from memory to beyond the 5 s write timeout.
-BUCKETS: Final = (
+# It is not `Final`, because compiled code would then fail to pass it to `Histogram` (mypyc 2.4.1).
+BUCKETS: tuple[float, ...] = (
     *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025),
     *(0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
