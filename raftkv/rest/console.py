@@ -46,13 +46,15 @@ async def console(request: Request) -> Response:
 
 async def console_file(request: Request) -> Response:
     name = path_parameter(request, "name")
-    return await (reference(request) if name == "reference" else _respond(request, name))
+    if name == "reference":  # It acts with the console's token, so no other page may frame it.
+        return await reference(request, f"{REFERENCE_POLICY}; frame-ancestors 'none'")
+    return await _respond(request, name)
 
 
-async def reference(request: Request) -> Response:
+async def reference(request: Request, policy: str = REFERENCE_POLICY) -> Response:
     """Serves the page of `/docs`. That route needs a token, which a link can't carry, so the page is also one
     of the console's files. It is empty until it has read `/openapi.json` with the console's token."""
-    headers = (("Content-Security-Policy", REFERENCE_POLICY), ("X-Frame-Options", "DENY"))
+    headers = (("Content-Security-Policy", policy),)
     return Response(200, _reference_page(), TYPES["html"], headers)
 
 
