@@ -10,6 +10,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from raftkv.service.resources import memory_resident
+
 # Freed memory that stays with the process. A transaction of 4 MiB is copied several times, and each copy
 # would otherwise need new pages: 4 ms on a virtual machine, while all other requests wait.
 FREED_BYTES_KEPT = 32 << 20
@@ -18,6 +20,10 @@ HEAP_BYTES_MAX = 16 << 20  # larger buffers get their own pages, which are retur
 # low, it waits until this much has been freed.
 TRIM_AFTER_BYTES = 64 << 20
 TRIM_POLL_S = 0.5
+# A small node never frees that much, and would stay as large as its worst burst has made it. So this share
+# of the process is also worth a trim, but only now and then.
+SMALL_TRIM_SHARE = 1 / 32
+POLLS_PER_SMALL_TRIM = 40
 POLLS_PER_COLLECTION = 20  # A full collection blocks the event loop, so a lasting shortage causes few.
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # from malloc.h
@@ -52,6 +58,8 @@ class Trimmer:
         self._collect = collect
         self._memory_is_low = memory_is_low
         self._least_free_bytes = _free_heap_bytes()  # since the last trim
+        self._trimmed_to_bytes = memory_resident() or 0
+        self._polls = 0
         self._polls_until_collection = 0
 
     def start(self) -> None:
@@ -66,9 +74,20 @@ class Trimmer:
             self._collect()
         free_bytes = _free_heap_bytes()
         self._least_free_bytes = min(self._least_free_bytes, free_bytes)
-        if free_bytes - self._least_free_bytes >= TRIM_AFTER_BYTES or is_low:
+        self._polls += 1
+        if is_low or self._is_worth_a_trim(free_bytes - self._least_free_bytes):
             _libc.malloc_trim(0)
             self._least_free_bytes = _free_heap_bytes()
+            self._trimmed_to_bytes = memory_resident() or 0
+
+    def _is_worth_a_trim(self, freed_bytes: int) -> bool:
+        if freed_bytes >= TRIM_AFTER_BYTES:
+            return True
+        if self._polls % POLLS_PER_SMALL_TRIM:
+            return False
+        # Free pages that were used and freed again between two polls show only as growth.
+        grown_bytes = (memory_resident() or 0) - self._trimmed_to_bytes
+        return max(freed_bytes, grown_bytes) > SMALL_TRIM_SHARE * self._trimmed_to_bytes
 
     def _run(self) -> None:
         while True:

@@ -87,6 +87,25 @@ print((before - memory_resident()) // 10**6)
     assert (int(result.stdout) > 0.8 * megabytes) == returned
 
 
+@pytest.mark.needs("glibc")
+@pytest.mark.slow
+def test_a_small_node_shrinks_again_after_each_burst() -> None:
+    """The second burst reuses the blocks of the first, so the heap's free bytes don't show it."""
+    program = """
+from raftkv.server import allocator
+from raftkv.service.resources import memory_resident
+
+allocator.configure()
+trimmer, kept, before = allocator.Trimmer(lambda: False), [], memory_resident()
+for burst in range(2):
+    kept.append([b"v" * 20_000 + b"%d" % number for number in range(1_000)][-1])
+    for _ in range(allocator.POLLS_PER_SMALL_TRIM):
+        trimmer.trim_if_due()
+    assert memory_resident() - before < 4_000_000, burst
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
 @pytest.mark.parametrize(
     ("host", "port", "client_url", "expected"),
     [
