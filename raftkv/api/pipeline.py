@@ -107,7 +107,8 @@ log = logging.getLogger("raftkv.http")
 PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost more time than it saves.
 HISTORY_POLL_S: Final = 0.01  # between checks of `_awaits_history`
 
-_Work = Coroutine[Any, Any, Response | Streamed | Steps]
+# Not the coroutine itself, which nobody would await if its task is cancelled before it starts.
+_Work = Callable[[], Coroutine[Any, Any, Response | Streamed | Steps]]
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 
@@ -337,7 +338,7 @@ class Pipeline(RequestPipeline):
 
     def _renewed(self, request: Request, plan: Renewal, outcome: int | RaftkvError) -> None:
         if isinstance(outcome, NoLeader) and self._consensus.leadership_moves:  # Repeating it is safe.
-            self._continue_in_task(request, _serve_or_relay(request, self.relay))
+            self._continue_in_task(request, partial(_serve_or_relay, request, self.relay))
             return
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
@@ -385,7 +386,7 @@ class Pipeline(RequestPipeline):
         if record is not None and is_reference(record):
             self._resolve(request, plan, record)
         elif record is not None and len(record) > LONG_BYTES:
-            self._continue_in_task(request, _lookup_in_turn(request, plan))
+            self._continue_in_task(request, partial(_lookup_in_turn, request, plan))
         else:
             self._found(request, plan, record)
 
@@ -402,7 +403,7 @@ class Pipeline(RequestPipeline):
             read = resolver.start_read(record, LONG_BYTES)
         # The value is too long, or the cache can't start another read.
         if read is None:
-            self._continue_in_task(request, _lookup_in_turn(request, plan))
+            self._continue_in_task(request, partial(_lookup_in_turn, request, plan))
             return
 
         def fetched(values: Values | Exception) -> None:
@@ -411,7 +412,7 @@ class Pipeline(RequestPipeline):
             elif self.service.machine.lookup(plan.key) == record:
                 self._found(request, plan, filled(record, values))
             else:  # The response must have the key as it is at the revision that it reports.
-                self._continue_in_task(request, _lookup_in_turn(request, plan))
+                self._continue_in_task(request, partial(_lookup_in_turn, request, plan))
 
         when_read(read, fetched, request.deadline)
 
@@ -443,14 +444,14 @@ class Pipeline(RequestPipeline):
             self.fail(request, Overloaded(detail))
             return
         _begin_span(request, self.requests.spans)
-        self._continue_in_task(request, self.relay.relay(request))
+        self._continue_in_task(request, partial(self.relay.relay, request))
 
     def _continue_in_task(self, request: Request, work: _Work) -> None:
         self.spawn(self._finish_with(request, work))
 
     async def _finish_with(self, request: Request, work: _Work) -> None:
         try:
-            response = cast(Response | Steps, await work)
+            response = cast(Response | Steps, await work())
         except ConnectionError:
             return  # the client is gone
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`

@@ -221,6 +221,24 @@ def test_nothing_of_a_client_outlives_it(
     run("uvloop", main())
 
 
+async def test_nothing_outlives_a_task_that_is_cancelled_before_its_first_step() -> None:
+    node = await start_node(Limits())
+    assert (await node.http("PUT", "/v1/kv/large", VALUE)).status == 201
+    spawn, cancelled = node.api.pipeline.spawn, []
+
+    def spawn_and_cancel(work):
+        task = spawn(work)
+        cancelled.append(task.cancel())
+        return task
+
+    node.api.pipeline.spawn = spawn_and_cancel
+    async with nothing_outlives(*KINDS), node.http.connect() as connection:
+        connection.send(request("GET", "/v1/kv/large"))
+        await until(lambda: cancelled)
+        node.api._on_pause_ended(60.0)
+    await node.close()
+
+
 @pytest.mark.slow
 async def test_a_watch_that_has_ended_does_not_wait_for_ever_for_its_client_to_read() -> None:
     node = await start_node(Limits(write_stall_seconds_max=1))
