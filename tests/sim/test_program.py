@@ -38,6 +38,7 @@ EXPECTED_VIOLATIONS = {
     "new-leader-restarts-ttl": "lease",
     "failed-waiter-stays-queued": "lock",
     "restore-revives-lock": "restore",
+    "archive-waits-after-an-election": "restore",
     "unknown-reported-not-applied": "write|lock",
     "forwarded-twice": "write",
     "known-key-refused": "idempotency",

@@ -73,6 +73,7 @@ DISTANCE_S = 0.04  # One-way latency between members in the "distance" scenario.
 SETTLE_S = 40.0  # Far longer than the few elections that recovery may take.
 FREED_S = 6.0  # A request may keep its connection until its deadline.
 SPARES = 2  # Extra nodes for membership changes.
+LULL_SHARE = 0.5  # of the disasters follow a time without new faults. Only then is their loss bounded.
 STORE_LAG_S = 1.0  # How far the store may lag, on top of the archive interval.
 
 
@@ -152,6 +153,8 @@ class World:
                 node.start()
         self._run_workload(FORMED_S)
         if self.shape.scenario == "disaster":
+            if self.rng_of("lull").random() < LULL_SHARE:
+                self._until(self.scheduler.now + QUIET_S * self.pace)
             if not self._lose_all_disks():
                 return
             self._run_workload(0.5)
