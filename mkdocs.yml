@@ -84,6 +84,7 @@ nav:
       - membership.md
       - sites.md
       - upgrading.md
+      - older-releases.md
       - backup-and-restore.md
       - ceph.md
       - values-in-store.md

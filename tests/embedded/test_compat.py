@@ -31,7 +31,7 @@ def test_the_list_never_grows():
 
 
 def test_the_manual_has_the_list():
-    page = (Path(__file__).parents[2] / "docs" / "upgrading.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "older-releases.md").read_text()
     rows = re.findall(r"(?m)^\| `(0\.\d)` \| (.*?) \|", page)
     assert sorted(rows) == sorted((each.last_release, each.description) for each in Compat)
 

@@ -43,7 +43,7 @@ THEMES = {
     "0.3.0": ("wrong arguments", "hooks", "hooks that look alike", "early state", "local resources"),
     "0.4.0": ("hooks", "hooks that look alike"),
 }
-# Nothing else shows that such a program is one of 0.2.0. See "From 0.2.0" in docs/upgrading.md.
+# Nothing else shows that such a program is one of 0.2.0. See "From 0.2.0" in docs/older-releases.md.
 NEEDS_COMPAT = ("results of indirect calls", "without stored objects")
 
 

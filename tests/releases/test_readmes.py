@@ -1,4 +1,4 @@
-"""The README of each release works with today's nodes, except for the differences in docs/upgrading.md."""
+"""The README of each release works with today's nodes, except as noted in docs/older-releases.md."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ DELIBERATE = {
         # The second release rebuilt the deployments and their alerts. Its own are compared instead.
         r"^(rendered|chart defaults|compose) > ",
         r"^alerts > Raftkv(NoLeader|NodeDown) is gone",
-        # See "From 0.1.0" in docs/upgrading.md.
+        # See "From 0.1.0" in docs/older-releases.md.
         r"serve > defaults > --(route|snapshots-kept|snapshots-age-seconds-max) ",
         # It was listed with a flag that no node took.
         r"^limits > idempotency_key_bytes_max is gone",
@@ -64,7 +64,7 @@ DELIBERATE = {
         JSON_VALUES,
         # Only the package's own decorators called it, and the manual never named it.
         r"Replica > \.check_may_block is gone",
-        # See "Earlier behaviours" in docs/upgrading.md.
+        # See "Earlier behaviours" in docs/older-releases.md.
         r"kv export > defaults > --format ",
         APP_PROTOCOL,
         ATTEMPTS,
