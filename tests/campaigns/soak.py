@@ -21,6 +21,8 @@
     console      tests/console: what each view costs a node of a large cluster
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
     releases     tests/releases: the older releases' own tests, and upgrades from them
+    dependencies tests/campaigns/test_dependencies.py: the oldest and newest libraries that raftkv allows
+    planned-work tests/campaigns/planned_work: what clients notice of restarts and handovers
     siege        scripts/campaigns/siege.py: abusive low-privilege clients alongside well-behaved ones
     failover     tests/campaigns/failover.py: PostgreSQL failover with Patroni on raftkv
     fuzz         scripts/campaigns/fuzz.py: coverage-guided fuzzing of every parser of untrusted input

@@ -60,6 +60,11 @@ def test_no_campaign_is_forgotten():
     assert names == LONG_BUILDS | {each.id for each in MOMENTS}
 
 
+def test_the_manual_says_what_each_campaign_checks():
+    page = (ROOT / "docs" / "testing.md").read_text()
+    assert [name for name in CAMPAIGNS if f"`{name.removeprefix('compiled-')}`" not in page] == []
+
+
 def test_every_soak_test_belongs_to_a_campaign():
     paths = {ROOT / word for each in CAMPAIGNS.values() for word in each.command(random.Random(0), 0, 0.0)}
     files = {file for file in ROOT.glob("tests/**/test_*.py") if "mark.soak" in file.read_text()} - {
