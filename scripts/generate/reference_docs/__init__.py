@@ -27,7 +27,7 @@ from raftkv.rest.openapi import document
 from raftkv.rest.openapi.errors import STATUS_BY_CODE
 from raftkv.wire.responses import JSON, NDJSON
 from scripts.generate.reference_docs.client import client_reference
-from scripts.generate.reference_docs.limits import limits
+from scripts.generate.reference_docs.limits import SECTIONS, limit_rows
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
 from scripts.generate.reference_docs.status import Field, fields
 
@@ -45,7 +45,7 @@ def pages() -> dict[str, str]:
         "cli.md": _below_mark("cli.md", _command_line()),
         "client-reference.md": _below_mark("client-reference.md", client_reference()),
         "configuration.md": _below_mark("configuration.md", _settings()),
-        "limits.md": _below_mark("limits.md", [_table(("limit", "default", "flag", "range"), limits())]),
+        "limits.md": _below_mark("limits.md", _limits()),
         "monitoring-reference.md": _below_mark("monitoring-reference.md", [*_status(), *_metrics()]),
     }
 
@@ -77,6 +77,14 @@ def _settings() -> Iterator[str]:
         yield (
             _table(("flag", "default", "value", "description"), rows) if rows else "See [limits](limits.md)."
         )
+
+
+def _limits() -> Iterator[str]:
+    for title, section in SECTIONS.items():
+        yield f"## {title}"
+        yield _table(("limit", "default", "flag", "range"), limit_rows(section))
+        if section.explanation:
+            yield section.explanation
 
 
 def _metrics() -> list[str]:

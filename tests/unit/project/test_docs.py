@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import errors
+from raftkv.config.limits import LIMIT_BY_NAME
+from scripts.generate.reference_docs.limits import SECTIONS
 from scripts.generate.reference_docs.metrics import metrics
 from scripts.generate.reference_docs.status import fields
 
@@ -73,6 +75,11 @@ def test_every_metric_has_one_description() -> None:
     names = Counter(metric.name for metric in metrics())
     assert {"raftkv_term", "raftkv_campaigns_total", "raftkv_http_request_seconds"} <= names.keys()
     assert [name for name, count in names.items() if count > 1] == []
+
+
+def test_every_limit_is_in_one_section_of_its_page() -> None:
+    listed = [row for section in SECTIONS.values() for row in section.rows if isinstance(row, str)]
+    assert sorted(listed) == sorted(LIMIT_BY_NAME)
 
 
 def log_events() -> set[str]:
