@@ -585,7 +585,7 @@ class BackupWorld(World):
 
     def _permitted_dates_ms(self, index: int, term: int) -> set[int]:
         """Returns the times that the store may give an entry. That is its leader's time, with one exception,
-        which docs/backup-and-restore.md states: if the clock changed after the last entry that this leader
+        which docs/guarantees.md states: if the clock changed after the last entry that this leader
         sent, the store may date the later entries by the earlier clock."""
         true_ms = self.created_ms[index, term] - self.ahead_ms[index, term]
         since = min(index, self.last_sent[term])

@@ -51,7 +51,10 @@ REQUEST_HEADERS = {
     "If-Range": "An ETag. If the key has another revision, Range is ignored.",
     "Last-Event-ID": "Like `after`. Browsers send it when they reconnect.",
     "Raftkv-Route": "What a follower does with a write: forward, redirect or local.",
-    "Raftkv-Snapshot-Format": "The newest format that you read, by default 5. A newer snapshot is converted.",
+    "Raftkv-Snapshot-Format": (
+        "The newest format that you read, by default 5. A newer snapshot is converted, and loses what that "
+        "format can't hold, such as quotas. Send 8 to keep everything."
+    ),
     "Range": "One range of the raw value, such as bytes=0-99, bytes=100- or bytes=-100.",
     "Request-Id": "1 to 128 printable characters. The response and the logs have it too.",
 }
