@@ -23,6 +23,7 @@ from raftkv.etcd.transport import gateway, grpc
 from raftkv.http.app import OPS_CONNECTIONS_MAX
 from raftkv.http.http2 import FREE_CALLS_MAX
 from raftkv.kv import glob, idempotency, leases, long_lived, quotas, tokens
+from raftkv.kv.history import traces
 from raftkv.objects.replica import QUEUED_CALLS_MAX
 from raftkv.rest.admin.quotas import HELD_LEASES_MAX
 from raftkv.service.reads.scans import EXAMINED_KEYS_MAX
@@ -90,7 +91,10 @@ SECTIONS = {
     ),
     "History": Section(
         ["history_changes_max", "history_bytes_max", "history_seconds_max"],
-        "The [history](coordination.md#the-past) drops its oldest changes when it exceeds any of these.",
+        "The [history](coordination.md#the-past) drops its oldest changes when it exceeds any of these. "
+        "A watch [goes on](teams.md#what-teams-share) if none of the dropped changes concerned it. To know "
+        f"that, the cluster remembers the last {traces.ZONE_KEYS_MAX} keys with dropped changes for each "
+        f"prefix with a quota, and for each range between them, but at most {traces.ALL_KEYS_MAX:,} in all.",
     ),
     "Watches, leases and locks": Section(
         [
