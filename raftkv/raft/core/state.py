@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from raftkv.raft.core.election_timer import ElectionTimer, Timing
 from raftkv.raft.core.pysyncobj_adapter import Log, PySyncObjAdapter, Role, SendAppend
-from raftkv.raft.core.quorum import MembershipTracker, missing_quorum
+from raftkv.raft.core.quorum import MembershipTracker, majority, missing_quorum
 from raftkv.raft.messages import SendAfterSync
 
 log = logging.getLogger("raftkv.raft")
@@ -171,7 +171,21 @@ class Liveness:
         )
 
     def why_no_leader(self) -> str:
-        return self.missing_quorum() or "no leader is known here; an election takes about a second"
+        """Promises an election only while one can succeed, and is not overdue."""
+        if lost := self.missing_quorum():
+            return lost
+        raft = self._raft
+        voters = raft.members.voters
+        absent = sorted(name for name in voters if name != raft.name and name not in raft.connected)
+        needed = majority(len(voters))
+        if absent and len(voters) - len(absent) < needed:
+            return (
+                f"no leader is known here; an election needs {needed} of {len(voters)} voters, and this node "
+                f"has no connection to {', '.join(absent)}"
+            )
+        if raft.expects_leader:
+            return "no leader is known here; an election takes about a second"
+        return "no leader is known here, and the election is overdue; check the members' network and disks"
 
     def log_quorum(self) -> None:
         """Logs once when the quorum is lost, and once when there is a leader again."""
