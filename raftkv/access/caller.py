@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import NamedTuple, NoReturn
+from typing import Literal, NamedTuple, NoReturn
 from urllib.parse import quote
 
 from raftkv.errors import Forbidden, RateLimited
@@ -148,7 +148,7 @@ class Caller:
     def check_key(self, role: KeyRole, key: bytes) -> None:
         """Raises Forbidden."""
         if not self.may(role, key):
-            self._deny(role, f"the key or prefix {_quoted(key)}")
+            self._deny(role, _quoted(key))
 
     def may(self, role: KeyRole, key: bytes) -> bool:
         prefixes = self.reads if role == "read" else self.writes
@@ -161,12 +161,12 @@ class Caller:
     def check_range(self, role: KeyRole, prefix: bytes) -> None:
         """Raises Forbidden unless every key with this prefix is permitted."""
         if not self.may_all(role, prefix):
-            self._deny(role, f"the key or prefix {_quoted(prefix)}")
+            self._deny(role, _keys_under(prefix))
 
     def check_between(self, role: KeyRole, start: bytes, end: bytes | None) -> None:
         """Raises Forbidden unless every key with `start <= key < end` is permitted."""
         if not self.may_between(role, start, end):
-            self._deny(role, f"the key or prefix {_quoted(beginning(start, end))}")
+            self._deny(role, _keys_between(start, end))
 
     def may_between(self, role: KeyRole, start: bytes, end: bytes | None) -> bool:
         return self._has_prefix(role, beginning(start, end)) or self.ranges.covers(role, start, end)
@@ -229,14 +229,18 @@ class Caller:
         """Checks that this caller may create or revoke `token`. Raises Forbidden."""
         self.check_admin()
         if not self.administers(token):
-            self._deny("admin", "what that token may do")
+            self._deny("admin", "a token with those grants")
 
-    def _deny(self, role: str, what: str) -> NoReturn:
+    def _deny(self, role: Literal["read", "write", "admin"], what: str) -> NoReturn:
         prefixes = {"read": self.reads, "write": self.writes, "admin": self.admins}[role]
-        has = " and ".join(map(_quoted, prefixes)) or "nothing"
-        if self.ranges.permissions:
-            has += ", and what the key ranges of its roles permit"
-        raise Forbidden(f"token {self.who} has no {role} for {what}; it has {role} for the prefixes {has}")
+        verb = "administer" if role == "admin" else role
+        places = [f"under {' and '.join(map(_quoted, prefixes))}"] if prefixes else []
+        if role != "admin" and self.ranges.spans[role]:
+            places.append("in the key ranges of its roles")
+        scope = f"may {verb} only {', and '.join(places)}" if places else f"has no {role} permission"
+        raise Forbidden(
+            f"token {self.who} may not {verb} {what}: it {scope}. Use another token, or ask an administrator"
+        )
 
 
 class _Span(NamedTuple):
@@ -357,6 +361,18 @@ def _merged(permissions: Iterable[Permission]) -> list[_Span]:
 
 def _prefixes(grants: Iterable[Grant], roles: tuple[str, ...]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys(grant.prefix for grant in grants if grant.role in roles))
+
+
+def _keys_under(prefix: bytes) -> str:
+    return f"all keys under {_quoted(prefix)}" if prefix else "all keys"
+
+
+def _keys_between(start: bytes, end: bytes | None) -> str:
+    if end == start + b"\0":
+        return _quoted(start)
+    if end == prefix_end(start):
+        return _keys_under(start)
+    return f"all keys from {_quoted(start)} " + ("on" if end is None else f"to {_quoted(end)}")
 
 
 def _quoted(prefix: bytes) -> str:

@@ -115,7 +115,9 @@ def _check_lease_keys(service: KVService, caller: Caller, lease: int) -> None:
     leases = service.machine.leases
     # A missing lease has no keys to protect.
     if leases.get(lease) is not None and not caller.may_write_each(partial(leases.first_key, lease)):
-        raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}")
+        raise Forbidden(
+            f"token {caller.who} may not write every key of lease {lease:x}, so it may not use that lease"
+        )
 
 
 def forwarded_check(service: KVService, admission: Admission) -> Callable[[str, Command], None] | None:

@@ -83,6 +83,7 @@ from raftkv.errors import (
     NotLeader,
     Overloaded,
     RaftkvError,
+    Unauthenticated,
 )
 from raftkv.kv.operations import Put
 from raftkv.kv.record import Record, is_reference
@@ -220,9 +221,16 @@ class Pipeline(RequestPipeline):
             if monitor is not None:
                 request.caller = monitor
                 return
-        request.caller = await self.admission.identify(
-            request.head, connection.certificate, deadline=request.deadline, address=connection.who
-        )
+        try:
+            request.caller = await self.admission.identify(
+                request.head, connection.certificate, deadline=request.deadline, address=connection.who
+            )
+        except Unauthenticated as error:
+            if route is None or route.name != "docs":
+                raise
+            # Every problem's `type` links here, and a link can't carry a token.
+            advice = "In a browser, sign in to the console at /, and choose API"
+            raise Unauthenticated(f"{error}. {advice}", presented=error.presented) from None
         if request.caller is not connection.caller:
             connection.identified(request)
 

@@ -538,6 +538,11 @@ def key_of(request: Request) -> bytes:
     limits = request.pipeline.limits
     if PERCENT not in in_path and 0 < len(in_path) <= limits.key_bytes_max:  # a request line is ASCII
         return in_path
+    if not in_path and request.endpoint.effect == "read":
+        raise BadRequest(
+            f"path: the key is empty; expected 1 to {limits.key_bytes_max} bytes of UTF-8. To list keys, use "
+            "GET /v1/kv?prefix=PREFIX"
+        )
     return check_key(decoded(in_path, "path: key"), "path: key", limits)
 
 

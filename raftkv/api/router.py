@@ -20,9 +20,9 @@ from raftkv.errors import BadRequest
 from raftkv.metrics import Derive, Metrics
 from raftkv.wire.headers import Routing
 from raftkv.wire.http2.grpc_calls import Grpc
-from raftkv.wire.parsing import parse_query, query_names, quoted
+from raftkv.wire.parsing import UnknownParameter, parse_query, query_names, quoted
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
-from raftkv.wire.responses import Response
+from raftkv.wire.responses import JSON, Response
 
 UNMATCHED: Final = "unmatched"  # the route label in the metrics of requests that match no route
 QUERIES_MAX: Final = 1024  # cached queries; clients repeat the same few
@@ -120,7 +120,10 @@ class Router:
             allowed = endpoint.route.by_name
             # Like etcd itself, the endpoints of its API ignore unknown parameters.
             known = raw if endpoint.is_native else _keep_parameters(allowed, raw)
-            parsed = Query(parse_query(known, allowed, self._limits), self._limits)
+            try:
+                parsed = Query(parse_query(known, allowed, self._limits), self._limits)
+            except UnknownParameter as error:
+                raise BadRequest(f"{error}{_instead_of_parameter(endpoint.route, error.name)}") from None
             if len(raw) <= QUERY_BYTES_MAX:
                 if len(self._queries) >= QUERIES_MAX:
                     self._queries.clear()
@@ -210,10 +213,40 @@ def match(
         for template, pattern in _PATH_PATTERNS.items():
             if found := pattern.fullmatch(path):
                 return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(found.groups()))
-    raise NoSuchRoute(
-        f"no route matches {quoted(path)}; keys are at /v1/kv/KEY, and /openapi.json and /docs list the "
-        "other routes"
-    )
+    raise NoSuchRoute(f"no route matches {quoted(path)}; {_instead_of_path(path, ops=ops)}")
+
+
+def _instead_of_path(path: bytes, *, ops: bool) -> str:
+    """Says where to go from a path that no route matches."""
+    overview = "keys are at /v1/kv/KEY, and /openapi.json and /docs list the other routes"
+    if ops:
+        return f"this port serves only probes, such as /readyz, and /metrics. On the --api port, {overview}"
+    name = path.lower().strip(b"/").removeprefix(b"v1/")
+    if name in (b"ui", b"console", b"dashboard", b"index.html"):
+        return "the console is at /"
+    if name in (b"healthz", b"health", b"ready", b"ping"):
+        return "/readyz checks that the node serves requests, and /livez that it runs"
+    if name.startswith((b"locks/", b"elections/")) and name.count(b"/") > 1:
+        return "write a slash in the name of a lock or an election as %2F"
+    nearest = _FIXED_PATHS.get(b"/" + name) or _FIXED_PATHS.get(b"/v1/" + name)
+    return f"did you mean {nearest}? /openapi.json and /docs list all routes" if nearest else overview
+
+
+def _instead_of_parameter(route: Route, name: str) -> str:
+    """Returns a sentence to follow the error for an unknown query parameter, or "" if there is no advice."""
+    if route.body == JSON:
+        return f". Other arguments belong in a JSON body, with Content-Type: {JSON}"
+    if route.template in (KEY_TEMPLATE, STORE_TEMPLATE) and name in (
+        "prefix",
+        "recurse",
+        "recursive",
+        "keys",
+    ):
+        if route.method == "GET":
+            return ". To list keys, use GET /v1/kv?prefix=PREFIX"
+        if route.method == "DELETE":
+            return ". To delete all keys with a prefix, use DELETE /v1/kv?prefix=PREFIX"
+    return ""
 
 
 def _is_probe(route: Route) -> bool:

@@ -68,6 +68,7 @@ from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_LOCK_CLAIMS, WITH_REPEATABLE_CLAIMS
 from raftkv.model import Applied, Item, Result
 from raftkv.service.kv_service import KVService
+from raftkv.service.lock_queue import QueueEntry
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.system.futures import while_wanted
@@ -316,10 +317,27 @@ class _Waiter:
         with suppress(StoreUnavailable, ValueLost):  # locks work without the store; the holder is only a hint
             holder = await self._service.resolver.items(holder, self._request.step_deadline(HOLDER_FETCH_S))
         return LockHeld(
-            f"the lock is held with token {token}, and {others} others are waiting for it",
+            _why_held(prefix, claim, others),
             token=token,
             holder=holder.value.decode(errors="replace"),
         )
+
+
+def _why_held(prefix: bytes, holder: QueueEntry, others: int) -> str:
+    """Names neither the holder's key nor its value, which the caller may have no right to read."""
+    if holder.item.key != prefix + b"%x" % holder.item.lease:
+        keys = f"{others + 1} keys" if others > 0 else "a key"
+        return (
+            f"the lock is blocked by {keys} under {prefix.decode(errors='backslashreplace')!r}. Every key "
+            "there with a TTL or a lease counts as a claim, including those of other locks. Choose another "
+            "name, or wait until they are gone"
+        )
+    held = f"the lock is held with token {holder.token}"
+    if others > 0:
+        held += (
+            ", and 1 other client is waiting" if others == 1 else f", and {others} other clients are waiting"
+        )
+    return f"{held}; try again later, or wait longer"
 
 
 def claim_for(service: KVService, request: LockRequest) -> Claim:

@@ -46,6 +46,14 @@ _INTEGER = re.compile(r"-?[0-9]{1,19}")
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 
 
+class UnknownParameter(BadRequest):
+    """The route has no query parameter `name`. The router may know what was meant."""
+
+    def __init__(self, message: str, *, name: str) -> None:
+        super().__init__(message)
+        self.name = name
+
+
 def split_target(target: bytes) -> tuple[bytes, bytes | None]:
     """Returns `(path, query)`, still encoded. `query` is None if there is no `?`. Accepts absolute URLs."""
     if not target.startswith(b"/"):
@@ -89,7 +97,9 @@ def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: L
         parameter = allowed.get(name)
         if parameter is None:
             names = ", ".join(sorted(allowed)) or "none"
-            raise BadRequest(f"query parameter {quoted(field)}: unknown parameter; allowed: {names}")
+            raise UnknownParameter(
+                f"query parameter {quoted(field)}: unknown parameter; allowed: {names}", name=field
+            )
         if name in values and not parameter.repeated:
             raise BadRequest(f"query parameter {name}: given more than once")
         # Base64 has plus signs, and no spaces.

@@ -176,7 +176,7 @@ TABLE: dict[type[RaftkvError], Status] = {
     errors.TooManyRoles: Status(409, "The limit of roles is reached"),
     errors.TooManyQuotas: Status(409, "The limit of quotas is reached"),
     errors.OverQuota: Status(409, "The quota of a prefix or a token is reached"),
-    errors.Compacted: Status(410, "This revision is too old"),
+    errors.Compacted: Status(410, "This revision is not in the history"),
     errors.LockLost: Status(412, "The lock is lost"),
     ConditionFailed: Status(412, "The condition does not hold"),
     errors.ValueTooLarge: Status(413, "The value is too large"),
@@ -361,10 +361,11 @@ def _refusal(result: Result) -> RaftkvError | None:
             return idempotency_mismatch()
         case IdempotencyExpired(lowest=lowest):
             return IdempotencyKeyExpired(
-                "an idempotency key of the form NAME/NUMBER counts as a sequence, of which only the highest "
-                f"{WINDOW:,} numbers are kept. If your numbers are no sequence, write NAME-NUMBER or add "
-                "idempotency_ttl. If this is a retry, the request may have been applied long ago, so read "
-                f"before writing again. The lowest n accepted from this client is {lowest}"
+                "an idempotency key of the form NAME/NUMBER counts as a sequence, of which only the "
+                f"highest {WINDOW:,} numbers are kept. If your numbers are not a sequence, write "
+                "NAME-NUMBER or add idempotency_ttl. If this is a retry, the request may have been applied "
+                "long ago, so read before writing again. The lowest number that is still accepted for this "
+                f"name is {lowest}"
             )
         case NotInHistory(revision=revision, oldest=oldest, newest=newest):
             if revision > newest:

@@ -72,6 +72,25 @@ HOST = b"Host: test\r\n"
 LONG_KEY = "k" * 4097
 
 PATHS_AND_KEYS = [
+    *(
+        bad(f"a guess at {path}", "GET", path, advice, status=404, code="no_such_route")
+        for path, advice in {
+            "/ui": "the console is at /",
+            "/console/": "the console is at /",
+            "/docs/": "did you mean /docs?",
+            "/status": "did you mean /v1/status?",
+            "/v1/metrics": "did you mean /metrics?",
+            "/healthz": "/readyz",
+            "/v1/locks/app/jobs": "%2F",
+        }.items()
+    ),
+    bad("POST instead of PUT", "POST", "/v1/kv/a", "use PUT", "op=incr", body=b"v"),
+    bad("listing the root as a folder", "GET", "/v1/kv/", "GET /v1/kv?prefix="),
+    bad("listing a folder", "GET", "/v1/kv/a%26b/", "?prefix=a%26b/", status=404, code="key_not_found"),
+    bad("listing as in Consul", "GET", "/v1/kv/app?recurse", "GET /v1/kv?prefix="),
+    bad("deleting as in Consul", "DELETE", "/v1/kv/app?recurse", "DELETE /v1/kv?prefix="),
+    bad("a lock's TTL in the query", "POST", "/v1/locks/x?ttl=10s", "'ttl'", "JSON body", body=b""),
+    bad("a lease's TTL in the query", "POST", "/v1/leases?ttl=10s", "'ttl'", "JSON body", body=b""),
     bad("no such route", "GET", "/nothing/here", "/v1/kv/KEY", status=404, code="no_such_route"),
     bad("no such route below /v1", "POST", "/v1/nothing", "/openapi.json", status=404, code="no_such_route"),
     bad("unknown API version", "GET", "/v2/kv/a", "/v1/kv/KEY", status=404, code="no_such_route"),

@@ -114,6 +114,15 @@ async def test_durations_may_be_plain_numbers(node: Node) -> None:
     assert (await http("PUT", f"/v1/kv/a?ttl={1.1 + 2.2}s&timeout={1.1 + 2.2}", b"1")).status == 201
 
 
+async def test_keys_that_block_a_lock_are_not_called_its_waiters(node: Node) -> None:
+    for name, count in (("anna", "a key"), ("bob", "2 keys")):
+        await node.http("PUT", f"/v1/kv/sessions/{name}?ttl=1h", b"")
+        refused = (await post(node.http, "/v1/locks/sessions", {})).json
+        assert refused["code"] == "lock_held"
+        assert refused["detail"].startswith(f"the lock is blocked by {count} under 'sessions/'.")
+        assert "anna" not in refused["detail"]  # The caller may lack the right to read it.
+
+
 async def test_a_historical_value_does_not_expire(node: Node) -> None:
     lease = (await post(node.http, "/v1/leases", {"ttl": "60s"})).json["id"]
     revision = (await node.http("PUT", f"/v1/kv/a?lease={lease}", b"1")).json["revision"]
@@ -154,6 +163,7 @@ async def test_a_lock_is_granted_in_request_order(node: Node) -> None:
     refused = await post(http, "/v1/locks/jobs", {"value": "impatient"})
     assert (refused.status, refused.json["code"], refused.json["holder"]) == (409, "lock_held", "n0")
     assert refused.json["token"] == first.json["token"]
+    assert "3 other clients are waiting" in refused.json["detail"]
     token = first.json["token"]
     for task in waiting:
         assert not any(other.done() for other in waiting if other is task)

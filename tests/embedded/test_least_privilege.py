@@ -38,7 +38,7 @@ async def test_reads_and_writes(client: Client) -> None:
     listed = [item.key async for item in client.list("team/")]
     assert [item.key async for item in client.export("team/")] == listed
     assert (await client.delete_prefix("team/")).deleted == len(listed) == 4
-    with pytest.raises(BadRequest, match="has no write"):
+    with pytest.raises(BadRequest, match="may not write"):
         await client.put("shared/a", "")
 
 

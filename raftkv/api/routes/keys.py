@@ -81,7 +81,7 @@ ON_KEY: tuple[Route, ...] = (
     write_route(
         "change_key",
         "POST /v1/kv/{key}",
-        "Change the value of one key",
+        "Increment a value, append to it, or set its TTL",
         {200: "The revision, and the result: the value's new length, or the sum."},
         access="write_key",
         body="*/*",

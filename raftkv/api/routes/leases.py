@@ -30,7 +30,7 @@ def _locks(kind: str, what: str, *, take: str, get: str, release: str) -> tuple[
         write_route(
             take,
             f"POST {template}",
-            f"Acquire the {what}, in request order",
+            "Acquire the lock, in request order" if what == "lock" else "Campaign, and lead in request order",
             {200: "`token` is the fencing token. Keep `lease` alive, or the lock is lost."},
             access="operations",
             body=JSON,
@@ -56,7 +56,7 @@ def _locks(kind: str, what: str, *, take: str, get: str, release: str) -> tuple[
         write_route(
             release,
             f"DELETE {template}",
-            f"Release the {what}",
+            "Release the lock" if what == "lock" else "Resign, or stop campaigning",
             {200: "`released` is false if the token no longer held it."},
             access="operations",
             parameters=(Parameter("token", "integer", "The holder's fencing token."),),

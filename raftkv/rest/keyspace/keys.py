@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, Final
+from urllib.parse import quote
 
 from raftkv.api import turns
 from raftkv.api.reads import has_changed, not_changed, read_barrier
@@ -127,7 +128,10 @@ def _answer_read(
     KeyNotFound, ConditionFailed or RangeNotSatisfiable.
     """
     if stored is None:
-        raise KeyNotFound(f"no key {quoted(key)} at revision {revision or request.service.machine.revision}")
+        missing = f"no key {quoted(key)} at revision {revision or request.service.machine.revision}"
+        if key.endswith(b"/"):
+            missing += f". To list the keys under it, use GET /v1/kv?prefix={quote(key)}"
+        raise KeyNotFound(missing)
     conditions = request.head.read_conditions or request.head.parse_read_conditions()
     as_json = request.parsed.values.get("format") == "json"
     plain = record.revision_and_value(stored)
@@ -261,7 +265,9 @@ def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
     of the others are rejected here."""
     op = query.get("op")
     if op is None:
-        raise BadRequest(f"query parameter op: missing; expected op={' or op='.join(POSTED)}")
+        raise BadRequest(
+            f"to set a value, use PUT. POST needs the query parameter op={' or op='.join(POSTED)}"
+        )
     kind = POSTED[op]
     for other in POSTED.values():
         for parameter in other.takes:

@@ -226,8 +226,10 @@ PROBLEM_DETAILS: dict[str, str] = {
     "bad_request": "query parameter consistency: must be linearizable or stale, not 'sometimes'",
     "body_too_large": "body: it has 5242880 bytes; at most 4194304 are allowed (--body-bytes-max)",
     "draining": "this node is shutting down and accepts no more writes; try another node",
-    "forbidden": "token 5f0d4c7a91b2e836:ci has no read for the key or prefix 'secrets/db'; it has read for "
-    "the prefixes 'builds/'",
+    "forbidden": (
+        "token 5f0d4c7a91b2e836:ci may not read 'secrets/db': it may read only under 'builds/'. Use "
+        "another token, or ask an administrator"
+    ),
     "foreign_origin": "a web page from http://example.com sent this request; only this node's own origin "
     "and those given with --allow-origin are allowed. Behind a proxy that changes the Host header, "
     "give its name with --allow-host",

@@ -59,7 +59,7 @@ def test_a_user_has_the_grants_of_its_own_roles_only() -> None:
 def test_a_request_may_span_a_prefix_and_a_range() -> None:
     anna = Caller(ANNA, team(reading(b"b", b"d"), grants=(Grant("read", b"a"),)))
     anna.check_between("read", b"a", b"d")
-    with pytest.raises(Forbidden, match="'a', and what the key ranges of its roles permit"):
+    with pytest.raises(Forbidden, match="'a', and in the key ranges of its roles"):
         anna.check_between("read", b"a", b"e")
 
 

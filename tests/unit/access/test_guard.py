@@ -151,24 +151,28 @@ def permitted(requester: Caller, command: Command | Get) -> bool:
 
 
 def test_denial_lists_what_is_permitted() -> None:
-    with pytest.raises(
-        Forbidden, match=r"has no write for the key or prefix 'other'; it has write for .* 'a/' and 'b/'"
-    ):
+    with pytest.raises(Forbidden, match="may not write 'other': it may write only under 'a/' and 'b/'"):
         caller(("write", b"a/"), ("write", b"b/"), ("read", b"")).check_key("write", b"other")
-    with pytest.raises(Forbidden, match="the prefixes nothing"):
+    with pytest.raises(Forbidden, match="may not read 'a/b': it has no read permission"):
         caller(("write", b"a/")).check_key("read", b"a/b")
 
 
 def test_every_denial_names_what_was_asked_for() -> None:
     admin = caller(("admin", b"a/"))
     for check, wanted in (
-        (lambda: admin.check_range("read", b"b/"), "read for the key or prefix 'b/'"),
-        (lambda: admin.check_between("write", b"b/1", b"b/3"), "write for the key or prefix 'b/'"),
-        (lambda: admin.check_key("read", b"b" * 81), f"read for the key or prefix '{'b' * 80}…'"),
-        (lambda: admin.check_token(make_token(("read", b"b/")).record), "admin for what that token may do"),
-        (caller(("read", b"")).check_writes, "write for any key"),
+        (lambda: admin.check_range("read", b"b/"), "read all keys under 'b/'"),
+        (lambda: admin.check_between("write", b"b/1", b"b/3"), "write all keys from 'b/1' to 'b/3'"),
+        (lambda: admin.check_between("read", b"a/1", None), "read all keys from 'a/1' on"),
+        (lambda: admin.check_between("read", b"b", b"b\0"), "read 'b'"),
+        (lambda: admin.check_between("read", b"", None), "read all keys"),
+        (lambda: admin.check_key("read", b"b" * 81), f"read '{'b' * 80}…'"),
+        (
+            lambda: admin.check_token(make_token(("read", b"b/")).record),
+            "administer a token with those grants",
+        ),
+        (caller(("read", b"")).check_writes, "write any key"),
     ):
-        with pytest.raises(Forbidden, match=f"has no {wanted};"):
+        with pytest.raises(Forbidden, match=f"may not {wanted}:"):
             check()
 
 
