@@ -24,6 +24,7 @@ from cluster.private_files import create_private
 from raftkv.client.compat import Compat
 from raftkv.client.encoding import fields_of_value, key_bytes
 from raftkv.client.responses import Item
+from raftkv.system.units import readable_size
 
 STDOUT = Path("-")
 PREVIEW_CHARACTERS = 60
@@ -130,13 +131,7 @@ def value_fields(item: Item) -> dict[str, Any]:
     return {} if item.value is None else fields_of_value(item.value)
 
 
-def size(value: float) -> str:
-    """Formats a number of bytes, as in "512 B", "1.5 KiB" or "12 MiB"."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            return f"{value:.0f} {unit}" if value >= 10 or unit == "B" else f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{value:.1f} TiB"
+size = readable_size
 
 
 @contextlib.contextmanager

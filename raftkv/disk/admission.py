@@ -29,6 +29,7 @@ from raftkv.disk.stages import (
 )
 from raftkv.errors import DiskSpaceLow
 from raftkv.raft.status import Room
+from raftkv.system.units import readable_size
 
 log = logging.getLogger("raftkv.service.capacity")
 
@@ -174,10 +175,10 @@ class Disks:
         if self.own_stage is Stage.NO_INODES:
             return INODES_ARE_LOW
         return (
-            f"the data directory's file system has {max(0, self.room_bytes or 0)} bytes left after the next "
-            f"snapshot; below {self.room_bytes_min} (--disk-free-bytes-min) writes that add data are "
-            f"rejected, until there are {clear_level(self.room_bytes_min)}: free some space, enlarge the "
-            "volume, or delete keys if they are what fills it"
+            f"the data directory's file system has {readable_size(max(0, self.room_bytes or 0))} left after "
+            f"the next snapshot. Below {readable_size(self.room_bytes_min)} (--disk-free-bytes-min), writes "
+            f"that add data are rejected until it has {readable_size(clear_level(self.room_bytes_min))}: "
+            "free some space, enlarge the volume, or delete keys if they are what fills it"
         )
 
     def _update_stage(self) -> None:

@@ -36,6 +36,7 @@ from raftkv.raft.core.quorum import majority
 from raftkv.raft.health.records import MemberRecord
 from raftkv.service.resources import Reading
 from raftkv.service.writes.long_lived import is_long_lived
+from raftkv.system.units import readable_size
 
 log = logging.getLogger("raftkv.service.capacity")
 
@@ -209,10 +210,10 @@ class Capacity:
         if self._own_memory.is_low:
             return self._memory.describe_shortage()
         return (
-            f"other programs have left the node only {self.reading.memory_available} bytes of memory, and it "
-            f"needs {clear_level(self.memory_available_bytes_min)} (--memory-available-bytes-min). Writes "
-            "that add data are rejected unless a majority of the voters has room: stop those programs, or "
-            "add memory"
+            f"other programs have left the node only {readable_size(self.reading.memory_available or 0)} of "
+            f"memory, and it needs {readable_size(clear_level(self.memory_available_bytes_min))} "
+            "(--memory-available-bytes-min). Writes that add data are rejected unless a majority of the "
+            "voters has room: stop those programs, or add memory"
         )
 
     def fits(
@@ -262,8 +263,8 @@ class Capacity:
         error = self._reject_for_good(command, machine, in_flight_bytes)
         if error is None:
             return Overloaded(
-                "writes arrive faster than a nearly full disk is cleared of its journal and history; try "
-                "again shortly"
+                "a disk is nearly full, and writes arrive faster than the node can trim its journal and "
+                "history; try again shortly"
             )
         self.refused += 1
         return error
@@ -299,7 +300,7 @@ class VoterMemory:
         return limit is not None and state_bytes + _margin_bytes(limit) >= limit
 
     def error(self) -> MemoryLow:
-        holds = f"holds only {self.limit_bytes} bytes of data" if self.limit_bytes else "is low"
+        holds = f"holds only {readable_size(self.limit_bytes)} of data" if self.limit_bytes else "is low"
         return MemoryLow(
             f"the memory of {self._name} {holds}, and every voter needs all the data, so writes that add "
             f"data are rejected: add memory to {self._name}, or delete keys"
@@ -400,9 +401,9 @@ class Memory:
     def describe_shortage(self) -> str:
         """Returns the message for clients while memory is low."""
         return (
-            f"the node has {self._available_bytes} bytes of memory left; below {self._minimum} "
-            "(--memory-available-bytes-min) writes that add data are rejected, until there are "
-            f"{clear_level(self._minimum)}: add memory, or delete keys"
+            f"the node has {readable_size(self._available_bytes or 0)} of memory left. Below "
+            f"{readable_size(self._minimum)} (--memory-available-bytes-min), writes that add data are "
+            f"rejected until it has {readable_size(clear_level(self._minimum))}: add memory, or delete keys"
         )
 
     def _reusable_bytes(self, data_bytes: int, resident: int) -> int:

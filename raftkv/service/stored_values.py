@@ -28,6 +28,7 @@ from raftkv.service.writes.dispatch import Writes
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.system.futures import callback_for
 from raftkv.system.supervisor import Supervisor
+from raftkv.system.units import readable_size
 from raftkv.values.garbage import Collector, Holds
 from raftkv.values.offload import Marks, Mover
 from raftkv.values.store import ValueStore
@@ -127,8 +128,8 @@ class StoredValues:
         spare_bytes = max(0, available - capacity.memory_available_bytes_min)
         if objects.live_bytes > spare_bytes:
             raise MemoryLow(
-                f"the values in the store have {objects.live_bytes} bytes, and the node has {available} "
-                "bytes of memory left: delete keys, or give it more"
+                f"the values in the store take {readable_size(objects.live_bytes)}, and the node has "
+                f"{readable_size(available)} of memory left: delete keys, or give it more"
             )
 
     def start(

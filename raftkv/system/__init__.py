@@ -13,5 +13,6 @@ trap from the layers above, all of which may import it.
     sync.py           makes files and their names durable
     text_files.py     reads text files in any common encoding
     threads.py        threads that also work at exit and under gevent
+    units.py          formats sizes for people to read
     watched_files.py  reloads files when they change
 """

@@ -76,7 +76,7 @@ async def test_rejecting_a_large_write_raises_the_quota_alarm_early(full_node: N
     assert (await full_node.http("PUT", "/v1/kv/b", b"v" * 20)).json["code"] == "quota_exceeded"
     (alarm,) = (await full_node.http("GET", "/v1/status")).json["alarms"]
     assert alarm["name"] == "quota_near"
-    assert "100 of 110 bytes" in alarm["detail"]
+    assert "100 B of 110 B" in alarm["detail"]
 
 
 async def test_each_batch_line_is_checked_separately(full_node: Node) -> None:

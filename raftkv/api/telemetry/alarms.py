@@ -16,6 +16,7 @@ from raftkv.raft.health.records import Alarm
 from raftkv.raft.status import NodeStatus, Room
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
+from raftkv.system.units import readable_size
 
 OUTCOME_BYTES_MIN = 1 << 20  # Fewer bytes of stored responses are never the reason for a full disk.
 QUOTA_SHARE_MAX = 0.85
@@ -73,14 +74,17 @@ def _retention_alarms(service: KVService) -> Iterator[Alarm]:
     """Yields the alarms about what is kept for a while: stored responses, and the history."""
     machine = service.machine
     if service.writes.keys.is_full:
-        yield Alarm("idempotency_full", f"keyed writes are rejected: {service.writes.keys.refusal()}")
+        yield Alarm(
+            "idempotency_full",
+            f"writes with an idempotency key are rejected: {service.writes.keys.refusal()}",
+        )
     if machine.history.outran_compaction(service.estimate_log_time_ms()):
         yield Alarm(
             "history_cut",
-            f"the history reached its limit and was truncated at revision {machine.history.floor}, before "
-            "the client that compacts it requested it. Compact more often, or raise the --history-… limit "
-            "that it reached on every node, or free disk space if that is low. The alarm ends with the "
-            "next compaction that succeeds, or 15 minutes after the last attempt",
+            f"the history reached its limit and was truncated at revision {machine.history.floor}, before a "
+            "client compacted it. Compact more often, or raise the --history-… limit that it reached on "
+            "every node, or free disk space if that is low. The alarm ends with the next compaction that "
+            "succeeds, or 15 minutes after the last attempt",
         )
 
 
@@ -99,9 +103,9 @@ def _value_alarms(status: NodeStatus) -> Iterator[Alarm]:
     if status.mirror is not None and status.mirror.unmirrored_bytes:
         yield Alarm(
             "values_at_risk",
-            f"memory was full, so {status.mirror.unmirrored_bytes} bytes of values have moved to the store "
-            f"although {status.mirror.store} is down. Losing the store now would lose them, and the large "
-            "values that were written since: bring the mirror back",
+            f"memory was full, so {readable_size(status.mirror.unmirrored_bytes)} of values have moved to "
+            f"the store although {status.mirror.store} is down. Losing the store now would lose them, and "
+            "the large values that were written since: bring the mirror back",
         )
     if status.store_move is not None:
         yield from _move_alarms(status.store_move)
@@ -130,8 +134,8 @@ def _disk_alarms(room: Room) -> Iterator[Alarm]:
     if resource == "bytes":
         yield Alarm(
             "disk_low",
-            f"{max(0, room.bytes)} bytes are left after the next snapshot, and the journal may need "
-            f"{WARNING_BYTES}. Free some space, enlarge the volume, or delete keys",
+            f"{readable_size(max(0, room.bytes))} are left after the next snapshot, and the journal may "
+            f"need {readable_size(WARNING_BYTES)}. Free some space, enlarge the volume, or delete keys",
         )
     elif resource == "inodes":
         assert room.inodes is not None
@@ -149,16 +153,16 @@ def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -
         causes = list(refusing.values())
         if "disk" in refusing and outcome_bytes > max(state_bytes, OUTCOME_BYTES_MIN):
             causes.append(
-                f"{outcome_bytes} bytes are responses that are kept for retries: restart the clients whose "
-                "writes return large values, and these expire within 4 minutes"
+                f"{readable_size(outcome_bytes)} are responses that are kept for retries: restart the "
+                "clients whose writes return large values, and these expire within 4 minutes"
             )
         yield Alarm("no_room", "; ".join(causes))
     quota_bytes = capacity.quota.limit_bytes
     if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are rejected already
         yield Alarm(
             "quota_near",
-            f"keys and values have {state_bytes} of {quota_bytes} bytes (--quota-bytes): writes that would "
-            "exceed it are refused. Delete keys, or raise it",
+            f"keys and values take {readable_size(state_bytes)} of {readable_size(quota_bytes)} "
+            "(--quota-bytes): writes that would exceed it are refused. Delete keys, or raise it",
         )
 
 
@@ -168,7 +172,7 @@ def _security_alarms(security: Security, audit: Audit) -> Iterator[Alarm]:
     if first is not None:
         days = first.seconds_left() / 86_400
         if days > 0:
-            detail = f"{first.file} expires in {days:.1f} days"
+            detail = f"{first.file} expires in {days:.1f} days: replace the file, which needs no restart"
         else:
             detail = f"{first.file} has expired: replace the file, and don't restart the node before that"
         yield Alarm("certificate_expiring", detail)
@@ -177,7 +181,10 @@ def _security_alarms(security: Security, audit: Audit) -> Iterator[Alarm]:
     if errors := security.issuer_errors():
         yield Alarm("issuer_failing", "; ".join(errors))
     if audit.failure:
-        yield Alarm("audit_failing", f"the audit file can't be written: {audit.failure}")
+        yield Alarm(
+            "audit_failing",
+            f"the audit file can't be written: {audit.failure}. Check its disk and its permissions",
+        )
 
 
 def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
@@ -216,8 +223,8 @@ def _backup_alarms(status: NodeStatus) -> Iterator[Alarm]:
     if log_archive is not None and log_archive.open_gap:
         yield Alarm(
             "log_archive_gap",
-            "entries were dropped before the store had them, and it has no snapshot from behind them yet: "
-            "with all disks lost now, a restore would end before the gap",
+            "entries were dropped before the store had them, and it has no later snapshot yet, so a "
+            "restore would end before the gap. Once the store works, run `raftkv backup create`",
         )
     if status.drill is not None and status.drill.error:
         yield Alarm("drill_failing", status.drill.error)

@@ -28,6 +28,7 @@ from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes.long_lived import LongLivedExpiry, LongLivedRoom
 from raftkv.system.clock import Deadline
+from raftkv.system.units import readable_size
 
 C = TypeVar("C", bound=Command)
 
@@ -276,12 +277,11 @@ class IdempotencyKeys:
         """Returns the error for a new key whose outcome can't be stored."""
         machine = self._consensus.machine
         return Overloaded(
-            f"outcomes of {machine.idempotency.records} keyed writes take "
-            f"{machine.idempotency.memory_bytes} bytes "
-            f"(--idempotency-bytes-max {self.outcome_bytes_max}{self._where}); one more would shorten the "
-            "promise to keep each for 2 minutes. They expire within 4 minutes. Until then, write without an "
-            "idempotency key. If this recurs, raise the flag, or read large values outside of transactions "
-            "that write"
+            f"the responses to {machine.idempotency.records} writes with an idempotency key take "
+            f"{readable_size(machine.idempotency.memory_bytes)} (--idempotency-bytes-max "
+            f"{self.outcome_bytes_max}{self._where}), so there is no room to keep another for 2 minutes. "
+            "They expire within 4 minutes. Until then, write without an idempotency key. If this recurs, "
+            "raise the flag, or read large values outside of transactions that write"
         )
 
 

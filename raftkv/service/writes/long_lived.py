@@ -94,7 +94,7 @@ class LongLivedRoom:
                 "bytes, and may take only as much memory as the fullest voter has left for other writes. "
                 "Write without idempotency_ttl until some have expired, or add memory"
             )
-        share = f" This token holds {held}, and may hold only as much as remains free." if owner else ""
+        share = f" This token holds {held} bytes, and may hold only as much as remains free." if owner else ""
         return QuotaExceeded(
             f"there is no room to keep this response: long-lived idempotency keys take {stored.memory_bytes} "
             f"of {bytes_max} bytes (--idempotency-bytes-max{where}).{share} Write without idempotency_ttl "

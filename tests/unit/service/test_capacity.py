@@ -187,7 +187,7 @@ def test_a_resource_floor_rejects_growth_and_its_alarm_clears_automatically(
     error = capacity.reject(Put(b"b", b"v" * 9), machine)
     assert isinstance(error, kind)
     assert flag in str(error)
-    assert f"until there are {112 if kind is DiskSpaceLow else 56}:" in str(error)
+    assert f"until it has {112 if kind is DiskSpaceLow else 56} B:" in str(error)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     capacity.read(Reading(disk_free=101, memory_available=51))
     assert capacity.bounded, "the alarm must not clear just above the floor"
