@@ -154,7 +154,7 @@ class Guard:
     def check_time(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token has expired."""
         if caller.expires_s is not NEVER and self._clock() >= caller.expires_s:
-            raise Unauthenticated(f"token {caller.who} has expired", presented=True)
+            raise Unauthenticated(f"token {caller.who} has expired; get a new one", presented=True)
 
     def check_rate(self, caller: Caller) -> None:
         """Counts one operation against the token's rate limit. Raises RateLimited."""

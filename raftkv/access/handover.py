@@ -23,7 +23,7 @@ def check_handover(tokens: TokenTable, caller: Caller, maker: Token, heir: Token
     callers = TokenCache(lambda: tokens)
     successor = callers.by_id(heir.id)
     if successor is None or not successor.admins:
-        raise BadRequest(f"token {heir.id}:{heir.name} is no administrator, so it can't take over tokens")
+        raise BadRequest(f"token {heir.id}:{heir.name} is not an administrator, so it can't take over tokens")
     for token in tokens.made_from(maker.id):
         dependent = callers.by_id(token.id)
         if dependent is None:

@@ -603,7 +603,8 @@ def refuse_media_type(request: Request, *allowed: str) -> None:
     kind = sent if sent in allowed else media_type(sent)
     if kind is not None and kind not in allowed:
         raise UnsupportedMediaType(
-            f"header Content-Type: {quoted(sent or '')} is not supported here; allowed: {', '.join(allowed)}"
+            f"header Content-Type: {quoted(sent or '')} is not supported here; send Content-Type: "
+            f"{' or '.join(allowed)}"
         )
 
 

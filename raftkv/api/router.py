@@ -198,7 +198,8 @@ def match(
     if other is not None and (not ops or _is_probe(other)):
         if method == "GET" and other.method == "POST":  # This is how a WebSocket begins.
             raise MethodNotAllowed(
-                f"{other.template} does not take GET, and unlike in etcd it is no WebSocket; allowed: POST",
+                f"{other.template} does not take GET, because unlike etcd, raftkv has no WebSocket there; "
+                "allowed: POST",
                 allow=("POST",),
             )
         return Match(_choose(method, {other.method: other}, other.template), None)

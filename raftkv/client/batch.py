@@ -239,7 +239,7 @@ class _BatchSender:
             document = msgspec.json.decode(text)
             status = document["status"]
         except (msgspec.MsgspecError, KeyError, TypeError):
-            raise not_a_raftkv("a batch's response without a status") from None
+            raise not_a_raftkv("a line of the batch's response has no status") from None
         self._has_responded = True
         step = line.attempts.responded(Response(status, _PROBLEM_HEADERS, text))
         if isinstance(step, Again) and self._is_lasting(line, document):
@@ -385,7 +385,7 @@ class _Window:
         the whole stream, it applied none of them. Otherwise it may have."""
         if not refused:
             for line in self._sent:
-                line.attempts.lost("the stream of its batch broke")
+                line.attempts.lost("the batch's connection broke before this operation got a response")
         pending = sorted([*self._to_retry, *self._sent], key=lambda line: line.number)
         self._to_retry.clear()
         self._sent.clear()

@@ -85,14 +85,14 @@ def item_of(document: Mapping[str, Any]) -> Item:
             sha256=document.get("sha256"),
         )
     except KeyError as error:
-        raise not_a_raftkv(f"an item without {error}") from None
+        raise not_a_raftkv(f"an item in the response lacks the field {error}") from None
 
 
 def _from_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, TypeError) as error:
-        raise not_a_raftkv(f"an item with unreadable base64: {error}") from None
+        raise not_a_raftkv(f"an item in the response has unreadable base64: {error}") from None
 
 
 def fields_of_value(value: bytes) -> Json:

@@ -166,7 +166,7 @@ def parse_endpoints(endpoints: str | Iterable[str], scheme: str = "http") -> tup
             )
         parsed.append(url.rstrip("/"))
     if not parsed:
-        raise ValueError("no endpoint; example: http://127.0.0.1:8400")
+        raise ValueError("no endpoint was given; pass a node's URL, such as http://127.0.0.1:8400")
     return tuple(parsed)
 
 

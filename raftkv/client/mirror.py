@@ -149,7 +149,7 @@ class Mirror:
 
     async def __aenter__(self) -> Self:
         if self._task is not None:
-            raise RuntimeError("this Mirror has been used; call `client.mirror` for each block")
+            raise RuntimeError("this Mirror has been used already; call `client.mirror` for each block")
         self._pid = os.getpid()
         self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(lambda _: self._notify())

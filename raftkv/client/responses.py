@@ -258,9 +258,11 @@ class Response:
         try:
             document = msgspec.json.decode(self.body)
         except msgspec.MsgspecError as error:
-            raise not_a_raftkv(f"status {self.status} with a body that is not JSON: {error}") from None
+            raise not_a_raftkv(f"status {self.status} came with a body that is not JSON: {error}") from None
         if not isinstance(document, dict):
-            raise not_a_raftkv(f"status {self.status} with a JSON {type(document).__name__}, not an object")
+            raise not_a_raftkv(
+                f"status {self.status} came with a JSON {type(document).__name__}, not an object"
+            )
         return document
 
     @property
@@ -358,5 +360,5 @@ def integer_of(document: dict[str, Any], name: str) -> int:
     """Returns a required field of a response. Raises NotARaftkv if it is missing."""
     value = document.get(name)
     if not isinstance(value, int):
-        raise not_a_raftkv(f"a response without an integer {name}")
+        raise not_a_raftkv(f"the response lacks the integer {name}")
     return value

@@ -129,7 +129,7 @@ function signIn(problem = '') {
       return;
     }
     token.set(text);
-    begin('This node does not know that token.');
+    begin('This node does not know that token. It may be mistyped, expired or revoked.');
   };
   main.replaceChildren(
     make(

@@ -107,4 +107,7 @@ def explain_bind_errors(flag: str, host: str, port: int) -> Iterator[None]:
         yield
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno else str(error)
-        raise ConfigError(f"{flag} {host}:{port}: can't listen there: {reason}") from error
+        raise ConfigError(
+            f"{flag} {host}:{port}: can't listen there: {reason}. Choose another address for {flag}, or "
+            "stop any program that uses this one"
+        ) from error

@@ -91,7 +91,9 @@ class DataDirectory:
                 on_failure.callback(opened.wal.close)
                 renewed = opened.store.renew_encryption()
             except OSError as error:
-                raise Fatal(f"can't use the data directory {path}: {error}") from error
+                raise Fatal(
+                    f"can't use the data directory {path}: {error}. Check its permissions and its disk"
+                ) from error
             if opened.wal.recovery.torn is not None:
                 log.warning("journal_tail_cut node=%s torn=%s", name, opened.wal.recovery.torn)
             if renewed:

@@ -65,7 +65,8 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
         return problem
     if recovered.damage:
         return (
-            f"a restore still gives the right state, but only without a part: DAMAGED: {recovered.damage[0]}"
+            "a restore still gives the right state, but has to skip a part that is DAMAGED: "
+            f"{recovered.damage[0]}"
         )
     return ""
 
@@ -121,7 +122,10 @@ def _run(request: Request) -> str:
             return problem
         return new_losses(store, request.expected.cluster, request.since_ms)
     except MemoryError:
-        return f"a restore needs more than the {request.memory_bytes // MIB} MiB of memory that it may have"
+        return (
+            f"a restore needs more than the {request.memory_bytes // MIB} MiB of memory that it may have: "
+            "run `raftkv backup drill` on a machine with more"
+        )
     except RaftkvError as error:
         return str(error)
 
@@ -134,7 +138,10 @@ def main() -> None:
     needed = MEMORY_BYTES_BASE + MEMORY_FACTOR * request.expected.raw_bytes
     allowed = request.memory_bytes
     if needed > allowed:
-        print(f"a restore needs {needed // MIB} MiB of memory, and may have {allowed // MIB} MiB")
+        print(
+            f"a restore needs {needed // MIB} MiB of memory, and may have {allowed // MIB} MiB: run `raftkv "
+            "backup drill` on a machine with more"
+        )
         return
     resource.setrlimit(resource.RLIMIT_DATA, (allowed, allowed))
     threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()

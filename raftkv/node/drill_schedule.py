@@ -128,5 +128,5 @@ class Drills:
             if process.returncode is None:
                 process.kill()
         if not response.endswith(b"\n"):
-            return f"the process that restored ended with {code}"
+            return f"the drill's process ended with {code}"
         return response.decode(errors="replace").strip()

@@ -681,7 +681,7 @@ class RaftNode:
         # A new cluster can serve reads one entry before it can serve watches and leases.
         expects_history = not self._was_ready and engine.core.committed_membership.level >= WITH_HISTORY
         if expects_history and engine.machine.history.window is None:
-            return "the cluster's first leader has yet to start the history"
+            return "the new cluster is still starting; try again shortly"
         return ""
 
 

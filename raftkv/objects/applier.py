@@ -122,7 +122,12 @@ class Applier:
             self._check_replayed_error(call, error)
         if inspect.iscoroutine(result):
             result.close()
-            return CallOutcome(error=TypeError(f"{call.label} returned a coroutine, which no replica runs"))
+            return CallOutcome(
+                error=TypeError(
+                    f"{call.label} returned a coroutine, which no replica runs; do its work in the method "
+                    "itself"
+                )
+            )
         return CallOutcome(result, error)
 
     def note_match(self, own: bytes, logged: bytes) -> None:
@@ -149,17 +154,24 @@ class Applier:
         was_removed = version < method.ver <= self.version.chosen and not is_of_battery(method)
         if was_removed or version > self.version.newest:
             applying.missing_version = ReplicaError(
-                f"the log calls {name}.{method.origName} with code version {version}, which is missing here"
+                f"the log calls {name}.{method.origName} with code version {version}, which is missing "
+                "here; run a version of the program that has it"
             )
             raise applying.missing_version
         return method
 
     def _method_of(self, call: LoggedCall) -> ReplicatedMethod:
         if call.object_name not in self._consumers:
-            raise ReplicaError(f"the log has an object named {call.object_name!r}, but this Replica has none")
+            raise ReplicaError(
+                f"the log has an object named {call.object_name!r}, but this Replica has none; add it to "
+                "the Replica's objects"
+            )
         method = getattr(type(self._consumers[call.object_name]), call.method_name, None)
         if not is_replicated(method):
-            raise ReplicaError(f"the log calls {call.label}, which is not a replicated method here")
+            raise ReplicaError(
+                f"the log calls {call.label}, which is not a replicated method here; run a version of the "
+                "program that has it"
+            )
         return method
 
     def _run(self, call: LoggedCall, method: ReplicatedMethod, applying: Applying) -> CallOutcome:

@@ -47,7 +47,7 @@ class Consumers:
         self._objects = dict(objects)  # as given: a consumer, or a wrapper around one
         self._consumers = {name: consumer_of(value) for name, value in objects.items()}
         if len(set(map(id, self._consumers.values()))) < len(objects):
-            raise ValueError("the same object is given under two names")
+            raise ValueError("the same object is given under two names; create one object for each name")
         kinds = [type(consumer) for consumer in self._consumers.values()]
         methods = [method for kind in kinds for method in replicated_methods(kind)]
         for method in methods:

@@ -366,4 +366,6 @@ def _check_members(name: str, names: tuple[str, ...]) -> None:
             f"add --member {name}=…, or correct --name"
         )
     if len(set(names)) != len(names):
-        raise ConfigError(f"the members {', '.join(names)} contain a duplicate")
+        raise ConfigError(
+            f"the members {', '.join(names)} contain a duplicate: give each --member a name of its own"
+        )

@@ -263,7 +263,8 @@ class _Received:
         start = bytes(self._buffer[: len(_MAGIC)])
         if start != _MAGIC[: len(start)]:
             raise HandshakeFailed(
-                "not a raftkv raft port or peer: the connection does not start with its magic"
+                "the other end is not a raftkv raft port or peer: check that members dial the port of "
+                "--raft, and clients that of --api"
             )
         if len(self._buffer) > len(_MAGIC) and self._buffer[len(_MAGIC)] != VERSION:
             raise _OtherVersion(_version_error(self._buffer[len(_MAGIC)]))

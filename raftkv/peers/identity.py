@@ -275,7 +275,7 @@ def _refuse_data_without_identity(directory: Path) -> None:
         inner = directory / name
         if inner.is_dir() and any(inner.iterdir()):
             raise Fatal(
-                f"{directory} has no {FILE} but {inner} is not empty: these are data of a node whose "
+                f"{directory} has no {FILE} but {inner} is not empty: this is the data of a node whose "
                 f"identity is lost. Put back {FILE}, or {READMIT}"
             )
 

@@ -93,7 +93,10 @@ class Listener:
             self._server = await self._listen(host, port)
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error)
-            raise ConfigError(f"--raft {host}:{port}: can't listen there: {reason}") from error
+            raise ConfigError(
+                f"--raft {host}:{port}: can't listen there: {reason}. Choose another address for --raft, or "
+                "stop any program that uses this one"
+            ) from error
 
     async def _listen(self, host: str, port: int) -> asyncio.Server | SecurePort:
         credentials, limits = self._context.credentials, self._context.limits

@@ -76,8 +76,8 @@ class Transport:
         for secret in secrets:
             if len(secret) < SECRET_BYTES_MIN:
                 raise ConfigError(
-                    f"the cluster secret has {len(secret)} bytes, at least {SECRET_BYTES_MIN} are needed: "
-                    "put 32 random bytes (or their hex) in the secret file of every node"
+                    f"the cluster secret has {len(secret)} bytes, but at least {SECRET_BYTES_MIN} are "
+                    "needed: put 32 random bytes (or their hex) in the secret file of every node"
                 )
         self._listen = listen
         self._configured_secrets = tuple(secrets)  # without the legacy secret

@@ -207,7 +207,8 @@ def _added(before: Membership, change: Add) -> Membership:
     member = change.member
     if before.member(member.name) is not None:
         raise MemberExists(
-            f"{member.name} is a member of this cluster already. If its disk is lost, remove it, then add it"
+            f"{member.name} is a member of this cluster already. If its disk is lost, run `raftkv member "
+            f"replace {member.name}`"
         )
     if len(before.members) >= MEMBERS_MAX:
         raise BadRequest(f"the cluster has {len(before.members)} members; at most {MEMBERS_MAX} are allowed")

@@ -70,7 +70,8 @@ class MembershipChanges:
         core = self._core
         if self._must_wait():
             raise ChangeInFlight(
-                "the last change of membership is not committed yet; one at a time, so try again shortly"
+                "the last change of membership is not committed yet, and changes are made one at a time; "
+                "try again shortly"
             )
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
         self._check_quorum(change, after)

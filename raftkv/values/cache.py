@@ -106,7 +106,9 @@ class Cache:
 
     def _start(self, run: Sequence[Reference], *, keep: bool) -> None:
         if len(self._pending) >= PENDING_MAX:
-            raise StoreUnavailable("too many values are waiting for the store", reason="overloaded")
+            raise StoreUnavailable(
+                "too many values are waiting for the store; try again shortly", reason="overloaded"
+            )
         read = self._submit(partial(read_by_digest, run))
         read.add_done_callback(partial(self._finished, run, keep))
         for each in run:

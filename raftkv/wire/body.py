@@ -206,7 +206,9 @@ class Body:
                 await wait.future
         except TimeoutError:
             if remaining_s < stall_s:
-                reason = f"at less than {rate_min} per second ({limits.flag('body_bytes_per_second_min')})"
+                reason = (
+                    f"at less than {rate_min} bytes per second ({limits.flag('body_bytes_per_second_min')})"
+                )
             else:
                 reason = f"then none for {stall_s:g} s"
             self.fail(RequestTimeout(f"body: {received} bytes arrived, {reason}"))

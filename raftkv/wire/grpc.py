@@ -44,7 +44,7 @@ def split_messages(data: bytes, bytes_max: int) -> tuple[list[tuple[bytes, bool]
     while len(data) - at >= PREFIX_BYTES:
         compressed, size = PREFIX.unpack_from(data, at)
         if size > bytes_max:
-            raise BadRequest(f"a message on this stream may have {bytes_max} bytes, not {size}")
+            raise BadRequest(f"a message on this stream may have at most {bytes_max} bytes, not {size}")
         end = at + PREFIX_BYTES + size
         if end > len(data):
             break

@@ -329,7 +329,8 @@ def _refusal(result: Result) -> RaftkvError | None:
         case PreconditionFailed(current=current):
             state = f"its mod_revision is {current}" if current else "it is absent"
             return ConditionFailed(
-                f"nothing was written: the condition on the key does not hold, {state}", current=current
+                f"nothing was written: the condition on the key does not hold, because {state}",
+                current=current,
             )
         case NotANumber(detail=detail):
             return ValueIsNotANumber(detail)
@@ -383,14 +384,14 @@ def _refusal(result: Result) -> RaftkvError | None:
                 "with a TTL, each of which has a lease. `raftkv usage --leased` finds them"
             )
         case fenced.LockLost(holder=holder):
-            state = f"the holder's is {holder}" if holder else "nobody holds it"
+            state = f"the holder's token is {holder}" if holder else "nobody holds it"
             return errors.LockLost(
-                f"nothing was written: this token does not hold the lock, {state}", token=holder
+                f"nothing was written: this token does not hold the lock; {state}", token=holder
             )
         case TokenRefused(reason="last_admin"):
             return errors.LastAdmin(
-                "it is the last administrator of every key that neither expires nor ends with another "
-                "token; create another one first"
+                "this is the last administrator of every key whose token is permanent. First create "
+                "another one that neither expires nor ends with its creator"
             )
         case TokenRefused(reason="root"):
             return errors.LastAdmin("the user root and its role are needed until `etcdctl auth disable`")
@@ -408,7 +409,7 @@ def _refusal(result: Result) -> RaftkvError | None:
         case TokenRefused():
             return errors.InternalErrorOnWrite("a token with this id exists; try again")
         case RoleRefused(reason="missing"):
-            return errors.NoSuchRole("there is no such role")
+            return errors.NoSuchRole("there is no such role; see `raftkv role list`")
         case RoleRefused():
             return errors.TooManyRoles(f"there are {ROLES_MAX} roles already; delete some first")
         case BeyondQuota():

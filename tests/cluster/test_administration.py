@@ -55,7 +55,7 @@ def test_a_handover_neither_shrinks_a_token_nor_saves_it_from_its_creator(cluste
     for heir, cause in {
         "narrow": "does not administer",
         "brief": "expires before",
-        "reader": "no administrator",
+        "reader": "not an administrator",
         "junior": "itself be revoked",
         "lead": "itself be revoked",
         "nobody": "no token",

@@ -79,7 +79,7 @@ def test_a_limited_token_waits(operator: Operator, admin: SyncClient) -> None:
 def test_another_administrator_is_created_first(tmp_path: Path) -> None:
     with operating(tmp_path, auth=True) as operator, operator.client() as first:
         [own] = first.tokens()
-        with pytest.raises(ClientError, match="create another one first"):
+        with pytest.raises(ClientError, match="First create another one"):
             first.revoke_token(own["id"])
         second = first.create_token("second", [("admin", "")])["token"]
         operator.cluster.token_path.write_text(second)

@@ -432,8 +432,20 @@ async def test_the_ops_listener_requires_no_token() -> None:
     for target in ("/livez", "/readyz", "/startupz", "/metrics"):
         assert (await ops("GET", target)).status == 200
     assert (await ops("GET", "/v1/status")).status == 404
-    assert (await ops("GET", "/v1/kv/a")).status == 404
+    refused = await ops("GET", "/v1/kv/a")
+    assert refused.status == 404
+    assert "On the --api port" in refused.json["detail"]
     await node.api.close()
+
+
+async def test_a_link_to_the_reference_says_where_to_sign_in(guarded: Node) -> None:
+    install_token(make_token(("admin", b"")), guarded)
+    refused = await guarded.http("GET", "/v1/kv/a")
+    followed = await guarded.http("GET", refused.json["type"].partition("#")[0])
+    assert (followed.status, followed.json["code"]) == (401, "unauthenticated")
+    assert followed.headers["www-authenticate"] == refused.headers["www-authenticate"]
+    assert "sign in to the console at /" in followed.json["detail"]
+    assert "console" not in refused.json["detail"]
 
 
 # --- batches ---------------------------------------------------------------------------------------------

@@ -215,7 +215,7 @@ class _Attempt:
     def reason_to_stop(self) -> str | None:
         """Returns why the attempt is no longer worth waiting for, or None if it is."""
         if self._is_evicted:
-            return "evicted for another client"
+            return "the node ended this request to make room for another client"
         if self.is_abandoned:
             return "the client is gone"
         if not seconds_until(self.request.deadline):

@@ -584,7 +584,9 @@ _ERRORS: Final = {
     errno.EIO: Handling(
         "io", "an OSD can't read or write the object: `ceph health detail` says more", reconnects=False
     ),
-    errno.ENOENT: Handling("no_pool", "there is no pool {pool}: `ceph osd pool create {pool}`"),
+    errno.ENOENT: Handling(
+        "no_pool", "there is no pool {pool}: create it with `ceph osd pool create {pool}`"
+    ),
     errno.EOPNOTSUPP: Handling(
         "erasure_coded",
         "pool {pool} is erasure-coded, so it has no omap, which a store needs. Use a replicated pool, or "

@@ -420,13 +420,15 @@ _TABLE: Final = {
         "it is full: free some space, raise its quota, or shorten the retention (--backup-window)",
     ),
     "NoSuchBucket": Handling(
-        "no_bucket", Remedy.NONE, "there is no bucket {bucket}: `aws s3 mb s3://{bucket}`"
+        "no_bucket", Remedy.NONE, "there is no bucket {bucket}: create it with `aws s3 mb s3://{bucket}`"
     ),
     "InvalidObjectState": Handling(
         "io", Remedy.NONE, "a lifecycle rule has archived the object: remove that rule"
     ),
     "RequestTimeTooSkewed": Handling(
-        "clock", Remedy.NONE, "this machine's clock differs too much from the server's"
+        "clock",
+        Remedy.NONE,
+        "this machine's clock differs too much from the server's: correct the one that is wrong",
     ),
     "AccountProblem AllAccessDisabled NotSignedUp UserSuspended": Handling(
         "suspended",
@@ -449,7 +451,7 @@ _TABLE: Final = {
     "SSLError": Handling(
         "bad_certificate",
         Remedy.RECONNECT,
-        "the server's certificate is not trusted: AWS_CA_BUNDLE names a CA file",
+        "the server's certificate is not trusted: set AWS_CA_BUNDLE to the file of its CA",
     ),
     "BotoCoreError": Handling(
         "wrong_key",

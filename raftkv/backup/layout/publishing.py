@@ -94,7 +94,7 @@ def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
     if known is not None and known.state == "whole":
         return catalogue  # an earlier commit timed out, but did happen
     if known is None or known.state == "gone":
-        raise StoreFenced(f"{upload.name} was abandoned by a later publisher")
+        raise StoreFenced(f"{upload.name} was abandoned by a later leader")
     for damaged in catalogue.snapshots:
         if damaged.snapshot == upload.snapshot:
             upload = upload.with_pin(damaged.pin, damaged.pinned)

@@ -315,7 +315,10 @@ class BackupStore:
     def _register_cluster(self, cluster: str) -> None:
         """Adds the cluster to the record before its catalogue exists, so that a lost catalogue is noticed."""
         if not self._change_clusters(lambda known: known if cluster in known else (*known, cluster)):
-            raise StoreUnavailable(f"there is no store at {self.url}", reason="other_store")
+            raise StoreUnavailable(
+                f"there is no store at {self.url}: check the URL, and for a directory, that it is mounted",
+                reason="other_store",
+            )
 
     def remove_cluster(self, cluster: str, names: Iterable[str]) -> None:
         """Deletes the cluster and `names`, its objects and registers. If this is interrupted, the cluster is

@@ -135,7 +135,7 @@ def choose_cluster(store: BackupStore, prefix: str) -> str:
     matching = [cluster for cluster in clusters if cluster.startswith(prefix)]
     if not matching:
         raise SnapshotMissing(
-            f"{store.url} holds nothing of a cluster {prefix}; it has {', '.join(clusters)}"
+            f"{store.url} has no backup of a cluster {prefix}; it has {', '.join(clusters)}"
         )
     if len(matching) > 1:
         newest_first = sorted(
@@ -285,7 +285,7 @@ class History(Timeline):
             raise SnapshotMissing("the store holds no snapshot and no log of this cluster")
         replay = replayer.at_index(self.last_index)
         if self.end_is_unknown and self.catalogue.written_by_format > 1:
-            gone = f"{self.cluster}.log is gone, which says where the log ends"
+            gone = f"{self.cluster}.log is gone, so the end of the log is unknown"
             raise NotRestorable(f"{gone}: newer entries may have been there", [replay.moment])
         if self.end_is_unknown:
             self._report("the release that wrote this store did not say where the log ends: it ends here")

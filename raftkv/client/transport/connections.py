@@ -386,7 +386,7 @@ async def read_groups_of_lines(
         *lines, rest = (rest + chunk).split(b"\n")
         yield lines
         if len(rest) > bytes_max:
-            raise aiohttp.ClientPayloadError(f"a line of more than {bytes_max} bytes")
+            raise aiohttp.ClientPayloadError(f"the response has a line of more than {bytes_max} bytes")
 
 
 async def _read_response(response: aiohttp.ClientResponse) -> Response:

@@ -169,7 +169,8 @@ class ValueReader:
         await in_thread(lambda: digest.update(block))
         if self._hashed + len(block) == self.size and digest.hexdigest() != self.sha256:
             detail = (
-                f"the value was altered in transit: its SHA-256 is {digest.hexdigest()}, not {self.sha256}"
+                f"the value was altered in transit: its SHA-256 is {digest.hexdigest()}, not {self.sha256}; "
+                "read it again"
             )
             raise _cut("digest_mismatch", detail)
         self._digest, self._hashed = digest, self._hashed + len(block)

@@ -219,5 +219,8 @@ class _Attempt:
         sent = self._digest.hexdigest()
         stored = response.json().get("sha256", sent)
         if stored != sent:
-            detail = f"the value was altered in transit: SHA-256 {sent} was sent, but {stored} was stored"
+            detail = (
+                f"the value was altered in transit: SHA-256 {sent} was sent, but {stored} was stored; write "
+                "it again"
+            )
             raise OutcomeUnknown(Problem(NO_STATUS, "digest_mismatch", detail, "unknown", retryable=False))

@@ -56,7 +56,7 @@ _MESSAGES: Final[dict[users.Reason, str]] = {
     "no_role": errors.ROLE_NOT_FOUND,
     "role_not_granted": errors.ROLE_NOT_GRANTED,
     "permission_not_granted": errors.PERMISSION_NOT_GRANTED,
-    "too_many_permissions": f"a role may have {PERMISSIONS_MAX} permissions; add another role",
+    "too_many_permissions": f"a role may have at most {PERMISSIONS_MAX} permissions; add another role",
 }
 
 
@@ -204,7 +204,7 @@ def _new_user(request: Request, name: str, *, no_password: bool = False) -> User
 
 async def _with_password(request: Request, user: User, password: str) -> User:
     if len(password.encode()) > PASSWORD_BYTES_MAX:
-        raise BadRequest(f"a password may have {PASSWORD_BYTES_MAX} bytes")
+        raise BadRequest(f"a password may have at most {PASSWORD_BYTES_MAX} bytes")
     request.service.check_leads()  # don't waste a hash on a follower
     return await request.admission.hasher.run(lambda: with_password(user, password), request.client)
 

@@ -305,7 +305,7 @@ def _measurable(batch: SortedItems) -> list[record.Record]:
     for key, data in zip(batch.keys, records, strict=True):
         if record.is_reference(data):
             raise ValueNotInline(
-                f"raftkv: the value of key {quoted(key)} has {record.value_length(data)} bytes, which is too "
-                "large for an etcd snapshot; delete the key, or use `raftkv snapshot create`"
+                f"raftkv: the value of key {quoted(key)} has {record.value_length(data)} bytes, which is "
+                "too large for an etcd snapshot; delete the key, or use `raftkv backup create`"
             )
     return records

@@ -216,7 +216,7 @@ async def _message_batches(
     stream: Stream, read: Callable[[], Awaitable[bytes]]
 ) -> AsyncIterator[list[bytes]]:
     """Yields the messages that have arrived together. Raises BadRequest, NotImplementedHere, StreamEnded."""
-    too_large = partial(BadRequest, f"a message on this stream may have {STREAMED_BYTES_MAX} bytes")
+    too_large = partial(BadRequest, f"a message on this stream may have at most {STREAMED_BYTES_MAX} bytes")
     rest = b""
     while data := await read():
         messages, rest = grpc.split_messages(rest + data, STREAMED_BYTES_MAX)

@@ -248,4 +248,4 @@ def _check_handshake(
         if error.verify_code not in (X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED):
             raise ConfigError(f"{subject} would be refused by {peer}: {error.verify_message}") from error
     except ssl.SSLError as error:
-        raise ConfigError(f"{subject}: nobody could use it: {reason_of(error)}") from error
+        raise ConfigError(f"{subject} fails a TLS handshake: {reason_of(error)}") from error

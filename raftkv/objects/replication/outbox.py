@@ -83,7 +83,13 @@ class Outbox:
                     self._wake_appender()
                 return
         if self._why_closed is None:
-            outgoing.call.fail(CallFailed(QUEUE_FULL, f"{queued} calls are already waiting for the cluster"))
+            outgoing.call.fail(
+                CallFailed(
+                    QUEUE_FULL,
+                    f"{queued} calls are already waiting for the cluster; wait for some results before you "
+                    "make more",
+                )
+            )
         else:
             outgoing.call.fail(CallFailed(DISCARDED, self._why_closed))
 

@@ -88,7 +88,10 @@ class Checkpoints:
         """
         saved = {} if checkpoint is None else decode_checkpoint(self._codec, checkpoint).objects
         if unknown := saved.keys() - self._objects.keys():
-            raise ReplicaError(f"the log has an object named {min(unknown)!r}, but this Replica has none")
+            raise ReplicaError(
+                f"the log has an object named {min(unknown)!r}, but this Replica has none; add it to the "
+                "Replica's objects"
+            )
         if moved := _moved_field(saved, self._positions):
             raise ReplicaError(f"the checkpoint can't be loaded: {moved}")
         try:

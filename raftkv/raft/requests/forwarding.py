@@ -231,7 +231,12 @@ class Forwarder:
     def skipped_entries(self) -> None:
         """A snapshot has replaced entries that may have held markers."""
         for write in self._pop_in_flight(list(self._in_flight), arrived=False):
-            write.done(LeaderChanged("the node caught up through a snapshot while the write was in flight"))
+            write.done(
+                LeaderChanged(
+                    "the node caught up through a snapshot while the write was in flight, so it may have "
+                    "been applied: retry with the same idempotency key, or read the key"
+                )
+            )
 
     def tick(self) -> None:
         """Fails the writes whose deadline has passed, and the unsent ones if no leader is in sight."""

@@ -126,7 +126,8 @@ class Proposals:
         for ticket in [ticket for ticket in self._waiting if ticket.deadline <= now]:
             ticket.time_out(
                 Overloaded(
-                    f"the write was still queued after {round(ticket.timeout_s, 2):g} s and was withdrawn"
+                    f"the write was still queued after {round(ticket.timeout_s, 2):g} s and was withdrawn; "
+                    "try again"
                 )
             )
         for ticket in [ticket for ticket in self._in_log() if ticket.deadline <= now]:
@@ -210,13 +211,18 @@ class Proposals:
             if proposed_term == term:
                 _complete(tickets, results)
             else:
-                error = NoLeader(f"another leader's entry was committed at index {index} instead")
+                error = NoLeader(
+                    f"another leader's entry was committed at index {index} instead of this write; try again"
+                )
                 for ticket in tickets:
                     ticket.done(error)
 
     def skipped_to(self, index: int) -> None:
         """Fails the proposals that a snapshot at `index` has skipped. Their outcome is unknown."""
-        unknown = LeaderChanged("the node caught up through a snapshot while the write was in flight")
+        unknown = LeaderChanged(
+            "the node caught up through a snapshot while the write was in flight, so it may have been "
+            "applied: retry with the same idempotency key, or read the key"
+        )
         for at in [at for at in self._proposed if at <= index]:
             for tickets in self._proposed.pop(at).values():
                 for ticket in tickets:

@@ -280,7 +280,9 @@ async def revoke_token(request: Request) -> Response:
         request.audit_target = token.id
         _check_revocable(request, token, tokens)
     elif "Idempotency-Key" not in request.headers:  # with a key, this may be a retry
-        raise NoSuchToken(f"there is no token with the id {quoted(token_id)}")
+        raise NoSuchToken(
+            f"there is no token with the id or name {quoted(token_id)}; see `raftkv token list`"
+        )
     result = await write(request, RevokeToken(token_id), requested=RevokeToken(given))
     assert isinstance(result, TokenRevoked)
     tokens = request.service.machine.tokens

@@ -174,10 +174,12 @@ EVENT: Final = f"id: 57\nevent: change\ndata: {_CHANGES}\n\n"
 LINES: dict[str, str] = {
     "watch": _CHANGES + '\n{"revision":91}\n',
     "list_keys": "{" + _ITEM + "}\n",
-    "batch": '{"status":201,"revision":57}\n{"status":200,"revision":58,"value":42}\n'
-    '{"status":412,"code":"precondition_failed","outcome":"not_applied","retryable":false,'
-    '"detail":"nothing was written: the condition on the key does not hold, '
-    'its mod_revision is 57","settled":true,"current":57}\n',
+    "batch": (
+        '{"status":201,"revision":57}\n{"status":200,"revision":58,"value":42}\n'
+        '{"status":412,"code":"precondition_failed","outcome":"not_applied","retryable":false,'
+        '"detail":"nothing was written: the condition on the key does not hold, because its '
+        'mod_revision is 57","settled":true,"current":57}\n'
+    ),
     "export": "{" + _ITEM + '}\n{"_end":true,"count":1,"revision":57,"sha256":'
     '"018c4fd58dd197d3f54cfd3c30970608cb3762047231bbc0ef926a50223ab782"}\n',
 }
@@ -242,13 +244,17 @@ PROBLEM_DETAILS: dict[str, str] = {
     "key_not_found": "no key 'hello' at revision 57",
     "key_too_large": "path: key: the key has 4097 bytes; at most 4096 are allowed (--key-bytes-max)",
     "method_not_allowed": "/v1/kv/{key} does not take PATCH; allowed: DELETE, GET, HEAD, POST, PUT",
-    "change_in_flight": "the last change of membership is not committed yet; one at a time, so try again "
-    "shortly",
-    "member_exists": "n2 is a member of this cluster already. If its disk is lost, remove it and add it "
-    "again",
+    "change_in_flight": (
+        "the last change of membership is not committed yet, and changes are made one at a time; try again "
+        "shortly"
+    ),
+    "member_exists": "n2 is a member of this cluster already. If its disk is lost, run "
+    "`raftkv member replace n2`",
     "quorum_at_risk": "n1 is the only voter: it cannot be removed",
-    "last_admin": "it is the last administrator of every key that neither expires nor ends with another "
-    "token; create another one first",
+    "last_admin": (
+        "this is the last administrator of every key whose token is permanent. First create another one "
+        "that neither expires nor ends with its creator"
+    ),
     "no_leader": "no leader is known to this node; nothing was written, try again shortly",
     "no_such_member": "the cluster has no member n9; it has n1, n2, n3",
     "no_such_operation": "no operation 'snapshot-9' on this node; the last 100 are kept",
@@ -257,15 +263,15 @@ PROBLEM_DETAILS: dict[str, str] = {
     "not_implemented": "method 'PROPFIND' is not implemented; allowed: DELETE, GET, HEAD, POST, PUT",
     "over_quota": "the prefix 'shop/' would have 100001 keys, and its quota is 100000: delete keys, or ask "
     "an administrator to raise it with `raftkv quota set`",
-    "precondition_failed": "nothing was written: the condition on the key does not hold, its mod_revision is "
-    "57",
+    "precondition_failed": "nothing was written: the condition on the key does not hold, because its "
+    "mod_revision is 57",
     "quota_exceeded": "keys and values have 104857588 bytes; with this write they would have more than the "
     "quota of 104857600 (--quota-bytes): delete keys, which is always allowed, or raise it",
     "range_not_satisfiable": "the range is outside of the value, which has 5 bytes",
     "rate_limited": "this token is limited to 100 operations per second on each node; try again in 0.010 s",
-    "role_not_found": "there is no such role",
+    "role_not_found": "there is no such role; see `raftkv role list`",
     "token_exists": "this identity already has a token: revoke it first",
-    "token_not_found": "there is no token with the id '5f0d4c7a91b2e836'",
+    "token_not_found": "there is no token with the id or name 'ci'; see `raftkv token list`",
     "unauthenticated": "this cluster requires a token: send `Authorization: Bearer TOKEN`",
     "unsupported_media_type": "header Content-Encoding: 'gzip' is not supported; use identity, or omit the "
     "header",

@@ -124,8 +124,8 @@ class Reads:
             await self._consensus.wait_revision(revision, deadline=deadline)
         except TimeoutError as error:
             raise NotReady(
-                f"this node had applied revision {self._consensus.machine.revision} at the timeout; "
-                f"min_revision={revision} was requested"
+                f"this node did not reach min_revision={revision} in time: it has applied revision "
+                f"{self._consensus.machine.revision}. Try again, or try another node"
             ) from error
         finally:
             self._exempt -= exempt
@@ -137,6 +137,6 @@ class Reads:
         staleness_ms = self._consensus.staleness_ms()
         if staleness_ms > freshness.max_staleness_ms:
             raise TooStale(
-                f"this node last had all of a leader's writes {staleness_ms:.0f} ms ago; "
-                f"max_staleness_ms={freshness.max_staleness_ms} was requested"
+                f"this node's data may be {staleness_ms:.0f} ms old, which exceeds "
+                f"max_staleness_ms={freshness.max_staleness_ms}; try another node"
             )

@@ -160,5 +160,5 @@ async def test_lines_are_sent_in_chunks_of_bounded_size(monkeypatch: pytest.Monk
 
 @in_virtual_time
 async def test_a_response_without_a_status_is_from_no_node() -> None:
-    with pytest.raises(NotARaftkv, match="without a status"):
+    with pytest.raises(NotARaftkv, match="has no status"):
         await Cluster((b"{}\n",)).run("a")

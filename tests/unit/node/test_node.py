@@ -157,7 +157,7 @@ async def test_a_new_cluster_is_not_ready_before_it_can_serve_watches(
     )
     try:
         await n1.start()
-        await until(lambda: "has yet to start the history" in n1.status().ready_reason)
+        await until(lambda: "is still starting" in n1.status().ready_reason)
         monkeypatch.undo()
         n1.engine.wall_clock_stepped()  # logs the first commands again
         await n1.wait_ready()

@@ -374,9 +374,9 @@ def test_version_downgrade_in_transit_is_detected() -> None:
 
 
 def test_another_protocol_is_rejected_at_its_first_wrong_byte() -> None:
-    with pytest.raises(HandshakeFailed, match="magic"):
+    with pytest.raises(HandshakeFailed, match="not a raftkv raft port"):
         acceptor(admission_state("n2")).feed(b"G")
-    with pytest.raises(HandshakeFailed, match="magic"):
+    with pytest.raises(HandshakeFailed, match="not a raftkv raft port"):
         dialer(admission_state("n1")).feed(b"HTTP/1.1 400 Bad Request\r\n")
 
 

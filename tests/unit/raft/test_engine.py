@@ -1105,6 +1105,23 @@ def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> Non
     assert trio.nodes[follower].engine.core.liveness.silent_s() == {}
 
 
+def test_no_election_is_promised_without_connections_to_a_majority(trio: Trio) -> None:
+    engine = trio.nodes["n1"].engine
+    engine.peer_disconnected("n2")
+    assert engine.core.liveness.why_no_leader().endswith("an election takes about a second")
+    engine.peer_disconnected("n3")
+    assert engine.core.liveness.why_no_leader().endswith(
+        "2 of 3 voters, and this node has no connection to n2, n3"
+    )
+
+
+def test_no_election_is_promised_once_it_is_overdue(trio: Trio) -> None:
+    engine = trio.nodes["n1"].engine
+    trio.clock.now += 60
+    engine.tick()  # After a pause, no peer counts as silent yet.
+    assert "the election is overdue" in engine.core.liveness.why_no_leader()
+
+
 @pytest.mark.slow
 def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.LogCaptureFixture) -> None:
     """It follows a quiet hour, in which the followers exchanged no messages."""

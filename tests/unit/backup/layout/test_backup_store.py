@@ -305,7 +305,7 @@ def test_an_abandoned_upload_is_swept_again_when_no_late_write_can_arrive() -> N
     known = publishing.claim(make_catalogue(), upload, 0)
     assert publishing.give_up_abandoned(known, None, ABANDONED_MS) == known
     known = publishing.give_up_abandoned(known, None, now_ms := ABANDONED_MS + 1)
-    with pytest.raises(StoreFenced, match="abandoned by a later publisher"):
+    with pytest.raises(StoreFenced, match="abandoned by a later leader"):
         publishing.commit(known, upload)
 
     assert len(publishing.to_sweep(known, now_ms)) == 1

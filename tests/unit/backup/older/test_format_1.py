@@ -56,7 +56,7 @@ def test_nothing_newer_is_written_until_the_level_rises(member: Member) -> None:
     assert bucket.index_of_format_1() == format_1.CONVERTED
     assert member.restored() == [*keys, b"after"]
     bucket.remove([f"{CLUSTER}.log"])
-    with pytest.raises(NotRestorable, match="where the log ends"):
+    with pytest.raises(NotRestorable, match="the end of the log is unknown"):
         member.restored()
 
 

@@ -275,7 +275,7 @@ def test_latest_is_rejected_without_the_end_of_log_marker(source: Source) -> Non
     source.archive(8, 16, 18)
     del source.memory.objects[f"{CLUSTER}.log"]
     refusal = expect_not_restorable(source)
-    assert "says where the log ends" in str(refusal)
+    assert "the end of the log is unknown" in str(refusal)
     assert [point.index for point in refusal.nearest] == [16]
 
 
