@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import click
 
-from cluster.commands.group import Group
+from cluster.commands.group import SHARED_OPTIONS, Group
 from cluster.commands.guesses import option_advice
 
 # The lines of `raftkv --help`, by heading. They are here so that the help imports no command.
@@ -119,16 +119,21 @@ class _Commands(Group):
         assert isinstance(command, click.Command)
         return command
 
+    def shortcuts(self, ctx: click.Context) -> list[str]:
+        keys = self.load("kv")
+        assert isinstance(keys, Group)
+        return [*keys.list_commands(ctx), *keys.shortcuts(ctx)]
+
     def summary(self, name: str) -> str:
         return _SUMMARIES[name]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_ARGUMENTS] = list(args)
-        with _option_advice(ctx):
+        with _usage_advice(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        with _option_advice(ctx):
+        with _usage_advice(ctx):
             return super().invoke(ctx)
 
 
@@ -149,16 +154,36 @@ def _without_system_authorities() -> Iterator[None]:
 
 
 @contextmanager
-def _option_advice(ctx: click.Context) -> Iterator[None]:
-    """Says what to type instead of an option of etcdctl or Consul."""
+def _usage_advice(ctx: click.Context) -> Iterator[None]:
+    """Adds what to type instead to the errors of click's parser, or else the command's examples.
+
+    Click's own suggestions are dropped, because it takes even --json for a typo of --revision.
+    """
     try:
         yield
     except (click.NoSuchOption, click.BadOptionUsage) as error:
-        known = [flag for option in (error.ctx or ctx).command.params for flag in option.opts]
+        command = (error.ctx or ctx).command
+        known = [flag for option in command.params for flag in option.opts]
+        if isinstance(command, Group):
+            known += SHARED_OPTIONS
+        if isinstance(error, click.BadOptionUsage):  # The option exists, but this error may lack its command.
+            known = [error.option_name]
         advice = option_advice(error.option_name, ctx.meta[_ARGUMENTS], known)
-        if advice is None:
+        raise click.UsageError(
+            error.message + (f" {advice}" if advice else _examples(error)), error.ctx
+        ) from None
+    except click.UsageError as error:
+        if not (
+            isinstance(error, click.MissingParameter) or error.message.startswith("Got unexpected extra")
+        ):
             raise
-        raise click.UsageError(f"{error.message} {advice}", error.ctx) from None
+        raise click.UsageError(error.format_message() + _examples(error), error.ctx) from None
+
+
+def _examples(error: click.UsageError) -> str:
+    """Returns the first paragraph of the command's epilog, which has its examples."""
+    epilog = error.ctx.command.epilog if error.ctx else None
+    return "\n\n" + epilog.lstrip("\b\n").partition("\n\n")[0] if epilog else ""
 
 
 def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) -> None:

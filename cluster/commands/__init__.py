@@ -14,12 +14,13 @@ only what its commands use, and no `__init__.py` imports anything.
 
 These modules are shared between commands:
 
-    group.py, guesses.py    command groups, and answers to what users of etcdctl or Consul type
+    group.py, guesses.py    command groups, and answers to what users of other stores type
     connection.py           the client and its options
     failures.py             the report of a failed request
     exit_codes.py           what each exit code means
-    arguments.py            durations and values
+    arguments.py            numbers, durations and values
     confirmation.py         prompts and `--yes`
     output.py               text, tables and JSON
+    wording.py              reports as a terminal shows them
     progress.py             counts and progress bars
 """

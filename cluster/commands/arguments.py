@@ -1,5 +1,5 @@
-"""Types of options and arguments that several commands take: a duration, and a VALUE, which is literal
-text, @FILE, or stdin.
+"""Types of options and arguments that several commands take: a number, a duration, and a VALUE, which is
+literal text, @FILE, or stdin.
 """
 
 from __future__ import annotations
@@ -12,7 +12,24 @@ from typing import Any, BinaryIO, cast
 
 import click
 
-from raftkv.config.durations import Unit, parse_duration
+from raftkv.config.durations import Unit, format_duration, parse_duration
+
+
+class Number(click.IntRange):
+    """A whole number. Its help and its error use words, where click has "INTEGER RANGE" and "x>=1"."""
+
+    name = "n"  # The help shows it in upper case.
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            bounds = f"of at least {self.min}" if self.max is None else f"from {self.min} to {self.max}"
+            self.fail(f"give a whole number {bounds}, not {value!r}", param, ctx)
+
+    def _describe_range(self) -> str:
+        """Click adds this to the option's help."""
+        return "" if self.max is None else f"{self.min} to {self.max}"
 
 
 class Duration(click.FloatRange):
@@ -21,10 +38,17 @@ class Duration(click.FloatRange):
     name = "duration"
 
     def __init__(
-        self, minimum: float, maximum: float | None = None, *, min_open: bool = False, unit: Unit = "s"
+        self,
+        minimum: float,
+        maximum: float | None = None,
+        *,
+        min_open: bool = False,
+        unit: Unit = "s",
+        why_maximum: str = "",
     ) -> None:
         super().__init__(minimum, maximum, min_open=min_open)
         self._unit = unit
+        self._why_maximum = why_maximum
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         number = math.nan
@@ -35,7 +59,22 @@ class Duration(click.FloatRange):
                 number = parse_duration(str(value).strip(), self._unit)
             except ValueError as error:
                 self.fail(f"{value!r} is {error}", param, ctx)
-        return super().convert(number, param, ctx)
+        if self.max is not None and number > self.max:
+            reason = self._why_maximum and f", because {self._why_maximum}"
+            self.fail(f"{value} is too long: give {self._describe_range()}{reason}", param, ctx)
+        try:
+            return super().convert(number, param, ctx)
+        except click.BadParameter:
+            least = format_duration(self.min or 0, self._unit)
+            self.fail(
+                f"{value} is too short: give {'more than' if self.min_open else 'at least'} {least}",
+                param,
+                ctx,
+            )
+
+    def _describe_range(self) -> str:
+        """Click adds this to the option's help."""
+        return "" if self.max is None else f"at most {format_duration(self.max, self._unit)}"
 
 
 def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> BinaryIO:
@@ -49,7 +88,9 @@ def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) ->
         try:
             return ctx.find_root().with_resource(open(text[1:], "rb"))
         except OSError as error:
-            raise click.BadParameter(f"{text[1:]}: {error.strerror}") from None
+            raise click.BadParameter(
+                f"{text[1:]}: {error.strerror}. A leading @ names a file. For the text {text}, write @{text}"
+            ) from None
     return io.BytesIO(text.removeprefix("@").encode(errors="surrogateescape"))
 
 

@@ -75,8 +75,10 @@ def connection_options(command: _Command) -> _Command:
     command = click.option(
         "--timeout",
         "timeout_s",
-        type=Duration(0, 100, min_open=True),
-        default=15.0,
+        type=Duration(
+            0, 100, min_open=True, why_maximum="retries must end before the idempotency key expires"
+        ),
+        default="15s",
         show_default=True,
         metavar="DURATION",
         help="Keep retrying for at most this long.",

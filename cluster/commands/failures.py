@@ -23,7 +23,7 @@ from cluster.commands.exit_codes import (
     EXIT_UNKNOWN,
     EXIT_USAGE,
 )
-from cluster.commands.output import escaped
+from cluster.commands.output import escaped, hint
 from raftkv.client import (
     BadRequest,
     ClientError,
@@ -57,13 +57,19 @@ _ADVICE = (
     ),
     ("is not valid for", "use a name or address that the node's certificate has, or add this one to it"),
     ("wrong version number", "the nodes have no TLS: give http:// addresses"),
-    ("certificate verify failed", "--ca-file or RAFTKV_CA_FILE names the CA of the nodes' certificates"),
-    ("Server disconnected", "if the nodes use TLS, give https:// addresses and --ca-file"),
+    (
+        "certificate verify failed",
+        "give the CA of the nodes' certificates in --ca-file or RAFTKV_CA_FILE",
+    ),
+    (
+        "Server disconnected",
+        "if the nodes use TLS, give https:// addresses and --ca-file. Also check that this is the API port",
+    ),
     (
         "no response before the deadline",
         "a longer --timeout waits longer; the operation may still be running",
     ),
-    ("unauthenticated", "--token-file or RAFTKV_TOKEN_FILE names the file with your token"),
+    ("unauthenticated", "give the file with a valid token in --token-file or RAFTKV_TOKEN_FILE"),
     (
         "NO QUORUM",
         "start or reconnect the silent members; if their disks are lost, see raftkv cluster recover --help",
@@ -74,6 +80,14 @@ _ADVICE = (
         "`raftkv up` starts some on this machine",
     ),
 )
+# Where to look for what was not found, by the error's code.
+_HINTS = {
+    "key_not_found": "`raftkv kv list PREFIX` lists the keys that begin with PREFIX",
+    "lease_not_found": "`raftkv lease list` lists the leases, and `raftkv lease grant DURATION` creates one",
+    "token_not_found": "`raftkv token list` shows the names and ids of the tokens",
+    "snapshot_missing": "`raftkv snapshot list` lists the snapshots, and `raftkv snapshot create` takes one. "
+    "A store can also be restored from its log alone, which `raftkv backup drill` tests",
+}
 QUIET_RETRIES_S = 0.4  # an election or a full queue resolves within this time
 RETRY_REPORT_GAP_S = 5.0  # after a gap this long, the quiet period starts again
 
@@ -138,7 +152,10 @@ class _RetryReporter(logging.Handler):
 
 def fail(error: ClientError) -> NoReturn:
     click.echo(f"raftkv: {describe(error)}", err=True)
-    advise(str(error))
+    if error.problem.code in _HINTS:
+        hint(_HINTS[error.problem.code])
+    else:
+        advise(str(error))
     sys.exit(exit_code_of(error))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pkgutil
 from collections.abc import Collection, Mapping, Sequence
+from itertools import takewhile
 from typing import Any
 
 import click
@@ -12,7 +13,7 @@ import click
 from cluster.commands import guesses
 
 # The options that many commands share. They may also come before the command's name.
-_SHARED_OPTIONS = (
+SHARED_OPTIONS = (
     "--context",
     "--endpoints",
     "--timeout",
@@ -67,6 +68,10 @@ class Group(click.Group):
             self.add_command(pkgutil.resolve_name(self._lazy[name]))
         return self.commands.get(name)
 
+    def shortcuts(self, ctx: click.Context) -> list[str]:
+        """Returns the names that work here besides those of the listed commands."""
+        return list(self._short_names)
+
     def summary(self, name: str) -> str:
         command = self.load(name)
         assert command is not None
@@ -75,6 +80,12 @@ class Group(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """`--endpoints URL get KEY` becomes `get --endpoints URL KEY`, since the command has the option."""
         options, remaining = _split_options(args)
+        if remaining[:1] == ["help"]:
+            # After `--` or an option, `--help` would be a value and the command would run. So those go.
+            options, remaining = (
+                [],
+                [*takewhile(lambda word: not word.startswith("-"), remaining[1:]), "--help"],
+            )
         if remaining and not remaining[0].startswith("-"):
             name, *arguments = remaining
             remaining = [name, *options, *arguments]
@@ -94,11 +105,11 @@ class Group(click.Group):
             typed = " ".join((*group, name, *rest[:extra_words]))
             if typed in guesses.SYNONYMS:
                 return name, _find(ctx, guesses.SYNONYMS[typed]), [*options, *rest[extra_words:]]
-            if typed in guesses.ADVICE and not ctx.resilient_parsing:
-                raise click.UsageError(f"No such command {name!r}. {guesses.ADVICE[typed]}", ctx)
+            if (advice := guesses.advice_for(typed)) and not ctx.resilient_parsing:
+                raise click.UsageError(f"No such command {name!r}. {advice}", ctx)
         if ctx.resilient_parsing:  # Shell completion must not fail.
             return None, None, args[1:]
-        advice = guesses.nearest(group, name, self._listed(ctx))
+        advice = guesses.nearest(group, name, self._listed(ctx), self.shortcuts(ctx))
         raise click.UsageError(f"No such command {name!r}. {advice}", ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -125,9 +136,9 @@ def _split_options(args: Sequence[str]) -> tuple[list[str], list[str]]:
     at = 0
     while at < len(args):
         flag, equals, _ = args[at].partition("=")
-        if flag not in (*_SHARED_OPTIONS, *_SHARED_SWITCHES):
+        if flag not in (*SHARED_OPTIONS, *_SHARED_SWITCHES):
             break
-        value_follows = flag in _SHARED_OPTIONS and not equals
+        value_follows = flag in SHARED_OPTIONS and not equals
         at += 2 if value_follows else 1
     return list(args[:at]), list(args[at:])
 

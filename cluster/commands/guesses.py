@@ -1,4 +1,4 @@
-"""Answers guesses: the commands and options that users of etcdctl or Consul try, and that raftkv lacks.
+"""Answers guesses: the commands and options that users of etcdctl, Consul or redis-cli try, and raftkv lacks.
 
 A guess runs our command only if that takes the same arguments and has the same meaning. Any other guess is
 answered with the command to use, since running something merely similar could delete or overwrite data.
@@ -31,6 +31,7 @@ SYNONYMS = {
     "token ls": "token list",
     "role ls": "role list",
     "queue ls": "queue list",
+    "quota ls": "quota list",
 }
 
 _BACK_UP = "Use `raftkv backup create DIRECTORY`, or `raftkv snapshot create` to keep it in the cluster."
@@ -44,7 +45,6 @@ _COMPACTS = "Nodes discard old history and free its space by themselves."
 
 # What the error says, by the words that were typed. Nothing runs.
 ADVICE = {
-    "help": "Use `raftkv --help`, or `raftkv COMMAND --help`.",
     "version": "Use `raftkv --version`. `raftkv status -o json` has the versions of the nodes.",
     "snapshot save": _BACK_UP,
     "backup save": _BACK_UP,
@@ -78,7 +78,13 @@ ADVICE = {
     "role grant-permission": _GRANTS,
     "role revoke-permission": _GRANTS,
     "role get": "Use `raftkv role list`.",
-    "token delete": "Use `raftkv token revoke ID`.",
+    "token delete": "Use `raftkv token revoke NAME`.",
+    "token add": "Use `raftkv token create NAME --read PREFIX --write PREFIX`.",
+    "lease create": "Use `raftkv lease grant DURATION`.",
+    "unlock": "`raftkv locks` shows a lock's lease, and `raftkv lease end ID` takes it from its holder.",
+    "leader": "`raftkv status` shows the leader.",
+    "logs": "Each node writes its log to stderr, which `raftkv up` keeps in its data directory.",
+    "config": "`raftkv context` stores endpoints, and `raftkv serve --help` lists a node's settings.",
     "make-mirror": "`raftkv kv import --from-etcd URL` copies a cluster and follows it.",
     "agent": "`raftkv up` runs a cluster on this machine, and `raftkv serve` runs one node.",
     "start": "`raftkv up` runs a cluster on this machine, and `raftkv serve` runs one node.",
@@ -88,8 +94,33 @@ ADVICE = {
     "validate": "Use `raftkv serve --check`.",
     "tls": "`raftkv init` generates certificates for production, and `raftkv certs dev` for development.",
 }
+# The same for the commands of Redis. They are answered after `raftkv kv` too.
+REDIS_ADVICE = {
+    name: advice
+    for names, advice in {
+        "keys scan": "Use `raftkv kv list PREFIX`, or `raftkv kv list --glob PATTERN`.",
+        "exists": "`raftkv kv get KEY` exits with 3 if the key does not exist.",
+        "mget hgetall": "`raftkv kv get --prefix PREFIX` prints several keys with their values.",
+        "mset multi exec rename": "`raftkv kv txn` changes several keys at once.",
+        "hset hget hdel": "Use one key for each field: `raftkv kv put KEY/FIELD VALUE`.",
+        "setex": "Use `raftkv kv put KEY VALUE --ttl DURATION`.",
+        "setnx": "Use `raftkv kv put KEY VALUE --if-absent`.",
+        "expire": "Use `raftkv kv touch KEY --ttl DURATION`.",
+        "persist": "`raftkv kv touch KEY` removes the key's TTL.",
+        "ttl": "`raftkv lease list` shows the time left of each TTL, and `raftkv lease list ID` the keys.",
+        "incrby decr decrby": "`raftkv kv incr KEY 5` adds 5, and `raftkv kv incr KEY -- -5` subtracts 5.",
+        "flushall flushdb": "`raftkv kv del --all` deletes every key.",
+        "dbsize": "`raftkv usage` counts the keys.",
+        "ping": "Use `raftkv cluster health`.",
+        "publish subscribe psubscribe": "`raftkv watch KEY` prints each value that `raftkv kv put` writes.",
+        "lpush rpush lpop rpop blpop brpop": "Use `raftkv queue put` and `raftkv queue work`.",
+        "save bgsave": "Every write is on disk already. `raftkv backup create DIRECTORY` makes a copy.",
+    }.items()
+    for name in names.split()
+}
 
-# By the name of an option without its dashes, since Consul writes one dash and etcdctl two.
+# By the name of an option without its dashes, since Consul writes one dash and etcdctl two. A command gets
+# the advice only if it has the options that are named outside of backticks.
 OPTION_ADVICE = {
     "prefix": "--prefix takes the prefix as its value, in place of KEY: --prefix app/",
     "recurse": "Use --prefix PREFIX in place of KEY.",
@@ -100,8 +131,24 @@ OPTION_ADVICE = {
     "rev": "Use `raftkv kv get --revision N`, or `raftkv watch --after N`.",
     "consistency": "Reads are linearizable, unless you pass --stale.",
     "detailed": "Use -o json.",
-    "w": "Use -o json or -o table.",
-    "write-out": "Use -o json or -o table.",
+    "json": "Use -o json.",
+    "format": "Use -o json.",
+    "r": "Use --prefix PREFIX in place of KEY.",
+    "recursive": "Use --prefix PREFIX in place of KEY.",
+    "count-only": "`raftkv usage PREFIX` counts the keys.",
+    "prev-kv": "`raftkv kv history KEY` shows the earlier values.",
+    "force": "--yes skips the confirmation.",
+    "ex": "Use --ttl DURATION.",
+    "nx": "Use --if-absent.",
+    "v": "Use --version.",
+    "host": "Use --endpoints HOST:PORT.",
+    "port": "Use --endpoints HOST:PORT.",
+    "p": "To choose a port, use --endpoints HOST:PORT.",
+    "url": "Use --endpoints URL.",
+    "listen-client-urls": "Use --api HOST:PORT. `raftkv etcd-config` translates all of etcd's settings.",
+    "initial-cluster": "Use --member for each node. `raftkv etcd-config` translates all of etcd's settings.",
+    "w": "Use -o json.",
+    "write-out": "Use -o json.",
     "acquire": "Use `raftkv lock NAME -- COMMAND`.",
     "flags": "A key has no flags, but it has a --content-type.",
     "cas": "Use --if-revision N.",
@@ -118,14 +165,28 @@ OPTION_ADVICE = {
 }
 
 
-def nearest(group: Sequence[str], name: str, commands: Collection[str]) -> str:
+def advice_for(typed: str) -> str | None:
+    """Returns the advice for these words after `raftkv`. Users of Redis often type upper case."""
+    return ADVICE.get(typed.lower()) or REDIS_ADVICE.get(typed.lower().removeprefix("kv "))
+
+
+def nearest(group: Sequence[str], name: str, commands: Collection[str], shortcuts: Collection[str]) -> str:
     """Returns advice for an unknown command: the nearest name if it looks like a typo, or else all names."""
+    path = " ".join(("raftkv", *group))
+    if meant := _corrected(name, [*commands, *shortcuts]):
+        return f"Did you mean `{path} {meant}`?"
+    return f"The commands of `{path}` are: {', '.join(commands)}."
+
+
+def _corrected(typed: str, names: Collection[str]) -> str | None:
+    """Returns the name of which this is a typo. A typo rarely hits the first letter, whereas another word
+    often differs just there, as "stop" does from "top"."""
     from difflib import get_close_matches  # Every command loads this module, but only a typo gets here.
 
-    path = " ".join(("raftkv", *group))
-    if matches := get_close_matches(name, commands, n=1, cutoff=0.75):
-        return f"Did you mean `{path} {matches[0]}`?"
-    return f"The commands of `{path}` are: {', '.join(commands)}."
+    typed = typed.lower()
+    names = [name for name in names if name[:1] == typed[:1]]
+    swapped = [name for name in names if sorted(name) == sorted(typed)]
+    return next(iter(swapped or get_close_matches(typed, names, n=1, cutoff=0.75)), None)
 
 
 def option_advice(option: str, arguments: Sequence[str], known: Collection[str]) -> str | None:
@@ -138,7 +199,11 @@ def option_advice(option: str, arguments: Sequence[str], known: Collection[str])
         return f"Put -- before an argument that begins with a dash: -- {word}"
     if not word.startswith("--") and f"-{word}" in known:
         return f"Write it with two dashes: -{word}"
-    return OPTION_ADVICE.get(word.lstrip("-"))
+    advice = OPTION_ADVICE.get(word.lstrip("-"), "")
+    if advice and all(flag in known for flag in re.findall(r"`.*?`|(?<!\S)(-[\w-]+)", advice) if flag):
+        return advice
+    meant = _corrected(word.lstrip("-"), [flag[2:] for flag in known if flag.startswith("--")])
+    return f"Did you mean --{meant}?" if meant and word not in known else None
 
 
 def _word_with(option: str, arguments: Sequence[str]) -> str:

@@ -73,12 +73,23 @@ def print_json(document: Any) -> None:
     print_text(msgspec.json.encode(document).decode())
 
 
-def print_done(output: str, **fields: object) -> None:
-    """Prints the result of a write in the format that `output_option` selected."""
+def print_done(output: str, sentence: str = "", /, **fields: object) -> None:
+    """Prints the result of a write in the format that `output_option` selected.
+
+    A terminal gets the `sentence`, if there is one, instead of the fields that scripts parse.
+    """
     if output == "json":
         print_json(fields)
+    elif sentence and sys.stdout.isatty():
+        click.echo(escaped(sentence))
     else:
         click.echo("  ".join(f"{name} {str(value).lower()}" for name, value in fields.items()))
+
+
+def hint(text: str) -> None:
+    """Tells a person what to do next, or what they may have meant. A script's log is spared."""
+    if sys.stderr.isatty():
+        click.echo(escaped(f"raftkv: {text}", keep="\n"), err=True)
 
 
 def print_row(cells: Iterable[object]) -> None:
@@ -100,11 +111,15 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
         for row in (columns, *rows):
             print_row(row)
         return
-    lines = [[escaped(str(cell)) for cell in row] for row in (columns, *rows)]
+    lines = [[escaped(_cell_text(cell)) for cell in row] for row in (columns, *rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for number, line in enumerate(lines):
         text = "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
         click.echo(text if number else click.style(text, bold=True))
+
+
+def _cell_text(cell: object) -> str:
+    return ", ".join(map(str, cell)) if isinstance(cell, list | tuple) else str(cell)
 
 
 def preview(value: bytes | None) -> str:

@@ -24,6 +24,7 @@ ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, whic
 LATE_S_P99_MAX = 0.1  # of the event loop's lag
 RESERVED_DESCRIPTORS = 320  # not available for clients: `FILES_RESERVED` in raftkv/http/listeners.py
 SHARE_MAX = 0.85  # of memory, and of open files
+NO_BACKUPS = Check("backup", "ok", "off")
 
 
 def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Check]:
@@ -210,7 +211,8 @@ def backup_check(nodes: Sequence[Node]) -> Check:
     problem = mismatched_settings(records_of(nodes)).get("--snapshots")
     if problem:
         return Check("backup", "warn", problem)
-    return Check("backup", "ok", store_of(nodes[0]) or "off")
+    store = store_of(nodes[0])
+    return Check("backup", "ok", store) if store else NO_BACKUPS
 
 
 def clocks_check(nodes: Sequence[Node]) -> Check:

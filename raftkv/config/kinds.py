@@ -193,6 +193,7 @@ def _parse_store(text: str) -> str:
     if parts.scheme == "file":
         _require(not parts.netloc and parts.path.startswith("/"), "the path must be absolute")
     else:
+        _require(not text.startswith("/"), f"for that directory, write file://{text}")
         _require(parts.scheme in ("rados", "s3"))
         _require(parts.netloc, f"the {'pool' if parts.scheme == 'rados' else 'bucket'} is missing")
     return text

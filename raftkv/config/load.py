@@ -91,6 +91,7 @@ def load(
     if config_file is None and environment.get(ENVIRONMENT_PREFIX + "CONFIG"):
         config_file = Path(environment[ENVIRONMENT_PREFIX + "CONFIG"])
     explicit = _parse_sources(flags, environment, config_file)
+    _check_required(explicit, environment)
     deprecated = {setting.name: explicit.pop(setting.name, None) for setting in DEPRECATED}
     has_window = "backup_window" in explicit
     values = _defaults(own_defaults or {}, explicit.get("memory_bytes_max", 0)) | explicit
@@ -165,12 +166,28 @@ def _parse_sources(
             explicit[name] = setting.parse(text.split() if setting.repeated else text, setting.environment)
         elif name in document:
             explicit[name] = setting.parse(document[name], f"{name} in {config_file}")
-        elif setting.required:
-            raise ConfigError(
-                f"{setting.flag} is not set. {setting.help} Pass the flag, set {setting.environment}, or add "
-                f"{name} to the TOML file. Example: {setting.flag} {setting.example}"
-            )
     return explicit
+
+
+def _check_required(explicit: Mapping[str, Any], environment: Mapping[str, str]) -> None:
+    """Raises ConfigError with all that is missing, so that nobody has to find it one start at a time."""
+    problems = [
+        f"{setting.flag} is not set. {setting.help} Pass the flag, set {setting.environment}, or add "
+        f"{setting.name} to the TOML file. Example: {setting.flag} {setting.example}"
+        for setting in SETTINGS
+        if setting.required and setting.name not in explicit
+    ]
+    if not problems:
+        return
+    try:
+        read_secret_source(explicit.get("secret_file"), environment)
+    except ConfigError as error:
+        problems.append(str(error))
+    if "member" not in explicit:
+        problems.append(
+            "`raftkv up` runs a local cluster without settings, and `raftkv init` writes them for production"
+        )
+    raise ConfigError("\n".join(problems))
 
 
 def _read_toml(path: Path) -> Mapping[str, object]:

@@ -35,6 +35,13 @@ _INFO = re.compile(r'(?P<language>\w*)(?: title="(?P<file>[^"]+)")?')
 _HIDDEN = "<!-- For the test of this page:"
 _NOT_RUN = re.compile(r"<!-- not run: (.+) -->")
 _PRINTED = re.compile(r"^\s*print\(.*?\)  # (.*)$", re.MULTILINE)
+# The pages show what a terminal gets, but their commands run with a pipe. test_wording.py checks both forms.
+_WHEN_PIPED = {
+    r"^created .+ \(revision (\S+)\)$": r"revision \1  created true",
+    r"^updated .+ \(revision (\S+)\)$": r"revision \1  created false",
+    r"^deleted (\S+) keys? \(revision (\S+)\)$": r"revision \2  deleted \1",
+    r"(reachable +)failures tolerated$": r"\1may fail",
+}
 
 # Without job control, all commands stay in the shell's process group, and end with it. zsh would also lower
 # the priority of background commands, which starves the nodes on a busy machine.
@@ -134,6 +141,8 @@ def is_complete(text: str) -> bool:
 
 def output_matches(expected: str, output: str) -> bool:
     """Returns whether the output matches the page, ignoring the width of whitespace."""
+    for shown, piped in _WHEN_PIPED.items():
+        expected = re.sub(shown, piped, expected, flags=re.MULTILINE)
     pattern = ""
     for line in expected.strip().splitlines():
         if line.strip() == "…":

@@ -7,6 +7,7 @@ their contents. These commands edit the file of contexts, and `raftkv/client/env
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
@@ -16,7 +17,7 @@ import msgspec
 
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.group import Group
-from cluster.commands.output import output_option, print_json, print_table
+from cluster.commands.output import hint, output_option, print_json, print_table
 from raftkv.client.environment import Contexts, contexts_file, parse_endpoints, stored_contexts
 
 
@@ -66,7 +67,10 @@ def add(name: str, endpoints: str, **files: str | None) -> None:
         urls = parse_endpoints(endpoints, "https" if has_tls_files else "http")
     except ValueError as error:
         raise click.UsageError(f"--endpoints: {error}") from None
-    store_context(name, {"RAFTKV_ENDPOINTS": ",".join(urls), **overrides})
+    if store_context(name, {"RAFTKV_ENDPOINTS": ",".join(urls), **overrides}):
+        hint(f"stored {name}, which is now the current context")
+    else:
+        hint(f"stored {name}. To switch to it, run `raftkv context use {shlex.quote(name)}`")
 
 
 @context.command(epilog="Example: raftkv context use prod")

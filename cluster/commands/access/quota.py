@@ -12,10 +12,12 @@ import click
 
 from cluster.commands.access.role import EVERY_KEY
 from cluster.commands.access.token_names import id_of
+from cluster.commands.arguments import Number
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_done, print_json, print_table, size
+from cluster.commands.wording import report
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.encoding import fields_of_key, key_text
 from raftkv.config import kinds
@@ -59,10 +61,10 @@ Without --keep-others, this replaces the whole quota: a limit that you leave out
 )
 @_PREFIX
 @click.option("--bytes", "bytes_max", callback=_parse_size, metavar="SIZE", help="Size of keys and values.")
-@click.option("--keys", "keys_max", type=click.IntRange(0), metavar="N", help="Number of keys.")
+@click.option("--keys", "keys_max", type=Number(0), metavar="N", help="Number of keys.")
 @_TOKEN
-@click.option("--leases", "leases_max", type=click.IntRange(0), metavar="N", help="Leases in the cluster.")
-@click.option("--watches", "watches_max", type=click.IntRange(0), metavar="N", help="Watches on each node.")
+@click.option("--leases", "leases_max", type=Number(0), metavar="N", help="Leases in the cluster.")
+@click.option("--watches", "watches_max", type=Number(0), metavar="N", help="Watches on each node.")
 @click.option("--keep-others", is_flag=True, help="Change only the limits that are given.")
 @output_option
 @with_client
@@ -100,7 +102,7 @@ def set_(
     with suppress(ClientError):  # The quota is set, so the command has succeeded.
         after = _quota_of(owner, client)
     for warning in _surprises(limits, before, after):
-        click.echo(f"raftkv: warning: {warning}", err=True)
+        report(f"raftkv: warning: {warning}", err=True)
 
 
 def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]:
@@ -120,8 +122,8 @@ def _surprises(
             )
         if limit is not None and after.get(what, 0) > limit:
             yield (
-                f"{after[what]} {what} are in use already, which is above the new limit of {limit}. They "
-                "stay, but no more can be added"
+                f"{after[what]} {what} are in use already, which is above the new limit of {limit} {what}. "
+                "Nothing is removed, but no more can be added"
             )
 
 

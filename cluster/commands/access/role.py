@@ -36,7 +36,7 @@ def grant_options(command: _Command) -> _Command:
     """Adds `--read`, `--write` and `--admin`, passed to the command as `reads`, `writes` and `admins`."""
     options = (
         ("--read", "reads", "Allow reading keys with this prefix."),
-        ("--write", "writes", "Allow writing and deleting them."),
+        ("--write", "writes", "Allow writing and deleting keys with this prefix."),
         (
             "--admin",
             "admins",

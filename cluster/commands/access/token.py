@@ -18,6 +18,7 @@ import click
 
 from cluster.commands.access.role import format_grants, grant_options, grants_of
 from cluster.commands.access.token_names import dependents_of, id_of, label
+from cluster.commands.arguments import Number
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_OTHER
@@ -37,7 +38,7 @@ Examples:
   raftkv token generate > bootstrap-token
   raftkv token create ci --write builds/ --rate 100 --out ci-token
   raftkv token list
-  raftkv token revoke 5f0d4c7a91b2e836
+  raftkv token revoke ci
 
 {EXIT_CODES_HELP}""",
 )
@@ -75,7 +76,7 @@ A prefix is plain text, not a path: end it with / to mean a folder. If the outco
 @click.option("--role", "roles", multiple=True, metavar="ROLE", help="Grant the permissions of this role.")
 @click.option(
     "--rate",
-    type=click.IntRange(0),
+    type=Number(0),
     default=0,
     help="Maximum operations per second on each node. [default: no limit]",
 )
@@ -133,7 +134,7 @@ def create(
     if out == STDOUT:
         out = None
     if identity is not None and out is not None:
-        raise click.UsageError("--out: this token has no secret")
+        raise click.UsageError("this token has no secret to write: leave out --out")
     create_token = partial(
         client.create_token, name, grants, rate=rate, expires_in_s=expires_in_s, identity=identity
     )
@@ -223,7 +224,7 @@ def _row(token: dict[str, Any]) -> list[object]:
     return [token["id"], token["name"], grants, token["rate"] or "any", token["created"], expires, holder]
 
 
-@token.command(epilog="Example: raftkv token revoke 5f0d4c7a91b2e836")
+@token.command(epilog="Example: raftkv token revoke ci")
 @click.argument("token_id", metavar="ID|NAME")
 @yes_option
 @output_option

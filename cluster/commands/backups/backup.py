@@ -43,7 +43,8 @@ from raftkv.snapshot.codec import cluster_of
     },
     epilog="""\b
 Examples:
-  raftkv backup create
+  raftkv backup create /mnt/backup
+  raftkv backup restore --from /mnt/backup --data-dir restored
   raftkv backup list
   raftkv backup restore --from rados://raftkv/prod --data-dir raftkv-data
   raftkv backup changes --prefix app/ --deletes --from rados://raftkv/prod

@@ -112,7 +112,7 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
             click.echo(f"and {loss.key_count - len(loss.keys)} more")
         if is_unattended(yes=yes):  # A script may have run this only to see the list.
             raise click.UsageError("nothing was given up, since there is no terminal to ask on: add --yes")
-        confirm(f"Give up the values of these {loss.key_count} keys?", yes=yes)
+        confirm("Give up these values?", yes=yes)
         accepted = tuple(sorted({*move.accepted, *loss.objects}))
         save_move(store, cluster, replace(move, accepted=accepted), version)
 
@@ -147,7 +147,12 @@ def rekey(url: str) -> None:
 
     with opened_store(url) as store:
         changed = _rekey_all(store, on_damage)
-    click.echo(f"{changed} objects had another key, and now have the first one")
+    subject = (
+        "object had another key, and now has"
+        if changed == 1 and sys.stdout.isatty()
+        else "objects had another key, and now have"
+    )
+    click.echo(f"{changed} {subject} the first one")
     sys.exit(EXIT_OTHER if problems else 0)
 
 

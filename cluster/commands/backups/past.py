@@ -20,6 +20,8 @@ import click
 from cluster.backups.comparison import Difference, differences, items_of
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import with_value
+from cluster.commands import wording
+from cluster.commands.arguments import Number
 from cluster.commands.backups.store_options import (
     cluster_option,
     cluster_store_option,
@@ -88,7 +90,7 @@ def keys_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _bar() -> ProgressBar:
-    return ProgressBar(lambda text: click.echo(escaped(text), err=True))
+    return ProgressBar(lambda text: wording.report(escaped(text), err=True))
 
 
 def _report_backup_age(history: History, target: Target, report: Reporter) -> None:
@@ -213,7 +215,7 @@ Examples:
 @click.option("--deletes", is_flag=True, help="Only revisions that deleted a key.")
 @click.option(
     "--count",
-    type=click.IntRange(1),
+    type=Number(1),
     default=1,
     show_default=True,
     help="Maximum number of revisions to show.",

@@ -18,6 +18,7 @@ import click
 
 from cluster.backups.restore import NewCluster, restore_from
 from cluster.backups.values import Destination, has_values
+from cluster.commands.arguments import Number
 from cluster.commands.backups.store_options import (
     disk_keys,
     encrypt_option,
@@ -28,6 +29,7 @@ from cluster.commands.backups.store_options import (
     target_options,
 )
 from cluster.commands.members.member_option import member_option
+from cluster.commands.wording import report
 from cluster.local.data_directory import NODES_MAX, locked, own_store, settle_shape
 from raftkv.backup.restore.recovery import Target
 from raftkv.config.load import load
@@ -69,11 +71,14 @@ def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) 
 
 @click.command(
     epilog="""\b
-Examples: for `raftkv up`, for three machines at once, and on each of three machines:
+Examples, for `raftkv up`:
+  raftkv backup restore --from /mnt/backup --data-dir raftkv-data
   raftkv backup restore --from snapshot.db --data-dir raftkv-data
   raftkv backup restore --from rados://raftkv/prod --data-dir raftkv-data
+For three machines at once:
   raftkv backup restore --from rados://raftkv/prod --data-dir restored \\
     --member n1=10.0.0.1:8401,http://10.0.0.1:8400 --member n2=… --member n3=…
+On each of the machines:
   raftkv backup restore --config /etc/raftkv/raftkv.toml --new-cluster-id "$(cat id)"
 
 Exit codes: 0 done, 2 refused or wrong usage, 3 nothing to restore, 4 this member was restored already, 5 the
@@ -99,12 +104,10 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     help="Where to write: a directory for each member, by name. With --only, the member's own.",
 )
 @member_option("A member of the new cluster, as for `raftkv serve`. [default: the members of `raftkv up`]")
-@click.option(
-    "--nodes", type=click.IntRange(1, NODES_MAX), help="For `raftkv up`: the number of nodes. [default: 3]"
-)
+@click.option("--nodes", type=Number(1, NODES_MAX), help="For `raftkv up`: the number of nodes. [default: 3]")
 @click.option(
     "--base-port",
-    type=click.IntRange(1024, 65000),
+    type=Number(1024, 65000),
     help="For `raftkv up`: API port of the first node. [default: 8400]",
 )
 @click.option("--only", metavar="NAME", help="Restore only this member. Needs --new-cluster-id.")
@@ -128,7 +131,9 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     "--long-revisions",
     is_flag=True,
     help="Give revisions 16 digits, as raftkv 0.3.0 did. Pass it if that release has restored the same file "
-    "of etcd before, and clients remember its revisions.",
+    "of etcd before, and clients remember its revisions. If it has restored a later release's data, "
+    "restore only the resulting cluster's backups from then on: the earlier ones give shorter revisions, "
+    "which clients would see as going back.",
 )
 def restore(
     url: str,
@@ -147,7 +152,8 @@ def restore(
 ) -> None:
     """Restore a backup into the data directories of a new cluster.
 
-    --from names a backup store, or a file of `etcdctl snapshot save`, from etcd or from raftkv.
+    --from names a backup store, the DIRECTORY of `raftkv backup create`, or a file of
+    `etcdctl snapshot save`, from etcd or from raftkv.
 
     Everything is verified first. Directories must be empty. The new cluster has a new id, so it refuses
     members of the old one.
@@ -180,7 +186,7 @@ def restore(
             is_copy=copy,
             is_local=not members,
         )
-        recovered, _ = restore_from(url, target, new, click.echo)
+        recovered, _ = restore_from(url, target, new, report)
         if copy:
             explain_copy(Original(recovered.cluster, recovered.source_members), all_members)
         return recovered.machine
@@ -197,7 +203,7 @@ def restore(
                 machine = restore_into(layout.node_dirs(), layout.members())
             # `raftkv up` finds the store in its own directory without being told.
             store_argument = _snapshots_argument(machine, values) if snapshots else ""
-            click.echo(f"Start it with: raftkv up --data-dir {data_dir}{store_argument}")
+            click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{store_argument}")
 
 
 def _revisions(*, short: bool, long: bool) -> Revisions:
@@ -222,7 +228,9 @@ def print_serve_commands(directories: dict[str, Path], machine: Machine, values:
     """Shows how to start the members whose directories now hold the state of `machine`."""
     store_argument = _snapshots_argument(machine, values)
     for name, directory in directories.items():
-        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store_argument} …")
+        click.echo(
+            f"  {name}: raftkv serve --name {name} --data-dir {shlex.quote(str(directory))}{store_argument} …"
+        )
 
 
 def explain_copy(old: Original, members: tuple[Member, ...]) -> None:

@@ -28,6 +28,7 @@ from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
 from cluster.commands.failures import describe, exit_on_error
 from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.progress import Progress
+from cluster.commands.wording import report
 from raftkv.backup.restore.recovery import Target
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.encoding import key_text
@@ -85,7 +86,9 @@ def revert(
     if everything != keys.is_everything:
         raise click.UsageError("give one of KEY, --prefix and --all")
     if is_newest(target):
-        raise click.UsageError("specify the moment: --to-time, --to-revision, --to-index or --id")
+        raise click.UsageError(
+            "specify the moment: --to-time, --to-revision, --to-index or --id. See `raftkv backup changes`"
+        )
     connect = partial(Client, endpoints, timeout_s=timeout_s, **client_settings())
     with past_state(url, target) as (recovered, objects), exit_on_error():
         plan, cluster = asyncio.run(_compare(connect, keys, recovered.machine, only_missing=only_missing))
@@ -184,7 +187,7 @@ async def _write(
                 for writes in plan.phases():
                     await _write_phase(client, writes, restored, objects, outcome)
             except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
-                click.echo(f"{outcome.written} keys were written. Run this again for the others", err=True)
+                report(f"{outcome.written} keys were written. Run this again for the others", err=True)
                 raise
     return outcome
 

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from cluster.backups.drill import drill
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import refers_to_values
+from cluster.commands.arguments import Number
 from cluster.commands.backups.snapshot_sources import Snapshots, with_snapshots
 from cluster.commands.backups.store_options import (
     backup_keys,
@@ -34,6 +35,7 @@ from cluster.commands.exit_codes import EXIT_OTHER
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.progress import showing_progress
+from cluster.commands.wording import readable, report
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
 from raftkv.backup.layout.snapshots import PublishedSnapshots
@@ -107,7 +109,7 @@ def create(wait: bool, output: str, client: SyncClient) -> None:
     epilog="""\b
 Examples:
   raftkv snapshot inspect latest
-  raftkv snapshot inspect latest --from file:///mnt/raftkv -o json"""
+  raftkv snapshot inspect latest --from /mnt/raftkv -o json"""
 )
 @_ID
 @output_option
@@ -138,9 +140,7 @@ def verify(name: str, snapshots: Snapshots) -> None:
     started_at = time.monotonic()
     document = snapshots.verify(name)
     seconds = time.monotonic() - started_at
-    click.echo(
-        f"{document['id']}: sound: {document['keys']} keys, {document['bytes']} bytes, in {seconds:.1f} s"
-    )
+    report(f"{document['id']}: sound: {document['keys']} keys, {document['bytes']} bytes, in {seconds:.1f} s")
 
 
 @snapshot.command(
@@ -186,7 +186,7 @@ def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: s
             Check(store).snapshot(manifest.cluster, manifest.id)
         except SnapshotDamaged as error:
             raise SnapshotDamaged(problem or str(error)) from error
-    click.echo(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
+    report(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
     if staleness:
         click.echo(f"It has what was written up to revision {manifest.revision}")
         click.echo(f"raftkv: warning: the backup may be stale: {staleness}", err=True)
@@ -223,9 +223,7 @@ Examples:
   raftkv snapshot prune --keep 5
   raftkv snapshot prune --keep 5 --from rados://raftkv/prod"""
 )
-@click.option(
-    "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N sound snapshots."
-)
+@click.option("--keep", type=Number(1), required=True, metavar="N", help="Keep the newest N sound snapshots.")
 @click.option(
     "--age-seconds", type=click.FloatRange(0), hidden=True, help="Deprecated. Also delete older snapshots."
 )
@@ -264,13 +262,11 @@ def _count_younger(snapshots: Snapshots, age_seconds: float) -> int:
     epilog="""\b
 Examples:
   raftkv backup drill --from rados://raftkv/prod
-  raftkv backup drill --from file:///mnt/backup --nodes 1 --to-revision 4711""",
+  raftkv backup drill --from /mnt/backup --nodes 1 --to-revision 4711""",
 )
 @cluster_store_option
 @target_options
-@click.option(
-    "--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="Number of nodes."
-)
+@click.option("--nodes", type=Number(1, NODES_MAX), default=3, show_default=True, help="Number of nodes.")
 def drill_command(url: str, target: Target, nodes: int) -> None:
     """Test a backup: restore it into temporary nodes on this machine, and compare their state with it.
 
@@ -279,11 +275,13 @@ def drill_command(url: str, target: Target, nodes: int) -> None:
     """
     with exit_on_refusal(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
         try:
-            checks = drill(url, target, nodes, Path(directory), keys=backup_keys(), report=click.echo)
+            checks = drill(url, target, nodes, Path(directory), keys=backup_keys(), report=report)
         except NodeFailed as error:
             click.echo(f"FAILED: {error}", err=True)
             sys.exit(EXIT_OTHER)
     rows = [(check.name, check.expected, check.found, "ok" if check.ok else "DIFFERS") for check in checks]
+    if sys.stdout.isatty():
+        rows = [(name, expected, readable(str(found)), state) for name, expected, found, state in rows]
     print_table(("check", "expected", "found", ""), rows)
     failed = ", ".join(check.name for check in checks if not check.ok)
     click.echo(f"FAILED: {failed}" if failed else "the backup is good: everything is as it was")

@@ -7,12 +7,14 @@ same document, so both forms always agree.
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 
 import click
 
 from cluster.commands.backups.store_options import cluster_store_option, opened_store
-from cluster.commands.output import output_option, print_json, print_table
+from cluster.commands.output import output_option, print_json, print_table, size
+from cluster.commands.wording import report
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move, successor_of
 from raftkv.backup.restore.moments import text_of
@@ -62,7 +64,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
 
 
 def _print_summary(document: dict[str, Any], url: str) -> None:
-    click.echo(
+    report(
         f"cluster {document['cluster']}: {document['snapshots']} snapshots of {document['snapshot_bytes']} "
         f"bytes, the log of {document['log_bytes']} bytes before compression"
     )
@@ -72,7 +74,7 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         click.echo(f"The cluster has moved to {document['moved_to']}, which has its later changes.")
     elif document["moved_from"]:
         _print_move(document, url)
-    print_table(("from", "to", "revision", "to revision"), map(_span_row, document["restorable"]))
+    _print_spans([_span_row(span) for span in document["restorable"]])
     for lost in document["lost_entries"]:
         click.echo(f"LOST: log entries {lost['from']} to {lost['to']}")
     for lost in document["lost_values"]:
@@ -87,6 +89,19 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
         _print_snapshots(document)
 
 
+def _print_spans(rows: list[tuple[object, ...]]) -> None:
+    if not sys.stdout.isatty():
+        print_table(("from", "to", "revision", "to revision"), rows)
+        return
+    for begin, end, first, last in rows:
+        begin, end, first, last = ("unknown" if cell == "-" else cell for cell in (begin, end, first, last))
+        revisions = f"revision {first}" if first == last else f"revisions {first} to {last}"
+        times = f"at {begin}" if begin == end else f"from {begin} to {end}"
+        click.echo(f"Restorable: {revisions}, {times}")
+    if not rows:
+        click.echo("Nothing is restorable. If the cluster runs, `raftkv backup create` takes a backup.")
+
+
 def _span_row(span: dict[str, Any]) -> tuple[object, ...]:
     begin, end = span["from"], span["to"]
     first_revision = begin["revision"] or (1 if begin["index"] == FOUNDED_INDEX else "-")
@@ -96,8 +111,12 @@ def _span_row(span: dict[str, Any]) -> tuple[object, ...]:
 def _print_snapshots(document: dict[str, Any]) -> None:
     remarks = {name: f"pinned: {reason}" for name, reason in document["pinned"].items()}
     remarks |= {name: f"DAMAGED: {reason}" for name, reason in document["damaged"].items()}
-    rows = [(name, size, remarks.get(name, "")) for name, size in document["bytes_of"].items()]
-    print_table(("snapshot", "bytes", "remark"), rows)
+    on_terminal = sys.stdout.isatty()
+    rows = [
+        (name, size(count) if on_terminal else count, remarks.get(name, ""))
+        for name, count in document["bytes_of"].items()
+    ]
+    print_table(("snapshot", "size" if on_terminal else "bytes", "remark"), rows)
 
 
 def _print_move(document: dict[str, Any], url: str) -> None:

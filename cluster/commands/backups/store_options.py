@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import click
 
 from cluster.backups.restore import open_store, store_url
+from cluster.commands.arguments import Number
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import (
     EXIT_NOT_FOUND,
@@ -207,7 +208,7 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
         target = Target(snapshot, cluster, to_revision=to_revision, to_time_ms=to_time, to_index=to_index)
         command(*args, target=target, **options)
 
-    number = click.IntRange(min=1)
+    number = Number(min=1)
     id_help = "Exactly this snapshot; `latest` is the newest state, with the log after the last snapshot."
     time_help = "The state at this time: 2026-01-02T03:04:05Z, with another offset, or Unix seconds."
     for option in (
@@ -235,7 +236,12 @@ def parse_moment(ctx: click.Context, option: click.Parameter, value: str | None)
     kind, _, number = value.partition(":")
     if kind in ("revision", "index") and number.isdecimal() and int(number) > 0:
         return Target(to_revision=int(number)) if kind == "revision" else Target(to_index=int(number))
-    return Target(to_time_ms=_parse_time_ms(ctx, option, value))
+    try:
+        return Target(to_time_ms=_parse_time_ms(ctx, option, value))
+    except click.BadParameter as error:
+        raise click.BadParameter(
+            f"{error.message}. For a revision, write revision:N. --store names the store"
+        ) from None
 
 
 def _parse_time_ms(ctx: click.Context, option: click.Parameter, value: str | None) -> int | None:

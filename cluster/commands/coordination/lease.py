@@ -19,14 +19,14 @@ from raftkv.client import SyncClient
     cls=Group,
     epilog="""\b
 Examples:
-  raftkv lease grant 30
+  raftkv lease grant 30s
   raftkv lease list""",
 )
 def lease() -> None:
     """Grant, renew and end leases. When a lease ends, its keys are deleted."""
 
 
-@lease.command(epilog="Example: raftkv lease grant 30")
+@lease.command(epilog="Example: raftkv lease grant 30s")
 @click.argument("ttl_s", metavar="DURATION", type=Duration(0.1))
 @with_client
 def grant(ttl_s: float, client: SyncClient) -> None:

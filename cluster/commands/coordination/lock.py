@@ -79,7 +79,7 @@ def lock(
     raftkv is the first process of the shell's job.
     """
     if name in ("list", "ls") and not command:
-        hint = "To see who holds a lock and who waits, run `raftkv kv list NAME/`"
+        hint = "To see who holds a lock and who waits, run `raftkv locks`, or `raftkv kv list NAME/`"
         click.echo(f"raftkv: taking the lock {name!r}. {hint}", err=True)
     sys.exit(_hold(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command))
 

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from cluster.commands.access.own_prefixes import own_prefixes
+from cluster.commands.arguments import Number
 from cluster.commands.connection import with_client
 from cluster.commands.output import output_option, preview, print_json, print_table
 from raftkv.client import SyncClient
@@ -24,7 +25,7 @@ Examples:
 `raftkv lease end LEASE` takes a lock away from its holder."""
 )
 @click.argument("prefix", required=False)
-@click.option("--limit", type=click.IntRange(1), help="Maximum number of locks to list.")
+@click.option("--limit", type=Number(1), help="Maximum number of locks to list.")
 @output_option
 @with_client
 def locks(prefix: str | None, limit: int | None, output: str, client: SyncClient) -> None:

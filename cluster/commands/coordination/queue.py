@@ -14,7 +14,7 @@ from typing import Any, get_args
 import click
 from click.core import ParameterSource
 
-from cluster.commands.arguments import Duration
+from cluster.commands.arguments import Duration, Number
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.coordination.user_command import (
@@ -39,7 +39,7 @@ from raftkv.client.queues import (
 )
 from raftkv.client.room import Room
 
-_ID = click.IntRange(1)
+_ID = Number(1)
 
 
 class CommandFailed(Exception):
@@ -72,7 +72,7 @@ def put(name: str, value: str, client: SyncClient) -> None:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option(
     "--attempts",
-    type=click.IntRange(0),
+    type=Number(0),
     default=ATTEMPTS_MAX,
     show_default=True,
     help="Attempts before a job becomes a dead letter. 0 retries forever.",
@@ -81,12 +81,12 @@ def put(name: str, value: str, client: SyncClient) -> None:
     "--backoff",
     "backoff_s",
     type=Duration(0, 86_400),
-    default=BACKOFF_S,
+    default=f"{BACKOFF_S:g}s",
     show_default=True,
     metavar="DURATION",
     help=f"Delay after the first failure. It doubles with each attempt, up to {BACKOFF_S_MAX:g} s.",
 )
-@click.option("--count", type=click.IntRange(1), help="Stop after this many attempts.")
+@click.option("--count", type=Number(1), help="Stop after this many attempts.")
 @ttl_option
 @with_client
 def work(

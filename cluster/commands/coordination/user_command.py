@@ -18,7 +18,7 @@ ttl_option = click.option(
     "--ttl",
     "ttl_s",
     type=Duration(0.5, 86_400),
-    default=10.0,
+    default="10s",
     show_default=True,
     metavar="DURATION",
     help="If this process dies, others wait this long.",

@@ -13,6 +13,7 @@ import click
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.group import Group
+from cluster.commands.wording import report
 from cluster.diagnosis import bundle as contents
 from cluster.private_files import write_private
 from raftkv.client import Client
@@ -86,7 +87,7 @@ def bundle(
             write_private(path, data)
         except OSError as error:
             raise click.ClickException(f"{path}: {error.strerror}") from None
-        click.echo(f"{path}: {len(files)} files, {len(data)} bytes")
+        report(f"{path}: {len(files)} files, {len(data)} bytes")
     if not any(name.endswith("/status.json") for name in files):
         click.echo("raftkv: no node responded; the bundle says why", err=True)
         sys.exit(EXIT_UNAVAILABLE)

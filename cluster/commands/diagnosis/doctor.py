@@ -16,12 +16,15 @@ from typing import Any
 
 import click
 
+from cluster.backups.restore import store_url
 from cluster.commands.access.quota import limits_in
 from cluster.commands.backups.store_options import backup_key_option, backup_keys
 from cluster.commands.connection import client_settings, endpoints_option, security_options
+from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json
+from cluster.commands.wording import report
 from cluster.diagnosis.check import Check
-from cluster.diagnosis.cluster_checks import node_checks
+from cluster.diagnosis.cluster_checks import NO_BACKUPS, node_checks
 from cluster.diagnosis.machine_checks import machine_checks
 from cluster.diagnosis.store_checks import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
@@ -49,7 +52,7 @@ Exit code 1 if a check failed."""
     envvar="RAFTKV_SNAPSHOTS",
     show_envvar=True,
     metavar="URL",
-    help="Test this backup store: file:///PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. "
+    help="Test this backup store: a directory, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. "
     "RAFTKV_CEPH_CONF, _KEYRING and _USER apply.",
 )
 @backup_key_option
@@ -66,7 +69,7 @@ Exit code 1 if a check failed."""
 def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None, output: str) -> None:
     """Check a backup store, this machine, or the nodes of a cluster. Leaves nothing behind.
 
-    Without options, it checks the nodes of `raftkv up`.
+    Without options, it checks the nodes of the current context, or else those of `raftkv up`.
 
     The node checks cover the quorum, links, clocks, round trips, versions, alarms, fsync, CPU, disk, memory,
     open files, certificates and quotas.
@@ -80,14 +83,23 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
         if output == "json":
             print_json(check._asdict())
         else:
-            click.echo(f"{check.state:<5} {check.name:<18} {check.detail}")
+            _print_check(check)
     sys.exit(1 if failed else 0)
+
+
+def _print_check(check: Check) -> None:
+    """Scripts know only three states, so only a terminal gets a note."""
+    state: str = check.state
+    detail = check.detail
+    if check == NO_BACKUPS and sys.stdout.isatty():
+        state, detail = "note", "there are no continuous backups: start the nodes with --snapshots URL"
+    report(f"{state:<5} {check.name:<18} {detail}")
 
 
 def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None) -> Iterator[Check]:
     if store is not None:
         works = True
-        for check in check_store(lambda: open_bucket(store, os.environ, backup_keys())):
+        for check in check_store(lambda: open_bucket(store_url(store), os.environ, backup_keys())):
             if check.state == "fail":
                 works = False
             yield check
@@ -100,6 +112,8 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
         yield from node_checks(nodes, limits)
         if reachable := [node.url for node in nodes if node.responded]:
             yield from asyncio.run(_check_quotas(reachable))
+        elif sys.stderr.isatty():
+            advise("\n".join(node.error for node in nodes))
 
 
 async def _check_quotas(urls: list[str]) -> list[Check]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Sequence
 
 import click
 
 from cluster.commands.connection import client_settings, connection_options, timeout_was_given
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import advise
-from cluster.commands.output import output_option, print_json, print_table
+from cluster.commands.output import escaped, output_option, print_json, print_table
+from cluster.commands.wording import report
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client
@@ -39,9 +41,23 @@ async def _survey(
         return await survey(client, timeout_s=node_timeout_s, ready=ready)
 
 
-def report_health(health: ClusterHealth) -> None:
+def exit_if_denied(nodes: Sequence[Node], exit_code: int = EXIT_UNAVAILABLE) -> None:
+    """Says that only a token is missing, instead of calling the cluster down."""
+    denied = next((node for node in nodes if node.access_denied), None)
+    if denied is None or any(node.responded for node in nodes):
+        return
+    click.echo(escaped(f"raftkv: {denied.url} is running, but refused the request: {denied.error}"), err=True)
+    click.echo(
+        "raftkv: to see the cluster's state, give a token's file in --token-file or RAFTKV_TOKEN_FILE",
+        err=True,
+    )
+    sys.exit(exit_code)
+
+
+def report_health(health: ClusterHealth, nodes: Sequence[Node]) -> None:
     """Prints the health summary on stderr, and exits if the cluster is down."""
-    click.echo(f"{health.state}: {health.summary}", err=True)
+    exit_if_denied(nodes)
+    report(f"{health.state}: {health.summary}", err=True)
     for problem in health.problems:
         click.echo(f"problem: {problem}", err=True)
     _advise(health)
@@ -85,7 +101,9 @@ def _print_report(result: ClusterHealth, nodes: list[Node], *, as_json: bool) ->
     if as_json:
         print_json(document(result, nodes))
         return
-    click.echo(f"{result.state}: {result.summary}")
+    if sys.stdout.isatty():
+        exit_if_denied(nodes, EXIT_CODES[result.state])
+    report(f"{result.state}: {result.summary}")
     print_table(_COLUMNS, map(_row, nodes))
     for problem in result.problems:
         click.echo(f"problem: {problem}")

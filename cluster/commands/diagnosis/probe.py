@@ -39,7 +39,7 @@ Exit code 0 if the status is 200, otherwise 1."""
     "--timeout",
     "timeout_s",
     type=Duration(0, 60, min_open=True),
-    default=2.0,
+    default="2s",
     show_default=True,
     metavar="DURATION",
     help="Wait at most this long.",

@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from cluster.commands.connection import connection_options
-from cluster.commands.diagnosis.health import report_health, survey_cluster
+from cluster.commands.diagnosis.health import exit_if_denied, report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table, size
 from cluster.diagnosis.health import assess_health, records_of
 from cluster.diagnosis.survey import Node, without_strangers
@@ -53,6 +53,8 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     trips go to stderr.
     """
     nodes = survey_cluster(endpoints, timeout_s)
+    if output == "table" and sys.stdout.isatty():  # A script gets its table in any case.
+        exit_if_denied(nodes)
     if output == "json":
         statuses = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
         print_json({"nodes": statuses})
@@ -61,7 +63,7 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     else:
         _print_nodes(_COLUMNS, [_row(node) for node in nodes])
     health = assess_health(nodes)
-    report_health(health)
+    report_health(health, nodes)
     nodes = without_strangers(nodes)
     for line in _placement(nodes):
         click.echo(line, err=True)

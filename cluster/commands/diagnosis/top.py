@@ -26,6 +26,7 @@ from rich.text import Text
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.output import output_option, print_json, size
+from cluster.commands.wording import readable
 from cluster.diagnosis.activity import ClusterSample, History, NodeSample, Sampler
 from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import Client
@@ -54,7 +55,7 @@ Ctrl-C ends it. Latencies come from the nodes' histograms, and are as coarse as 
     "--interval",
     "interval_s",
     type=Duration(0.2, 60),
-    default=1.0,
+    default="1s",
     show_default=True,
     metavar="DURATION",
     help="Time between samples.",
@@ -133,7 +134,10 @@ def _parts(cluster: ClusterSample, history: History) -> Iterator[RenderableType]
 
 def _heading(cluster: ClusterSample) -> Text:
     text = Text()
-    text.append(cluster.summary, "bold green" if cluster.state == "healthy" else "bold red")
+    text.append(
+        readable(cluster.summary) if sys.stdout.isatty() else cluster.summary,
+        "bold green" if cluster.state == "healthy" else "bold red",
+    )
     text.append(
         f"\n{count(cluster.puts)} PUT/s   {count(cluster.gets)} GET/s   {count(cluster.others)} other/s"
     )

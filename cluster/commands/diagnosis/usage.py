@@ -13,10 +13,11 @@ from click.core import ParameterSource
 
 from cluster.commands.access.own_prefixes import own_prefixes
 from cluster.commands.access.quota import prefix_text
-from cluster.commands.arguments import Duration
+from cluster.commands.arguments import Duration, Number
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import exit_on_error
 from cluster.commands.output import escaped, output_option, print_json, print_table, size
+from cluster.commands.wording import report
 from cluster.diagnosis.clients import ClientLoad, NodeReadings, loads, read_twice
 from cluster.diagnosis.survey import survey
 from raftkv.client import BadRequest, Client, ClientError
@@ -35,21 +36,23 @@ they administer."""
 )
 @click.argument("prefix", default="")
 @click.option("--only", type=click.Choice(["prefixes", "clients"]), help="Show one of the two tables.")
-@click.option("--depth", type=click.IntRange(1, 16), default=1, show_default=True, help="Levels of folders.")
+@click.option(
+    "--depth", type=Number(1, 16), default=1, show_default=True, help="How many levels of folders to show."
+)
 @click.option(
     "--by",
     type=click.Choice(["bytes", "keys"]),
     default="bytes",
     show_default=True,
-    help="What makes a folder large.",
+    help="Sort the folders by this.",
 )
 @click.option("--leased", is_flag=True, help="Count only the keys that have a TTL or a lease.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Rows per table.")
+@click.option("--limit", type=Number(1, 1000), default=20, show_default=True, help="Rows per table.")
 @click.option(
     "--interval",
     "interval_s",
     type=Duration(0.1, 60),
-    default=1.0,
+    default="1s",
     show_default=True,
     metavar="DURATION",
     help="Time over which rates are measured.",
@@ -130,7 +133,7 @@ async def _mention_leased_keys(client: Client, prefix: str | None) -> None:
             most = "".join(
                 f", {each['keys']} of them under {prefix_text(each)}" for each in leased["folders"]
             )
-            click.echo(
+            report(
                 escaped(f"raftkv: {leased['keys']} keys have a TTL or a lease{most}; see --leased"), err=True
             )
 

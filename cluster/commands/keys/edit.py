@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from cluster.commands.arguments import bytes_of
+from cluster.commands.arguments import Number, bytes_of
 from cluster.commands.connection import with_client
 from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.output import escaped, print_done
@@ -125,7 +125,7 @@ Exit code 0 if both are the same, 1 if they differ."""
 )
 @click.argument("key", shell_complete=complete_key)
 @click.argument("value", callback=bytes_of, required=False)
-@click.option("--revision", type=click.IntRange(0), help="Show what has changed since this revision.")
+@click.option("--revision", type=Number(0), help="Show what has changed since this revision.")
 @with_client
 def diff(key: str, value: bytes | None, revision: int | None, client: SyncClient) -> None:
     """Show what a put of VALUE would change: a text, @FILE, or - for stdin."""

@@ -22,6 +22,7 @@ from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_USAGE
 from cluster.commands.output import STDOUT, escaped, writing_to
 from cluster.commands.progress import Progress, copy_item
+from cluster.commands.wording import report
 from cluster.formats import EXPORT_FORMATS, format_of_name, ndjson
 from cluster.formats.records import Entry, FormatError, is_claim
 from cluster.formats.value_types import written_as_text
@@ -142,7 +143,7 @@ def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, accepts_la
             entries.append(Entry(key, item.value or b"", item.content_type, copy_to))
             progress.show(len(entries))
     if claims:
-        click.echo(f"raftkv: skipped {claims} claims on locks and queue jobs", err=True)
+        report(f"raftkv: skipped {claims} claims on locks and queue jobs", err=True)
     return entries
 
 
@@ -179,7 +180,7 @@ def _warn_of_lost_types(entries: Sequence[Entry], format: str) -> None:
     keys = written_as_text(entries, format)
     if keys:
         click.echo(
-            escaped(f"raftkv: {len(keys)} values of JSON or YAML are exported as text, such as {keys[0]!r}"),
+            escaped(f"raftkv: JSON or YAML is exported as text, such as {keys[0]!r} ({len(keys)} in all)"),
             err=True,
         )
 

@@ -16,6 +16,7 @@ from cluster.commands.connection import client_settings
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import exit_on_error
 from cluster.commands.output import print_json
+from cluster.commands.wording import report
 from cluster.migration.copy import Aligned, Copy
 from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, parse_endpoints, tls_context
@@ -64,7 +65,7 @@ async def _copy(etcd: Etcd, client: Client, prefix: str, *, once: bool, yes: boo
     async for item in client.list(prefix, limit=1, keys_only=True):
         _confirm_replace(item.key, yes=yes)
     start = os.fsencode(prefix)
-    mirror = Copy(etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True))
+    mirror = Copy(etcd, client, start, prefix_end(start), lambda text: report(text, err=True))
     if not once:
         # A signal is the normal way to finish, so it must not interrupt the last comparison.
         loop = asyncio.get_running_loop()

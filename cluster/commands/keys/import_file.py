@@ -32,6 +32,7 @@ from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.import_room import RoomCheck, size_after
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress, upload_progress
+from cluster.commands.wording import report
 from cluster.formats.records import (
     Damaged,
     Doubt,
@@ -109,7 +110,7 @@ class FileImport:
                 asyncio.run(self._write(source))
         except ImportFailed as failure:
             message = explain_failure(self._name, failure, self._counts, streamed=streamed)
-            click.echo(escaped(f"raftkv: {message}"), err=True)
+            report(escaped(f"raftkv: {message}"), err=True)
             exit_code = failure.exit_code
         else:
             exit_code = EXIT_USAGE if self._counts.refused else 0
@@ -461,11 +462,9 @@ def print_totals(counts: Counts, seconds: float, *, as_json: bool) -> None:
 
 def print_dropped_leases(counts: Counts) -> None:
     if counts.leased:
-        click.echo(
-            f"{counts.leased} keys had a lease where they were exported; they no longer expire", err=True
-        )
+        report(f"{counts.leased} keys had a lease when exported, and will no longer expire", err=True)
     if counts.claims:
-        click.echo(f"skipped {counts.claims} claims on locks and queue jobs, which are free again", err=True)
+        report(f"skipped {counts.claims} claims on locks and queue jobs, which are free again", err=True)
 
 
 def explain_failure(name: str, failure: ImportFailed, counts: Counts, *, streamed: bool) -> str:

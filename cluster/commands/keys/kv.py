@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import os
+import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from itertools import groupby
@@ -21,7 +22,7 @@ from typing import Any, BinaryIO
 import click
 import msgspec
 
-from cluster.commands.arguments import VALUE, Duration, bytes_of, file_of
+from cluster.commands.arguments import VALUE, Duration, Number, bytes_of, file_of
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_PRECONDITION
@@ -30,6 +31,7 @@ from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.keys.retry_options import Retry, retry_options
 from cluster.commands.output import (
     STDOUT,
+    hint,
     large_value,
     output_option,
     preview,
@@ -39,10 +41,12 @@ from cluster.commands.output import (
     print_row,
     print_table,
     print_text,
+    size,
     value_fields,
     writing_to,
 )
 from cluster.commands.progress import copy_value, upload_progress
+from cluster.commands.wording import readable
 from raftkv.client import ClientError, Compacted, HeldLock, Item, PastChange, SyncClient, ValueFile
 from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
@@ -126,8 +130,8 @@ Examples:
 @click.argument("key", required=False, shell_complete=complete_key)
 @click.option("--prefix", help="Print every key with this prefix, and its value after a tab.")
 @_STALE
-@click.option("--min-revision", type=click.IntRange(0), help="Wait until the node has applied this revision.")
-@click.option("--revision", type=click.IntRange(1), help="Print the value as it was at this revision.")
+@click.option("--min-revision", type=Number(0), help="Wait until the node has applied this revision.")
+@click.option("--revision", type=Number(1), help="Print the value as it was at this revision.")
 @click.option(
     "--file",
     "path",
@@ -152,11 +156,16 @@ def get(
     output: str,
     client: SyncClient,
 ) -> None:
-    """Print the value of KEY, byte for byte. On a terminal, control characters are escaped, as in \\u001b."""
+    """Print the value of KEY, byte for byte. On a terminal, control characters are escaped, as in \\u001b.
+
+    Exit code 3 if the key does not exist.
+    """
     if (key is None) == (prefix is None):
-        raise click.UsageError("give either a KEY or a --prefix")
+        raise click.UsageError("give either a KEY or a --prefix, as in `get app/name` or `get --prefix app/`")
     if path is not None and (key is None or output == "json"):
-        raise click.UsageError("--file takes the raw value of one KEY")
+        raise click.UsageError(
+            "--file takes the raw value of one KEY. For several keys, use `raftkv kv export`"
+        )
     if key is None:
         if min_revision is not None or revision is not None:
             raise click.UsageError("--min-revision and --revision need a KEY")
@@ -178,7 +187,9 @@ def _write_value(value: ValueFile, path: Path | None) -> None:
     elif value.sha256 is None:  # Only a large value has a digest.
         print_bytes(value.read())
     else:
-        raise click.UsageError(f"the value has {value.size} bytes; pass --file, or redirect stdout")
+        raise click.UsageError(
+            f"the value has {size(value.size)}, too much for a terminal; pass --file, or redirect stdout"
+        )
 
 
 def _print_prefix(client: SyncClient, prefix: str, *, stale: bool, output: str) -> None:
@@ -196,16 +207,15 @@ def _print_prefix(client: SyncClient, prefix: str, *, stale: bool, output: str) 
     epilog="""\b
 Examples:
   raftkv kv put hello world
+  raftkv kv put greeting 'good morning' --if-absent
   raftkv kv put config < config.toml
   raftkv kv put config @config.toml --if-revision 57
-  raftkv kv put workers/7 here --ttl 30"""
+  raftkv kv put workers/7 here --ttl 30s"""
 )
 @_KEY
 @click.argument("value", callback=file_of, required=False)
 @click.option("--content-type", help="Stored with the value. [default: application/octet-stream]")
-@click.option(
-    "--if-revision", type=click.IntRange(0), help="Only if the key is at this revision (0: absent)."
-)
+@click.option("--if-revision", type=Number(0), help="Only if the key is at this revision (0: absent).")
 @click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
 @click.option("--if-exists", is_flag=True, help="Only if the key exists.")
 @_TTL
@@ -252,13 +262,14 @@ def put(
             )
     except OSError as error:
         raise click.BadParameter(str(error.strerror or error), param_hint="VALUE") from None
-    print_done(output, revision=done.revision, created=done.created)
+    sentence = f"{'created' if done.created else 'updated'} {key} (revision {done.revision})"
+    print_done(output, sentence, revision=done.revision, created=done.created)
 
 
 @kv.command(
     epilog="""\b
 Examples:
-  raftkv kv touch session/7 --ttl 30
+  raftkv kv touch session/7 --ttl 30s
   raftkv kv touch session/7"""
 )
 @_KEY
@@ -291,7 +302,7 @@ Examples:
 @click.argument("key", required=False, shell_complete=complete_key)
 @click.option("--prefix", help="Delete every key with this prefix, 10,000 at a time. Asks for confirmation.")
 @click.option("--all", "everything", is_flag=True, help="Delete every key. Asks for confirmation.")
-@click.option("--if-revision", type=click.IntRange(1), help="Only if the key is at this revision.")
+@click.option("--if-revision", type=Number(1), help="Only if the key is at this revision.")
 @_LOCK
 @retry_options
 @yes_option
@@ -317,7 +328,9 @@ def delete(
         raise click.UsageError("--if-revision needs a KEY")
     if key is not None:
         done = client.delete(key, if_revision=if_revision, lock=lock, **retry)
-        print_done(output, revision=done.revision, deleted=done.deleted)
+        _print_deleted(output, done.deleted, done.revision)
+        if not done.deleted and key.endswith(("/", "*")):
+            hint("KEY is one exact key. To delete several, use --prefix PREFIX, without a *")
         return
     scope = "every key" if everything else f"every key that begins with {prefix!r}"
     confirm(f"Delete {scope} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
@@ -340,7 +353,13 @@ def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, retry
         count += done.deleted
         if not done.more:
             break
-    print_done(output, revision=done.revision, deleted=count)
+    _print_deleted(output, count, done.revision)
+
+
+def _print_deleted(output: str, count: int, revision: int) -> None:
+    print_done(
+        output, readable(f"deleted {count} keys (revision {revision})"), revision=revision, deleted=count
+    )
 
 
 @kv.command(
@@ -353,11 +372,11 @@ Examples:
 )
 @click.argument("prefix", default="", shell_complete=complete_key)
 @click.option("--prefix", "prefix_option", help="The same as PREFIX.")
-@click.option("--start", help="Start at this key.")
-@click.option("--end", help="Stop before this key.")
+@click.option("--start", metavar="KEY", help="Start at this key.")
+@click.option("--end", metavar="KEY", help="Stop before this key.")
 @click.option("--glob", metavar="PATTERN", help="Only keys that match. * stays between slashes, ** does not.")
 @click.option("--descending", is_flag=True, help="Begin with the highest key.")
-@click.option("--limit", type=click.IntRange(1), help="Maximum number of keys to list.")
+@click.option("--limit", type=Number(1), help="Maximum number of keys to list.")
 @click.option("--keys-only", is_flag=True, help="Omit the values.")
 @_STALE
 @output_option
@@ -397,7 +416,10 @@ def list_(
     columns = ["key", "revision", "version"]
     if not keys_only:
         columns += ["bytes", "value"]
-    print_table(columns, map(_row, items))
+    rows = list(map(_row, items))
+    print_table(columns, rows)
+    if not rows and "*" in prefix:
+        hint(f"a prefix is plain text. For a pattern, use --glob {shlex.quote(prefix)}")
 
 
 def _row(item: Item) -> list[object]:
@@ -415,7 +437,7 @@ Examples:
   raftkv kv history app/config --limit 5 -o json"""
 )
 @_KEY
-@click.option("--limit", type=click.IntRange(1), help="Maximum number of changes to list.")
+@click.option("--limit", type=Number(1), help="Maximum number of changes to list.")
 @_STALE
 @output_option
 @with_client
@@ -472,7 +494,7 @@ Examples:
 @_KEY
 @VALUE
 @click.option("--expected", callback=bytes_of, help="Only if this is the current value (or @FILE).")
-@click.option("--revision", type=click.IntRange(0), help="Only if the key is at this revision (0: absent).")
+@click.option("--revision", type=Number(0), help="Only if the key is at this revision (0: absent).")
 @click.option("--absent", is_flag=True, help="Only if the key does not exist.")
 @_LOCK
 @retry_options
@@ -619,7 +641,7 @@ Examples:
   raftkv kv tree app/ --depth 2"""
 )
 @click.argument("prefix", default="", shell_complete=complete_key)
-@click.option("--depth", type=click.IntRange(1), help="Count the keys below this level. [default: show all]")
+@click.option("--depth", type=Number(1), help="Count the keys below this level. [default: show all]")
 @with_client
 def tree(prefix: str, depth: int | None, client: SyncClient) -> None:
     """Show the keys as a tree, with one level per /."""
@@ -647,4 +669,5 @@ def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
             yield f"{'  ' * level}{folders[level]}/"
         above = folders
         count = sum(1 for _ in group)
-        yield f"{'  ' * len(folders)}{last}" + (f"/  {count} keys" if folded else "")
+        noun = "key" if count == 1 and sys.stdout.isatty() else "keys"
+        yield f"{'  ' * len(folders)}{last}" + (f"/  {count} {noun}" if folded else "")

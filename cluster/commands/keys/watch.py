@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from cluster.commands.arguments import Number
 from cluster.commands.connection import with_client
 from cluster.commands.output import large_value, output_option, preview, print_json, print_row, value_fields
 from raftkv.client import Change, SyncClient
@@ -38,7 +39,7 @@ Examples:
 @click.option(
     "--progress", is_flag=True, help="Also print how far the watch has got while only other keys change."
 )
-@click.option("--count", type=click.IntRange(1), help="Stop after this many changes.")
+@click.option("--count", type=Number(1), help="Stop after this many changes.")
 @output_option
 @with_client
 def watch(

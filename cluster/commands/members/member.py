@@ -9,19 +9,21 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 import click
 
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import connection_options, with_client
-from cluster.commands.diagnosis.health import report_health, survey_cluster
+from cluster.commands.diagnosis.health import exit_if_denied, report_health, survey_cluster
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND
 from cluster.commands.group import Group
 from cluster.commands.members.reconcile import reconcile
-from cluster.commands.output import output_option, print_json, print_table
+from cluster.commands.output import hint, output_option, print_json, print_table
 from cluster.diagnosis.health import assess_health, best_informed
-from raftkv.client import SyncClient
+from raftkv.client import ClientError, SyncClient
 from raftkv.errors import RaftkvError
 from raftkv.model import Member, Membership
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
@@ -60,6 +62,8 @@ Exit code 5 if there is no quorum, or no node can be reached.""",
 def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show each member's role, addresses, lag and reachability, as the leader sees them."""
     nodes = survey_cluster(endpoints, timeout_s)
+    if output == "table" and sys.stdout.isatty():  # A script gets its table in any case.
+        exit_if_denied(nodes)
     health, best = assess_health(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
     if output == "json":
@@ -77,7 +81,7 @@ def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
         )
     else:
         print_table(_COLUMNS, ([_cell(member.get(column)) for column in _COLUMNS] for member in members))
-    report_health(health)
+    report_health(health, nodes)
 
 
 def _cell(value: object) -> object:
@@ -98,7 +102,8 @@ Examples:
   raftkv member add n4 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --dry-run
   raftkv member add n4 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote
 
-Then start it: raftkv serve --join --name n4, with the same --member and --secret-file as the others."""
+Then start it with `raftkv serve --join`, the others' secret, their --member entries and its own. On a
+terminal, that command is printed."""
 )
 @_NAME
 @click.option(
@@ -123,6 +128,25 @@ def add(
         client.add_member(name, peer=peer, client_url=client_url, auto_promote=auto_promote, dry_run=dry_run),
         output,
     )
+    if not dry_run and sys.stderr.isatty():
+        with suppress(ClientError):  # The member is added, so the command has succeeded.
+            _explain_start(Member(name, peer, client_url), client.cluster()["members"])
+        if not auto_promote:
+            hint(f"once it runs, give it a vote with `raftkv member promote {name}`")
+
+
+def _explain_start(new: Member, listed: Sequence[dict[str, Any]]) -> None:
+    others = [
+        Member(each["name"], each["peer"], each["client_url"]) for each in listed if each["name"] != new.name
+    ]
+    url = urlsplit(new.client_url)
+    lines = [
+        f"raftkv serve --join --name {new.name} --data-dir DIRECTORY --secret-file FILE",
+        shlex.join(["--api", url.netloc if url.port else "HOST:PORT", "--raft", new.peer]),
+        *(shlex.join(["--member", f"{each.name}={each.peer},{each.client_url}"]) for each in (*others, new)),
+    ]
+    command = " \\\n    ".join(lines)
+    hint(f"start it with the others' secret, and their settings for TLS, tokens and backups:\n  {command}")
 
 
 @member.command(
@@ -204,8 +228,8 @@ Examples:
   raftkv member replace n2 --by standby
 
 Stop the old node first, or it may take its place again. The new member begins as a learner and becomes a
-voter as soon as it has caught up. Start it on an empty data directory: raftkv serve --join, with the same
---member and --secret-file.
+voter as soon as it has caught up. Start it on an empty data directory: raftkv serve --join, with the others'
+secret, their --member entries and its own.
 
 If --by names a learner of the cluster, that one gets the vote, after the old voter is removed."""
 )
@@ -326,7 +350,8 @@ def _print_change(change: dict[str, Any], output: str) -> None:
         rows.append(
             [phase, voters, learners, *(membership[field] for field in ("quorum", "reachable", "tolerance"))]
         )
-    print_table(("", "voters", "learners", "quorum", "reachable", "may fail"), rows)
+    tolerance = "failures tolerated" if sys.stdout.isatty() else "may fail"  # Scripts rely on the latter.
+    print_table(("", "voters", "learners", "quorum", "reachable", tolerance), rows)
     if change["dry_run"]:
         click.echo("nothing was changed", err=True)
 

@@ -153,7 +153,7 @@ list stays one: to give it a vote, run `raftkv member promote` first."""
     "--within",
     "within_s",
     type=Duration(0, 3600, min_open=True),
-    default=60.0,
+    default="1m",
     show_default=True,
     metavar="DURATION",
     help="Give up after this long. --timeout applies to each request.",

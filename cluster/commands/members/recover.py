@@ -31,6 +31,7 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option
+from cluster.commands.wording import report
 from cluster.diagnosis.old_members import Answers, ask_old_members
 from raftkv.errors import BadRequest
 from raftkv.model import Member
@@ -151,7 +152,7 @@ def recover(
     if not copy:
         click.echo(_WARNING)
     survivors = count_survivors(machine, click.echo)
-    click.echo(
+    report(
         f"taken: {best.directory}, index {best.last.log_index} of term {best.last.term}, "
         f"revision {machine.revision}, "
         f"{survivors.keys} keys; known there to be committed: index {best.committed}"
@@ -209,7 +210,7 @@ def _copy_values(disk: Salvaged, cluster: str, values: Destination, keys: Sequen
     with (
         open_store(_store_with_values(disk, values.url, keys), keys) as source,
         open_store(values.url, keys) as target,
-        ProgressBar(click.echo) as bar,
+        ProgressBar(report) as bar,
     ):
         copy_to_cluster(
             disk.recovered,

@@ -27,6 +27,7 @@ import click
 from click.core import ParameterSource
 
 from cluster.commands.access.context import store_context, stored_context
+from cluster.commands.arguments import Number
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
@@ -138,7 +139,7 @@ Each of these can be repeated after an interruption."""
 )
 @click.option(
     "--port",
-    type=click.IntRange(1024, 65534),
+    type=Number(1024, 65534),
     default=8400,
     show_default=True,
     help="Port for clients. Members use the next one among themselves.",

@@ -157,8 +157,10 @@ def serve(config_file: Path | None, check: bool, check_storage: bool, **flags: o
     except ConfigError as error:
         for warning in unknown_variable_warnings(os.environ):  # A typo may be the cause.
             _report(f"warning: {warning}", logging.WARNING)
-        _report(str(error), logging.ERROR)
-        notify(f"STATUS={error}")
+        problems = str(error).splitlines()
+        for problem in problems:
+            _report(problem, logging.ERROR)
+        notify(f"STATUS={'. '.join(problems)}")
         # A file that can't be read may appear later, whereas a wrong value stays wrong.
         may_be_temporary = isinstance(error.__cause__, OSError)
         sys.exit(exit_code_for_retry() if may_be_temporary else EXIT_USAGE)

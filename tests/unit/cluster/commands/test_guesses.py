@@ -1,4 +1,4 @@
-"""What a user of etcdctl or Consul types either works, or is answered with what does."""
+"""What a user of etcdctl, Consul or redis-cli types either works, or is answered with what does."""
 
 import os
 import re
@@ -29,14 +29,14 @@ def test_shared_options_may_precede_a_synonym_of_two_words():
     assert "Invalid value for '--timeout'" in result.stderr
 
 
-@pytest.mark.parametrize(("guess", "advice"), guesses.ADVICE.items())
+@pytest.mark.parametrize(("guess", "advice"), (guesses.ADVICE | guesses.REDIS_ADVICE).items())
 def test_a_guess_is_answered_with_advice(guess, advice):
     result = run(*guess.split(), "argument")
     assert (result.exit_code, advice in result.stderr) == (2, True)
 
 
 def test_advice_names_only_listed_commands_and_their_options():
-    for advice in (*guesses.ADVICE.values(), *guesses.OPTION_ADVICE.values()):
+    for advice in (*guesses.ADVICE.values(), *guesses.REDIS_ADVICE.values(), *guesses.OPTION_ADVICE.values()):
         for words, rest in re.findall(r"`(raftkv(?: [a-z][a-z-]*)*)([^`]*)`", advice):
             command = ALL[words]
             options = {"--help", *(flag for option in command.params for flag in option.opts)}
@@ -54,6 +54,19 @@ def test_advice_names_only_listed_commands_and_their_options():
         ("kv get -stale a", "two dashes: --stale"),
         ("get a -w json", "-o json"),
         ("--cacert=ca.pem get a", "--ca-file"),
+        ("get a --json", "Use -o json."),
+        ("get a --revison 3", "Did you mean --revision?"),
+        ("GET a", "Did you mean `raftkv get`?"),
+        ("gte a", "Did you mean `raftkv get`?"),
+        ("kv EXPIRE a 10", "raftkv kv touch KEY --ttl"),
+        ("set a b EX 10", "--ttl 30s"),
+        ("backup restore folder", "raftkv backup restore --from /mnt/backup"),
+        ("put handle @alice", "write @@alice"),
+        ("get a --timeout 5m", "5m is too long: give at most 100s, because"),
+        ("get a --timeout 0", "0 is too short: give more than 0"),
+        ("put a b --ttl 1ms", "give at least 100ms"),
+        ("list --limit 0", "a whole number of at least 1, not '0'"),
+        ("serve --name n1 --data-dir d --snapshots /mnt/b", "write file:///mnt/b"),
         ("stauts", "Did you mean `raftkv status`?"),
         ("backup verfy", "Did you mean `raftkv backup verify`?"),
         ("snapshot remove", "are: create, inspect, list, prune."),
@@ -62,6 +75,28 @@ def test_advice_names_only_listed_commands_and_their_options():
 def test_a_mistake_is_answered_with_what_to_type(line, advice):
     result = run(*shlex.split(line))
     assert (result.exit_code, advice in result.stderr) == (2, True), result.stderr
+
+
+@pytest.mark.parametrize("line", ["get a --limit 3", "lease grant 5 --json", "get a --force", "shop"])
+def test_nothing_is_suggested_that_would_not_help(line):
+    result = run(*line.split())
+    assert result.exit_code == 2
+    assert not re.search("Did you mean|-o json|--yes", result.stderr)
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("help", ""),
+        ("help kv", "kv"),
+        ("kv help get", "kv get"),
+        ("help kv del --prefix", "kv del"),
+        ("help kv put -- a", "kv put"),
+    ],
+)
+def test_help_shows_the_help_and_runs_nothing(line, command):
+    result = run(*line.split())
+    assert (result.exit_code, result.stdout) == (0, run(*command.split(), "--help").stdout)
 
 
 @pytest.mark.parametrize("old", ["restore", "snapshot verify", "snapshot download", "snapshot drill"])

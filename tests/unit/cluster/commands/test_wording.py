@@ -1,0 +1,97 @@
+"""A terminal gets plain sentences, while pipes and JSON keep what scripts parse."""
+
+import json
+
+import pytest
+
+from cluster.commands.wording import readable
+from cluster.diagnosis.cluster_checks import NO_BACKUPS
+from raftkv.raft.health.records import MemberRecord
+from raftkv.raft.health.verdict import judge
+from tests.documentation.examples import output_matches
+from tests.unit.cluster.commands.test_cli import node, run, run_against
+from tests.unit.fake_node import Reply, problem
+
+
+def on_terminal(runner, *arguments):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
+        return runner(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("piped", "shown"),
+    [
+        ("1 snapshots of 10893 bytes", "1 snapshot of 11 KiB"),
+        ("1 keys are copied, as of etcd's 1 entries", "1 key is copied, as of etcd's 1 entry"),
+        ("uses 1024 of its 2048 bytes", "uses 1.0 KiB of its 2.0 KiB"),
+        ("differs under b'a'", "differs under 'a'"),
+        ("11 keys, n1 keys, 0 keys", "11 keys, n1 keys, 0 keys"),
+        ("1 keys, such as 'my 1 keys of 2048 bytes'", "1 key, such as 'my 1 keys of 2048 bytes'"),
+    ],
+)
+def test_counts_and_sizes_are_readable(piped, shown):
+    assert readable(piped) == shown
+
+
+@pytest.mark.parametrize(
+    ("voters", "ending"),
+    [(1, "the next failure stops it"), (3, "tolerates 1 failure"), (5, "tolerates 2 failures")],
+)
+def test_the_verdict_says_what_the_cluster_tolerates(voters, ending):
+    members = [MemberRecord(f"n{number}", is_voter=True, responds=True) for number in range(voters)]
+    assert readable(judge(members, leader="n0", term=1, addresses={}).summary).endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "piped", "shown"),
+    [
+        ("put Key v", 201, "revision 3  created true", "created Key (revision 3)"),
+        ("put Key v", 200, "revision 3  created false", "updated Key (revision 3)"),
+        ("del Key", 200, "revision 3  deleted 1", "deleted 1 key (revision 3)"),
+    ],
+)
+def test_a_write_is_a_sentence_only_on_a_terminal(line, status, piped, shown):
+    with node(Reply(status, b'{"revision": 3, "deleted": 1}')) as fake:
+        assert run_against(fake, *line.split()).stdout == piped + "\n"
+        assert on_terminal(run_against, fake, *line.split()).stdout == shown + "\n"
+        assert json.loads(on_terminal(run_against, fake, *line.split(), "-o", "json").stdout)["revision"] == 3
+    assert output_matches(shown, piped)  # The manual shows the one, and its test gets the other.
+    assert not output_matches(shown.replace("3", "4"), piped)
+
+
+@pytest.mark.parametrize(("line", "code"), [("status", 5), ("member list", 5), ("cluster health", 2)])
+def test_a_cluster_that_needs_a_token_is_not_called_down(line, code):
+    with node(problem(401, "unauthenticated")) as fake:
+        piped, shown = run_against(fake, *line.split()), on_terminal(run_against, fake, *line.split())
+    assert (shown.stdout, "\trole\t" in piped.stdout) == ("", True)
+    for result in (piped, shown):
+        assert (result.exit_code, "--token-file" in result.stderr, "down" in result.stderr) == (
+            code,
+            True,
+            False,
+        )
+    assert "down: " in on_terminal(run_against, fake, *line.split()).output  # The node has stopped.
+
+
+def test_only_a_terminal_gets_a_hint():
+    with node(problem(404, "key_not_found")) as fake:
+        assert "raftkv kv list" not in run_against(fake, "get", "k").stderr
+        assert "raftkv kv list" in on_terminal(run_against, fake, "get", "k").stderr
+
+
+def test_the_doctor_notes_the_lack_of_backups(monkeypatch):
+    monkeypatch.setattr("cluster.commands.diagnosis.doctor._checks", lambda *_: [NO_BACKUPS])
+    assert run("doctor").stdout.split() == ["ok", "backup", "off"]
+    shown = on_terminal(run, "doctor")
+    assert (shown.exit_code, shown.stdout.split()[0], "--snapshots" in shown.stdout) == (0, "note", True)
+
+
+def test_serve_names_all_that_is_missing(monkeypatch):
+    monkeypatch.delenv("RAFTKV_SECRET", raising=False)
+    result = run("serve")
+    assert result.exit_code == 2
+    assert all(
+        f"--{flag} is not set" in result.stderr for flag in ("name", "data-dir", "member", "secret-file")
+    )
+    assert "raftkv up" in result.stderr
