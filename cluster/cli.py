@@ -40,6 +40,7 @@ _SECTIONS = {
     },
     "Start a cluster": {
         "up": "Run a cluster on this machine, to try it or to develop.",
+        "down": "Stop that cluster, and keep its data.",
         "init": "Set up a production cluster with TLS, tokens and systemd.",
         "etcd-config": "Turn the settings of an etcd member into a raftkv.toml.",
         "serve": "Run one node.",
@@ -73,6 +74,7 @@ _MODULES = {
     "context": "access.context",
     "debug": "diagnosis.debug",
     "doctor": "diagnosis.doctor",
+    "down": "setup.down",
     "elect": "coordination.lock",
     "etcd-config": "setup.etcd_config",
     "init": "setup.init",

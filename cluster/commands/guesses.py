@@ -88,6 +88,8 @@ ADVICE = {
     "make-mirror": "`raftkv kv import --from-etcd URL` copies a cluster and follows it.",
     "agent": "`raftkv up` runs a cluster on this machine, and `raftkv serve` runs one node.",
     "start": "`raftkv up` runs a cluster on this machine, and `raftkv serve` runs one node.",
+    "stop": "`raftkv down` stops the cluster of `raftkv up`. To stop one `raftkv serve`, send it SIGTERM.",
+    "restart": "Run `raftkv down`, and then `raftkv up` again. The data stays.",
     "upgrade": "`raftkv init --upgrade WHEEL` upgrades a cluster that `raftkv init` has set up.",
     "certs renew": _RENEW,
     "certs rotate": _RENEW,

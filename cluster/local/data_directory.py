@@ -10,6 +10,8 @@ import contextlib
 import fcntl
 import json
 import os
+import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -18,9 +20,19 @@ import click
 
 from cluster.local.layout import Layout
 from cluster.local.ports import port_is_free, port_owner, ports_of
+from cluster.local.processes import nodes_in
 from cluster.private_files import replace_private
 
 NODES_MAX = 9
+DEFAULT_DATA_DIR = Path("raftkv-data")
+
+
+def command_for(subcommand: str, data_dir: Path) -> str:
+    """Returns the command for this data directory, as the user would type it in the current one."""
+    with contextlib.suppress(ValueError, OSError):
+        data_dir = data_dir.relative_to(Path.cwd())
+    option = "" if data_dir == DEFAULT_DATA_DIR else f" --data-dir {shlex.quote(str(data_dir))}"
+    return f"raftkv {subcommand}{option}"
 
 
 @contextlib.contextmanager
@@ -30,20 +42,31 @@ def locked(data_dir: Path) -> Iterator[None]:
         data_dir.mkdir(parents=True, exist_ok=True)
         lock = (data_dir / "up.lock").open("a+")
     except OSError as error:
-        raise click.ClickException(f"--data-dir {data_dir}: {error.strerror}") from error
+        raise click.ClickException(
+            f"can't write to {data_dir}: {error.strerror}. Choose another --data-dir."
+        ) from error
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             lock.seek(0)
             raise click.ClickException(
-                f"another `raftkv up` (pid {lock.read().strip() or 'unknown'}) runs on {data_dir}; stop "
-                "that one, or give this one a --data-dir and a --base-port of its own"
+                f"another `raftkv up` (pid {lock.read().strip() or 'unknown'}) is running in {data_dir}. "
+                f"Stop it with `{command_for('down', data_dir)}`, or pass another --data-dir and --base-port."
             ) from None
         lock.truncate(0)
         lock.write(f"{os.getpid()}\n")
         lock.flush()
         yield
+
+
+def is_locked(data_dir: Path) -> bool:
+    with contextlib.suppress(FileNotFoundError), (data_dir / "up.lock").open() as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 class Shape(NamedTuple):
@@ -56,6 +79,9 @@ class Shape(NamedTuple):
 
     def layout(self, data_dir: Path) -> Layout:
         return Layout(data_dir, nodes=self.nodes, base_port=self.base_port, tls=self.tls)
+
+
+DEFAULT_SHAPE = Shape(nodes=3, base_port=8400, tls=False, auth=False)
 
 
 def settle_shape(
@@ -72,7 +98,7 @@ def settle_shape(
     that, the members have recorded their addresses, so an argument that differs raises UsageError.
     """
     record = data_dir / "up.json"
-    saved = _read_shape(record) or Shape(nodes=3, base_port=8400, tls=False, auth=False)
+    saved = _read_shape(record) or DEFAULT_SHAPE
     if not has_members(data_dir):
         shape = Shape(
             nodes or saved.nodes,
@@ -85,16 +111,16 @@ def settle_shape(
         replace_private(record, f"{json.dumps(shape._asdict())}\n".encode())
         return shape
     comparisons = (
-        ("--nodes", nodes, saved.nodes),
-        ("--base-port", base_port, saved.base_port),
-        ("--tls", tls, saved.tls),
-        ("--auth", auth, saved.auth),
+        (nodes, saved.nodes, f"with --nodes {saved.nodes}"),
+        (base_port, saved.base_port, f"with --base-port {saved.base_port}"),
+        (tls, saved.tls, "with TLS" if saved.tls else "without TLS"),
+        (auth, saved.auth, "with tokens" if saved.auth else "without tokens"),
     )
-    for flag, requested, existing in comparisons:
+    for requested, existing, how in comparisons:
         if requested is not None and requested != existing:
             raise click.UsageError(
-                f"{flag} {requested}: the cluster in {data_dir} was formed with {flag} {existing}, which "
-                f"its members have recorded; omit {flag}, or choose another --data-dir"
+                f"the cluster in {data_dir} was formed {how}, and `raftkv up` can't change that. For a new "
+                "cluster, pass another --data-dir."
             )
     return saved
 
@@ -113,21 +139,39 @@ def _read_shape(record: Path) -> Shape | None:
         return None
     except (ValueError, KeyError, TypeError) as error:
         raise click.ClickException(
-            f'{record} is unreadable ({error}); it holds the cluster\'s shape, as in {{"nodes": 3, '
-            '"base_port": 8400}: fix it or choose another --data-dir'
+            f"{record} is unreadable ({error}). It should hold the cluster's settings, such as "
+            '{"nodes": 3, "base_port": 8400}. Correct it, or pass another --data-dir.'
         ) from error
 
 
-def refuse_taken_ports(base_port: int, nodes: int) -> None:
-    for port in ports_of(base_port, nodes):
-        if not port_is_free("127.0.0.1", port):
-            description = "a process that is not visible in /proc"
-            if owner := port_owner(port):
-                description = f"pid {owner.pid}: {owner.command[:120]}"
-            raise click.ClickException(
-                f"port {port} on 127.0.0.1 is in use by {description}; stop that, or choose another "
-                "--base-port (and --data-dir, where this one's cluster has formed)"
-            )
+def refuse_taken_ports(data_dir: Path, shape: Shape) -> None:
+    ports = ports_of(shape.base_port, shape.nodes)
+    port = next((port for port in ports if not port_is_free("127.0.0.1", port)), None)
+    if port is None:
+        return
+    if nodes := nodes_in(data_dir):
+        raise click.ClickException(
+            f"nodes are still running in {data_dir}: {', '.join(nodes)}. Stop them with "
+            f"`{command_for('down', data_dir)}`."
+        )
+    if other := data_dir_on_port(port):
+        user = f"another raftkv cluster. Stop it with `{command_for('down', other)}`"
+    elif owner := port_owner(port):
+        user = f"pid {owner.pid} ({owner.command[:120]}). Stop it"
+    else:
+        user = "another program. Stop it (with `raftkv down`, if it is an earlier cluster)"
+    # Members have recorded their ports, so only a new cluster can have others.
+    options = "--base-port and a new --data-dir" if has_members(data_dir) else "--base-port"
+    raise click.ClickException(f"port {port} on 127.0.0.1 is in use by {user}, or pass another {options}.")
+
+
+def data_dir_on_port(port: int) -> Path | None:
+    """Returns the data directory of the local cluster that listens on the port, if /proc shows one."""
+    owner = port_owner(port)
+    if owner is None or not (option := re.search(r" --data-dir (.+) --api ", owner.command)):
+        return None
+    data_dir = Path(option[1]).parent
+    return data_dir if (data_dir / "up.json").exists() and owner in nodes_in(data_dir).values() else None
 
 
 def own_store(data_dir: Path) -> Path:

@@ -2,6 +2,7 @@
 
     DATA_DIR/<name>/             a node's data directory: journal/, snapshots/, identity.json …
     DATA_DIR/<name>/node.log     its stdout and stderr, appended across restarts
+    DATA_DIR/up.log              what `raftkv up --detach` reports once it is in the background
     DATA_DIR/secret              the cluster's secret
     DATA_DIR/admin-token         the first administrator's token, if the nodes require tokens
     DATA_DIR/tls/                ca.pem and the nodes' certificates, if they use TLS

@@ -1,7 +1,11 @@
 """Keeps the nodes of `raftkv up` running until the user stops them.
 
 A node that was killed by a signal, or exited with 0, is restarted up to RESTARTS_MAX times in a row. One that
-exits with an error would only fail again, so it stays down. In each case the end of its log is shown.
+exits with an error would only fail again, so it stays down. SIGCONT gives such nodes another try. A second
+`raftkv up --detach` sends it, because that signal can't harm the supervisor of an earlier release.
+
+On a terminal and with --detach, the output is brief. Scripts parse what a foreground `up` writes to a pipe or
+a file, so that has every step, in words that never change.
 """
 
 from __future__ import annotations
@@ -12,7 +16,6 @@ import os
 import re
 import shlex
 import signal
-import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -24,14 +27,18 @@ from typing import Any
 
 import click
 
-from cluster.local.nodes import NO_RESPONSE, LocalCluster, leader_among
+from cluster.local.background import STOP_SIGNALS, Caller, redirect_output
+from cluster.local.data_directory import command_for
+from cluster.local.nodes import NO_RESPONSE, READY_TIMEOUT_SECONDS, LocalCluster, leader_among
 
 POLL_SECONDS = 0.5
+START_POLL_SECONDS = 0.1  # while the caller of --detach waits
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
 RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
 STEADY_SECONDS = 60.0
 
 SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
+STUCK_SECONDS = 15.0  # Brief output says what a node waits for only after this long.
 _SILENT = "it does not respond yet"
 
 
@@ -50,23 +57,41 @@ class _NodeState:
 
 
 class Supervisor:
-    """Polls the nodes from the main thread. With `values_in_store`, it also waits for their store."""
+    """Polls the nodes from the main thread. With `values_in_store`, it also waits for their store.
 
-    def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
+    While a `caller` waits, the start is all or nothing: unless every node becomes ready, all are stopped.
+    """
+
+    def __init__(
+        self,
+        cluster: LocalCluster,
+        *,
+        values_in_store: bool = False,
+        brief: bool = False,
+        caller: Caller | None = None,
+    ) -> None:
         self._cluster = cluster
-        self._announcer = Announcer(cluster, values_in_store=values_in_store)
+        self._brief = brief
+        self._caller = caller
+        self._announcer = Announcer(
+            cluster, values_in_store=values_in_store, brief=brief, detached=caller is not None
+        )
         self._stop = threading.Event()
         self._interrupts = 0  # The first Ctrl-C stops the nodes in order, and the second kills them.
         self._nodes = {name: _NodeState() for name in cluster.names}
 
     def run(self) -> int:
         """Runs until a signal arrives, or every node is permanently down. Returns the exit code."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
+        signal.signal(signal.SIGCONT, self._retry_failed_nodes)
         self._announcer.print_nodes()
         for name in self._cluster.names:
             self._start(name)
         try:
+            if self._caller is not None:
+                self._wait_ready()
+                self._caller.release(self._cluster.data_dir / "up.log")
             while not self._stop.wait(POLL_SECONDS):
                 self._supervise()
                 self._announcer.report_changes(self._cluster.statuses())
@@ -77,6 +102,28 @@ class Supervisor:
         finally:
             self._announcer.close()
         return 0
+
+    def _wait_ready(self) -> None:
+        """Raises ClickException with the cause, after it has stopped the nodes."""
+        deadline = time.monotonic() + READY_TIMEOUT_SECONDS
+        while not self._announcer.is_ready:
+            if self._stop.wait(START_POLL_SECONDS):
+                cause = "It was interrupted."
+            elif dead := [name for name in self._nodes if not self._cluster.alive(name)]:
+                ending = cause_of(self._cluster.exit_code(dead[0]) or 0)
+                cause = f"{dead[0]} failed ({ending}). {end_of_log(self._cluster, dead[0])}"
+            elif time.monotonic() > deadline:
+                cause = f"It was not ready after {READY_TIMEOUT_SECONDS:g} s. To wait longer, omit --detach."
+            else:
+                self._announcer.report_changes(self._cluster.statuses())
+                continue
+            self._cluster.stop_all()
+            raise click.ClickException(f"the cluster did not start, and no node is left running. {cause}")
+
+    def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:
+        for node in self._nodes.values():
+            if node.phase is _Phase.GIVEN_UP:
+                node.phase, node.deaths = _Phase.BACKING_OFF, 0
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if number == signal.SIGINT:  # only SIGINT counts: `timeout` sends others twice
@@ -116,13 +163,17 @@ class Supervisor:
         else:
             delay = RESTART_DELAYS_SECONDS[min(node.deaths, len(RESTART_DELAYS_SECONDS)) - 1]
             node.phase, node.restart_at = _Phase.BACKING_OFF, now + delay
+            if self._brief and code in (0, -signal.SIGKILL):  # The cause is outside, and not in its log.
+                report(f"{name} was {cause_of(code) if code else 'stopped'}, and restarts in {delay:g} s")
+                return
             report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
         for line in self._cluster.last_log_lines(name, count=8):
-            click.echo(f"    {line}")
+            _print(f"    {line}")
 
     def _stop_in_order(self) -> None:
         order = self._cluster.stopping_order()
-        report(f"stopping {', '.join(filter(self._cluster.alive, order))} (Ctrl-C again kills them)")
+        hint = "" if self._brief and not self._interrupts else " (Ctrl-C again kills them)"
+        report(f"stopping {', '.join(filter(self._cluster.alive, order))}{hint}")
         for name in order:
             if self._cluster.alive(name):
                 code = self._cluster.stop(name)
@@ -137,6 +188,10 @@ def cause_of(code: int) -> str:
     return f"exit code {code}"
 
 
+def end_of_log(cluster: LocalCluster, name: str) -> str:
+    return "\n    ".join([f"{cluster.log_path(name)} ends:", *cluster.last_log_lines(name, count=8)])
+
+
 class Announcer:
     """Tells the user who leads, what the nodes wait for, and how to use them once they are ready.
 
@@ -144,31 +199,46 @@ class Announcer:
     node counts as ready only once its store is set up.
     """
 
-    def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
+    def __init__(
+        self,
+        cluster: LocalCluster,
+        *,
+        values_in_store: bool = False,
+        brief: bool = False,
+        detached: bool = False,
+    ) -> None:
         self._cluster = cluster
+        self._brief = brief
+        self._detached = detached
         self._values_in_store = values_in_store
         self._leader_pid = cluster.data_dir / "leader.pid"  # for the printed example of a failover
         self._started_at: dict[str, float] = {}  # of each node's latest process, on the monotonic clock
         # What the user was last told.
         self._leader: str | None = None
         self._term = 0
-        self._is_ready = False  # holds until a node dies, or there is no leader
+        self.is_ready = False  # holds until a node dies, or there is no leader
+        self._has_been_ready = False
+        self._unready_since = time.monotonic()
         self._waits_for: dict[str, str] = {}  # by the name of a node that is not ready
 
     def on_start(self, name: str) -> None:
         self._started_at[name] = time.monotonic()
 
     def on_death(self) -> None:
-        self._is_ready = False
+        self.is_ready = False
 
     def close(self) -> None:
         self._leader_pid.unlink(missing_ok=True)  # Another process may get that id.
 
     def print_nodes(self) -> None:
         cluster = self._cluster
-        click.echo(f"raftkv: {len(cluster.names)} node(s) in {cluster.data_dir}")
+        if self._brief:
+            count = len(cluster.names)
+            _print(f"Starting {count} node{'s' if count > 1 else ''} in {cluster.data_dir} ...")
+            return
+        _print(f"raftkv: {len(cluster.names)} node(s) in {cluster.data_dir}")
         for name in cluster.names:
-            click.echo(
+            _print(
                 f"  {name}  {cluster.api_url(name)}  raft {cluster.raft_address(name)}"
                 f"  log {cluster.log_path(name)}"
             )
@@ -180,16 +250,20 @@ class Announcer:
         term = self._term if status is None else status["term"]
         if (leader, term) != (self._leader, self._term):
             self._report_leader(leader, term)
-        if not self._is_ready:
+        if not self.is_ready:
             self._report_readiness()
+        if self.is_ready:
+            self._unready_since = time.monotonic()
 
     def _report_leader(self, leader: str | None, term: int) -> None:
         self._leader, self._term = leader, term
-        report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
+        if self._has_been_ready or not self._brief:
+            report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
         pid = self._cluster.pid(leader) if leader else None
-        self._leader_pid.write_text(f"{pid or ''}\n")
+        with contextlib.suppress(FileNotFoundError):  # The directory was moved or deleted.
+            self._leader_pid.write_text(f"{pid or ''}\n")
         if leader is None:
-            self._is_ready = False
+            self.is_ready = False
 
     def _report_readiness(self) -> None:
         ready = 0
@@ -202,16 +276,20 @@ class Announcer:
                 self._report_wait(name, reason)
         # The examples need the leader's pid, but the nodes may have elected it after the last poll.
         if ready == len(self._cluster.names) and self._leader is not None:
-            self._is_ready = True
+            self.is_ready = True
             report(f"ready: {ready} of {ready} nodes")
-            self._print_examples()
+            if not (self._brief and self._has_been_ready):
+                self.print_usage()
+            self._has_been_ready = True
 
     def _report_wait(self, name: str, reason: str) -> None:
+        if self._brief and time.monotonic() - self._unready_since < STUCK_SECONDS:
+            return
         if reason == _SILENT and time.monotonic() - self._started_at[name] < SILENCE_SECONDS:
             return
         cause = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
         if cause != self._waits_for.get(name):
-            report(f"{name} waits: {reason}")
+            report(f"{name} {'is not ready yet' if self._brief else 'waits'}: {reason}")
         self._waits_for[name] = cause
 
     def _why_not_ready(self, name: str) -> str | None:
@@ -237,7 +315,7 @@ class Announcer:
         if self._cluster.auth:
             yield f"RAFTKV_TOKEN_FILE={_quoted(self._cluster.token_path)}"
 
-    def _print_examples(self) -> None:
+    def print_usage(self) -> None:
         urls = self._cluster.api_urls()
         curl = f"curl --cacert {_quoted(self._cluster.tls_dir / 'ca.pem')}" if self._cluster.tls else "curl"
         if self._cluster.auth:
@@ -245,14 +323,19 @@ class Announcer:
             # builtin, so it starts no process.
             token = _quoted(self._cluster.token_path)
             curl += f' --location-trusted -H @<(echo "Authorization: Bearer $(cat {token})")'
-        click.echo("  in another shell:")
-        click.echo(f"    export {' '.join(self._environment())}")
-        click.echo("  or, on any node:")  # The two requests go to different nodes, if there are several.
-        click.echo(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")
-        click.echo(f"    {curl} {urls[2 % len(urls)]}/v1/kv/hello")
+        _print("  to point commands and clients at this cluster:" if self._brief else "  in another shell:")
+        _print(f"    export {' '.join(self._environment())}")
+        _print("  to write and read a key, on any node:" if self._brief else "  or, on any node:")
+        # The two requests go to different nodes, if there are several.
+        _print(f"    {curl} -X PUT --data-binary world {urls[1 % len(urls)]}/v1/kv/hello")
+        _print(f"    {curl} {urls[2 % len(urls)]}/v1/kv/hello")
         if len(urls) > 2:
-            click.echo("  to see a failover, kill the leader; it is restarted:")
-            click.echo(f"    kill -9 $(cat {_quoted(self._leader_pid)})")
+            _print("  to see a failover, kill the leader; it is restarted:")
+            _print(f"    kill -9 $(cat {_quoted(self._leader_pid)})")
+        if self._brief:
+            _print("  to stop it:" if self._detached else "  to stop it, press Ctrl-C, or in another shell:")
+            _print(f"    {command_for('down', self._cluster.data_dir)}")
+        _print(f"The console is at {urls[0]}/ and the API reference at {urls[0]}/docs", err=not self._brief)
 
 
 def _describe_response(code: int, body: bytes) -> str:
@@ -266,9 +349,16 @@ def _describe_response(code: int, body: bytes) -> str:
 
 
 def report(text: str) -> None:
-    """Prints a timestamped line, and flushes it in case stdout is a file."""
-    click.echo(f"{time.strftime('%H:%M:%S')}  {text}")
-    sys.stdout.flush()
+    """Prints a timestamped line."""
+    _print(f"{time.strftime('%H:%M:%S')}  {text}")
+
+
+def _print(line: str, *, err: bool = False) -> None:
+    """A closed terminal or pipe must not end the supervisor, because that would kill the nodes."""
+    try:
+        click.echo(line, err=err)
+    except OSError:
+        redirect_output(Path(os.devnull))
 
 
 def _quoted(path: Path) -> str:

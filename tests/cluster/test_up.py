@@ -344,7 +344,7 @@ def test_tls_cluster_keeps_using_tls(tmp_path: Path) -> None:
         assert up.interrupt() == 0
     with Up(data_dir, "--no-tls") as up:
         assert up.process.wait(HANG_S) == 2
-        assert "was formed with --tls True" in up.printed
+        assert "was formed with TLS" in up.printed
     with Up(data_dir) as up:
         up.wait_printed("ready: 1 of 1 nodes")
         assert curl("--cacert", ca, f"https://127.0.0.1:{base}/v1/kv/hello") == "world"

@@ -1,4 +1,4 @@
-"""`raftkv up`: runs a local cluster in the foreground.
+"""`raftkv up`: runs a local cluster.
 
 The nodes are `raftkv serve` processes. `cluster/local/` starts and supervises them.
 """
@@ -6,14 +6,20 @@ The nodes are `raftkv serve` processes. `cluster/local/` starts and supervises t
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
 import sys
+import time
 from pathlib import Path
 
 import click
 
 from cluster.local import LocalCluster
+from cluster.local.background import continue_in_background
 from cluster.local.data_directory import (
+    DEFAULT_DATA_DIR,
     NODES_MAX,
+    command_for,
     has_members,
     locked,
     own_store,
@@ -21,7 +27,17 @@ from cluster.local.data_directory import (
     settle_shape,
 )
 from cluster.local.layout import Layout
-from cluster.local.supervisor import Supervisor, report
+from cluster.local.nodes import READY_TIMEOUT_SECONDS
+from cluster.local.processes import nodes_in, send, supervisors_in
+from cluster.local.supervisor import (
+    POLL_SECONDS,
+    RESTART_DELAYS_SECONDS,
+    STUCK_SECONDS,
+    Announcer,
+    Supervisor,
+    end_of_log,
+    report,
+)
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.system.etcd_directory import refuse_etcd_directory
@@ -31,15 +47,22 @@ from raftkv.system.etcd_directory import refuse_etcd_directory
     epilog="""\b
 Examples:
   raftkv up
+  raftkv up --detach
   raftkv up --values-in-store
   raftkv up --data-dir /tmp/trial --nodes 5 --base-port 9400
   raftkv up --restore-from rados://raftkv/prod --snapshots rados://raftkv/prod-2
   curl -X PUT --data-binary world http://127.0.0.1:8410/v1/kv/hello"""
 )
 @click.option(
+    "-d",
+    "--detach",
+    is_flag=True,
+    help="Return once every node is ready, and leave the cluster running until `raftkv down`.",
+)
+@click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
-    default=Path("raftkv-data"),
+    default=DEFAULT_DATA_DIR,
     show_default=True,
     help="The data directory. Reuse it to restart the same cluster.",
 )
@@ -59,12 +82,12 @@ Examples:
 @click.option(
     "--auth/--no-auth",
     default=None,
-    help="Require tokens. The first is in DATA_DIR/admin-token. [default: no, or the saved value]",
+    help="Require tokens. The administrator's is in DATA_DIR/admin-token. [default: no, or the saved value]",
 )
 @click.option(
     "--snapshots",
     metavar="URL",
-    help="Backup store: file:///PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. [default: none]",
+    help="Back up continuously to a directory, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. [default: none]",
 )
 @click.option(
     "--values-in-store",
@@ -81,12 +104,12 @@ Examples:
     "--cluster",
     default="",
     metavar="ID",
-    help="With --restore-from: which cluster, by the start of its id. Needed if the store has several.",
+    help="With --restore-from: the id of the cluster to restore, or its start, if the store has several.",
 )
 @click.option(
     "--copy",
     is_flag=True,
-    help="With --restore-from: the old cluster goes on. A copy stops no member and attracts no client.",
+    help="With --restore-from: make a copy to run beside the original, which keeps its nodes and clients.",
 )
 @click.option(
     "--backup-key-file",
@@ -96,8 +119,11 @@ Examples:
     metavar="FILE",
     help="Encrypt backups with the first key in FILE; restore with any of them.",
 )
+# With this shell command, scripts/up has its Ceph stopped after the nodes of a detached cluster.
+@click.option("--after-stop", hidden=True)
 @click.argument("serve_arguments", nargs=-1, type=click.UNPROCESSED)
 def up(
+    detach: bool,
     data_dir: Path,
     nodes: int | None,
     base_port: int | None,
@@ -109,16 +135,21 @@ def up(
     cluster: str,
     copy: bool,
     backup_key_file: Path | None,
+    after_stop: str | None,
     serve_arguments: tuple[str, ...],
 ) -> None:
-    """Run a cluster on this machine, in the foreground. It has three nodes by default.
+    """Run a cluster on this machine. It has three nodes by default, and restarts any that is killed.
 
-    Ctrl-C stops it. Arguments after `--` go to every `raftkv serve`.
+    It keeps running until you press Ctrl-C or run `raftkv down`. The data stays for the next start. Each node
+    logs to DATA_DIR/NAME/node.log. With --detach, restarts and elections are logged to DATA_DIR/up.log.
+
+    Arguments after `--` go to every `raftkv serve`.
     """
     if copy and restore_from is None:
         raise click.UsageError("--copy needs --restore-from. A restored copy stays one without the flag")
     try:
         if snapshots is not None:
+            snapshots = snapshots if ":" in snapshots or not snapshots else Path(snapshots).resolve().as_uri()
             SETTING_BY_NAME["snapshots"].parse(snapshots)
         if restore_from is None and not has_members(data_dir):
             refuse_etcd_directory(data_dir)
@@ -128,9 +159,15 @@ def up(
         serve_arguments = ("--values-in-store", *serve_arguments)
     if backup_key_file is not None:
         serve_arguments = ("--backup-key-file", str(backup_key_file), *serve_arguments)
+    if detach and restore_from is None and has_members(data_dir) and supervisors_in(data_dir):
+        shape = settle_shape(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
+        with LocalCluster(data_dir, **shape._asdict()) as running:
+            _wait_for_running(running, ("--snapshots", snapshots) if snapshots else (), serve_arguments)
+        return
+    caller = continue_in_background() if detach else None
     with locked(data_dir):
         shape = settle_shape(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
-        refuse_taken_ports(shape.base_port, shape.nodes)
+        refuse_taken_ports(data_dir, shape)
         store = snapshots or own_store(data_dir).as_uri()
         if restore_from is not None:
             layout = shape.layout(data_dir)
@@ -152,7 +189,65 @@ def up(
         ) as local:
             if shape.tls:
                 _renew_certificates(local.tls_dir)
-            sys.exit(Supervisor(local, values_in_store=values_in_store).run())
+            _warn_of_other_cluster(local)
+            brief = detach or sys.stdout.isatty()
+            code = Supervisor(local, values_in_store=values_in_store, brief=brief, caller=caller).run()
+        if after_stop:
+            subprocess.run(after_stop, shell=True, check=False)
+        sys.exit(code)
+
+
+def _wait_for_running(cluster: LocalCluster, *wanted_options: tuple[str, ...]) -> None:
+    """Waits until a cluster that another `raftkv up` supervises is ready, and has these options."""
+    data_dir = cluster.data_dir
+    send(supervisors_in(data_dir), signal.SIGCONT)  # It then starts the nodes that it has given up on.
+    started = time.monotonic()
+    for name in cluster.names:
+        while cluster.get(name, "/readyz").status != 200:
+            waited = time.monotonic() - started
+            has_failed = waited > RESTART_DELAYS_SECONDS[-1] + STUCK_SECONDS and name not in nodes_in(
+                data_dir
+            )
+            if has_failed or waited > READY_TIMEOUT_SECONDS or not supervisors_in(data_dir):
+                raise click.ClickException(
+                    f"the cluster was started earlier, but {name} is not ready. {end_of_log(cluster, name)}"
+                )
+            time.sleep(POLL_SECONDS)
+    for options in map(" ".join, filter(None, wanted_options)):
+        if not any(f" {options} " in f"{node.command} " for node in nodes_in(data_dir).values()):
+            raise click.ClickException(
+                f"the cluster is already running, but not with {options}. Stop it first, with "
+                f"`{command_for('down', data_dir)}`."
+            )
+    _warn_of_other_cluster(cluster)
+    click.echo(f"The cluster in {data_dir} is already running, and all its nodes are ready.")
+    Announcer(cluster, brief=True, detached=True).print_usage()
+
+
+def _warn_of_other_cluster(layout: Layout) -> None:
+    """Otherwise the commands that someone tries next could change a production cluster."""
+    from raftkv.client.environment import endpoints_of, stored_contexts  # slow to import
+
+    remedy = "run the `export` line below"
+    try:
+        if name := os.environ.get("RAFTKV_CONTEXT"):
+            source, remedy = f"RAFTKV_CONTEXT={name}", f"unset it, and {remedy}"
+        elif os.environ.get("RAFTKV_ENDPOINTS"):
+            source = "RAFTKV_ENDPOINTS"
+        elif name := stored_contexts(os.environ).current:
+            source = f"the current context, {name},"
+        else:
+            return
+        endpoints = endpoints_of(os.environ, "https" if layout.tls else "http")
+    except ValueError as error:  # The nodes don't need these settings.
+        click.echo(f"raftkv: warning: {error}", err=True)
+        return
+    if not any(url.replace("//localhost:", "//127.0.0.1:") in layout.api_urls() for url in endpoints):
+        click.echo(
+            f"raftkv: warning: {source} sends commands and clients to another cluster, at {endpoints[0]}. "
+            f"To use this one, {remedy}.",
+            err=True,
+        )
 
 
 def _renew_certificates(directory: Path) -> None:

@@ -1,0 +1,76 @@
+"""`raftkv down`: stops the cluster of `raftkv up`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from cluster.local.data_directory import (
+    DEFAULT_DATA_DIR,
+    DEFAULT_SHAPE,
+    command_for,
+    data_dir_on_port,
+    is_locked,
+)
+from cluster.local.nodes import STOP_TIMEOUT_SECONDS
+from cluster.local.ports import Process
+from cluster.local.processes import nodes_in, stop, supervisors_in
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv down
+  raftkv down --data-dir /tmp/trial"""
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=DEFAULT_DATA_DIR,
+    show_default=True,
+    help="The data directory that `raftkv up` was given.",
+)
+def down(data_dir: Path) -> None:
+    """Stop the cluster that `raftkv up` has started, and keep its data.
+
+    It returns once all nodes in the data directory have stopped, including any that you have started by hand.
+    If none runs, it succeeds too.
+    """
+    if (data_dir / "identity.json").exists():
+        raise click.UsageError(
+            f"{data_dir} is the directory of one node. Pass the one that `raftkv up` was given. To stop a "
+            "single `raftkv serve`, send it SIGTERM."
+        )
+    try:
+        # Without that file, the nodes below the directory are somebody's own, such as those of systemd.
+        has_stopped = (data_dir / "up.json").exists() and _stop_cluster(data_dir)
+    except OSError as error:
+        raise click.ClickException(f"can't stop the cluster in {data_dir}: {error}") from error
+    if has_stopped:
+        click.echo(f"Stopped the cluster. Its data stays in {data_dir}.")
+        return
+    click.echo(f"No cluster is running in {data_dir}.")
+    if other := data_dir_on_port(DEFAULT_SHAPE.base_port):
+        click.echo(f"Another one is running. To stop that, run: {command_for('down', other)}", err=True)
+
+
+def _stop_cluster(data_dir: Path) -> bool:
+    """Returns whether anything was running."""
+    supervisors = supervisors_in(data_dir)
+    if not supervisors and is_locked(data_dir):
+        raise click.ClickException(
+            f"{data_dir} is in use by a restore, or by the `raftkv up` of another user or container. Stop it "
+            "where it was started."
+        )
+    # The supervisor goes first, or it would restart the nodes. It stops its own, one after the other.
+    _stop(supervisors, STOP_TIMEOUT_SECONDS * (len(nodes_in(data_dir)) + 2))
+    others = list(nodes_in(data_dir).values())
+    _stop(others, STOP_TIMEOUT_SECONDS)
+    (data_dir / "leader.pid").unlink(missing_ok=True)  # A supervisor that was killed has left it.
+    return bool(supervisors or others)
+
+
+def _stop(processes: list[Process], timeout_s: float) -> None:
+    if left := stop(processes, timeout_s):
+        raise click.ClickException(f"pid {left[0].pid} still runs after SIGKILL. Check if its disk hangs.")
