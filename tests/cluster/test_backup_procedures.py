@@ -235,10 +235,10 @@ def test_a_local_cluster_is_started_and_restored(tmp_path: Path, stores: str) ->
                 walk.run(example)
         assert (directory / "start").read_bytes() == film[:1_000]
 
-    upload = site.quoted("curl -T film.mp4 http://127.0.0.1:8400/v1/kv/film")
-    download = site.quoted("curl -r 0-999 http://127.0.0.1:8410/v1/kv/film") + " > start"
+    upload = "curl -T film.mp4 http://127.0.0.1:8400/v1/kv/film"
+    download = "curl -r 0-999 http://127.0.0.1:8410/v1/kv/film > start"
     with site:
-        walk_in("first", site.quoted("raftkv up --values-in-store"), upload, download)
+        walk_in("first", "raftkv up --values-in-store", upload, download)
         up = site.quoted(
             "raftkv up --snapshots file:///mnt/backup/raftkv",
             {"file:///mnt/backup/raftkv": site.url("store")},
