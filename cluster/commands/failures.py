@@ -23,7 +23,7 @@ from cluster.commands.exit_codes import (
     EXIT_UNKNOWN,
     EXIT_USAGE,
 )
-from cluster.commands.output import escaped, hint
+from cluster.commands.output import escaped, hint, preview
 from raftkv.client import (
     BadRequest,
     ClientError,
@@ -154,6 +154,8 @@ def fail(error: ClientError) -> NoReturn:
     click.echo(f"raftkv: {describe(error)}", err=True)
     if error.problem.code in _HINTS:
         hint(_HINTS[error.problem.code])
+    elif isinstance(error, LockHeld) and (holder := error.problem.fields.get("holder")):
+        hint(f"it is held by {preview(str(holder).encode())}. `raftkv locks` also shows who waits")
     else:
         advise(str(error))
     sys.exit(exit_code_of(error))

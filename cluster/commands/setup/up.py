@@ -14,6 +14,7 @@ from pathlib import Path
 
 import click
 
+from cluster.commands.arguments import Number
 from cluster.local import LocalCluster
 from cluster.local.background import continue_in_background
 from cluster.local.data_directory import (
@@ -66,12 +67,10 @@ Examples:
     show_default=True,
     help="The data directory. Reuse it to restart the same cluster.",
 )
-@click.option(
-    "--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes. [default: 3, or the saved value]"
-)
+@click.option("--nodes", type=Number(1, NODES_MAX), help="Number of nodes. [default: 3, or the saved value]")
 @click.option(
     "--base-port",
-    type=click.IntRange(1024, 65000),
+    type=Number(1024, 65000),
     help="API port of the first node; each further node adds 10. [default: 8400, or the saved value]",
 )
 @click.option(

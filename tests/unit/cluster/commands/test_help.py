@@ -116,3 +116,4 @@ def test_help_flag_prints_usage() -> None:
         result = CliRunner().invoke(cli, [*name.split()[1:], "--help"], prog_name="raftkv")
         assert result.exit_code == 0, name
         assert result.output.startswith(f"Usage: {name} ")
+        assert not re.search("INTEGER RANGE|FLOAT RANGE|x[<>]=", result.output), name

@@ -80,6 +80,13 @@ def test_only_a_terminal_gets_a_hint():
         assert "raftkv kv list" in on_terminal(run_against, fake, "get", "k").stderr
 
 
+def test_a_taken_lock_names_its_holder():
+    body = b'{"code": "lock_held", "outcome": "not_applied", "holder": "worker-7"}'
+    with node(Reply(409, body, {"Content-Type": "application/problem+json"})) as fake:
+        result = on_terminal(run_against, fake, "lock", "nightly", "--wait", "0")
+    assert (result.exit_code, "held by worker-7" in result.stderr) == (4, True)
+
+
 def test_the_doctor_notes_the_lack_of_backups(monkeypatch):
     monkeypatch.setattr("cluster.commands.diagnosis.doctor._checks", lambda *_: [NO_BACKUPS])
     assert run("doctor").stdout.split() == ["ok", "backup", "off"]
