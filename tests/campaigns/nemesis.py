@@ -661,7 +661,9 @@ def run(
 @click.option("--elections", default=0, help="Only kill the leader, this many times.")
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. It is kept if given.")
 @click.option("--membership", is_flag=True, help="Run membership changes instead of faults.")
-@click.option("--deployed", is_flag=True, help="Use the cluster of tests/deployed, and check its recovery.")
+@click.option(
+    "--deployed", "--secure", is_flag=True, help="Use the cluster of tests/deployed, and check its recovery."
+)
 @click.option("--turn-on-tls", is_flag=True, help="Turn on TLS under load, and then let certificates expire.")
 def main(
     minutes: float,
