@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Benchmarks the compiled build beside etcd, NATS KV and ZooKeeper, in short paired turns.
 
-    scripts/bench.py                    measures every published figure, in 22 minutes or more
+    scripts/bench.py                    measures every published figure, in 29 minutes or more
     scripts/bench.py --matrix           only idle nodes, failover and small requests
     scripts/bench.py --jobs [KEYS]      only the heavy jobs
+    scripts/bench.py --parts deployed   only clusters with TLS, users and data, under load that lasts
     scripts/bench.py --prepare          only builds what a run needs, which takes minutes once
     scripts/bench.py --extend RUN       adds rounds to a saved run, also only of some --parts or --cases
     scripts/bench.py --agree RUN RUN    tells whether two saved runs agree within their intervals
@@ -24,6 +25,7 @@ is 2 if a program is missing. docs/benchmarks.md explains the method.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import platform
 import re
@@ -32,9 +34,11 @@ import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 from installed import ROOT
 
@@ -55,24 +59,57 @@ from loadtest.bench.results import About, Results
 
 # The parts in their order, and their shares of --minutes. What one leaves over goes to the later ones. The
 # heavy jobs come last, because on a slow machine even their fewest rounds would use up the others' time.
-SHARES = {"idle": 0.01, "failover": 0.02, "requests": 0.21, "jobs": 0.76}
-MINUTES = 22
+SHARES = {"idle": 0.01, "failover": 0.01, "requests": 0.16, "deployed": 0.25, "jobs": 0.57}
+MINUTES = 29
 SYSTEMS = ("raftkv", "etcd", "nats", "zookeeper")
+OPERATIONS = ("put", "get", "stale")
+QUICK_ROUNDS = 3
+WATCH_JOBS = ("fill", "fan-out", "watches", "resume")
 LARGE_DELETE_KEYS = 5_000_000
 LARGE_DELETE_WAIT_S_MAX = 1.0
 
+# What earlier releases took. Each of these names either has a new one, or is refused with what replaced it.
+RENAMED = {"raftkv-grpc": "raftkv", "etcd-grpc": "etcd", "etcd-json": "etcd"}
+RETIRED = {
+    "--systems ceiling": "--release compares raftkv with its latest release",
+    "--systems raftkv-lease": "--cases get measures reads, though without a lease",
+    "--systems raftkv-tmpfs": "--directory puts the data on any file system",
+    "--systems raftkv-guarded": "--parts deployed measures with TLS and users",
+    "--systems raftkv-encrypted": "--parts deployed measures with TLS, though not with encrypted files",
+    "--systems etcd-secured": "--parts deployed measures with TLS and users",
+    "--operations mix": "--parts deployed mixes puts and gets",
+    "--operations batch": "--release measures batches, and --jobs a bulk load",
+    "--probe knee": "--connections 64 256 1024 raises the load beyond saturation",
+    "--probe follower": "--jobs measures how long clients wait while a follower restarts",
+    "--probe hop": "--cases 'put, 192' measures puts at the leader and on all nodes",
+    "--probe growth": "--flat-cost measures the cost as the data grows",
+    "--probe instruments": "--release finds any new cost of a small request",
+    "--probe history": "--release finds any new cost of a small request",
+    "--chart": "--publish writes tables in place of the chart",
+    "--redraw": "--publish writes tables in place of the chart",
+}
 
-def parse_options() -> argparse.Namespace:
+
+def new_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     mode = parser.add_mutually_exclusive_group().add_argument
-    mode("--matrix", action="store_true", help="short for --parts idle failover requests")
+    mode(
+        "--matrix",
+        nargs="?",
+        const="",
+        metavar="TEXT",
+        help="short for --parts idle failover requests, or only their cases that contain TEXT",
+    )
+    mode("--watch", action="store_true", help="only the heavy jobs with watches")
+    mode("--outage", action="store_true", help="short for --parts failover")
     mode("--jobs", type=key_count, nargs="?", const=cases.KEYS, metavar="KEYS", help="short for --parts jobs")
     mode("--prepare", action="store_true", help="build, and measure nothing")
     mode("--extend", type=Path, metavar="RUN", help="add rounds to it")
     mode("--agree", type=saved_run, nargs=2, metavar="RUN", help="compare their ratios")
     mode("--publish", type=saved_run, metavar="RUN", help="write its figures into the pages")
+    mode("--write-docs", action="store_true", help="--publish the latest run in --directory")
     mode("--release", type=positive, nargs="?", const=regression.KEYS, metavar="KEYS")
     mode("--large-delete", type=key_count, nargs="?", const=LARGE_DELETE_KEYS, metavar="KEYS")
     mode("--flat-cost", nargs="*", choices=flat_cost.PARTS, metavar="PART", help=", ".join(flat_cost.PARTS))
@@ -81,20 +118,60 @@ def parse_options() -> argparse.Namespace:
     option(
         "--minutes", type=float, help=f"begin no round that would end later; default: {MINUTES} for all parts"
     )
-    option("--rounds", type=positive, default=SAMPLES_MIN, help="but take this many; default: %(default)s")
-    option("--parts", nargs="+", choices=SHARES, default=list(SHARES), help="default: all")
+    option("--rounds", type=positive, help=f"but take this many; default: {SAMPLES_MIN}")
+    option("--parts", nargs="+", choices=SHARES, help="default: all")
     option("--cases", default="", metavar="TEXT", help="only the small requests whose name contains this")
-    option("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS, help="raftkv always runs; default: all")
+    option("--bars", action="store_true", help="only the small requests that have a target")
+    option(
+        "--quick", action="store_true", help=f"{QUICK_ROUNDS} rounds of --bars, or less data in --flat-cost"
+    )
+    option("--seconds", type=duration, help="of each turn of small requests; default: 0.1 to 0.3")
+    option(
+        "--operations",
+        nargs="+",
+        type=partial(current, "--operations"),
+        choices=OPERATIONS,
+        help="only these small requests",
+    )
+    option("--connections", nargs="+", type=positive, metavar="N", help="only small requests, of N clients")
+    option("--value-bytes", nargs="+", type=positive, metavar="N", help="only small requests, of this size")
+    option(
+        "--systems",
+        nargs="+",
+        type=partial(current, "--systems"),
+        choices=SYSTEMS,
+        default=SYSTEMS,
+        help="raftkv always runs; default: all",
+    )
     option("--keys", type=key_count, default=cases.KEYS, help="in the heavy jobs; default: %(default)s")
+    option(
+        "--deployed-keys",
+        type=key_count,
+        default=cases.DEPLOYED_KEYS,
+        metavar="KEYS",
+        help="in the deployed clusters; default and least: %(default)s",
+    )
     option("--python", nargs="+", default=[], metavar="VERSION", help="also compile for these, such as 3.14")
     option("--install", action="store_true", help="first install ZooKeeper and Java, as root on Debian")
     option("--directory", type=Path, default=ROOT / "build" / "bench", help="for the nodes' data")
     option("--output", type=Path, help="a new file for the run; default: one in --directory")
+    option("--probe", type=partial(refuse, "--probe"), help=argparse.SUPPRESS)
+    option("--chart", type=partial(refuse, "--chart"), help=argparse.SUPPRESS)
+    option("--redraw", type=partial(refuse, "--redraw"), help=argparse.SUPPRESS)
+    return parser
+
+
+def parse_options() -> argparse.Namespace:
+    parser = new_parser()
     options = parser.parse_args()
-    if options.matrix:
-        options.parts = [part for part in SHARES if part != "jobs"]
-    if options.jobs:
-        options.parts, options.keys = ["jobs"], options.jobs
+    if options.deployed_keys < cases.DEPLOYED_KEYS:
+        parser.error(f"--deployed-keys must be at least {cases.DEPLOYED_KEYS}, or no snapshot follows")
+    options.keys = options.jobs or options.keys
+    options.rounds = options.rounds or (QUICK_ROUNDS if options.quick else SAMPLES_MIN)
+    if options.quick and options.minutes is None:
+        options.minutes = 0
+    options.combines = bool(options.operations or options.connections or options.value_bytes)
+    options.parts = selected_parts(options)
     options.is_whole = bool(options.extend) or (
         {*options.parts} == {*SHARES} and {*options.systems, "raftkv"} == {*SYSTEMS} and not options.cases
     )
@@ -103,12 +180,59 @@ def parse_options() -> argparse.Namespace:
         parser.error(f"{options.output} exists already")
     try:
         options.saved = options.extend and saved_run(options.extend)
+        if options.write_docs:
+            options.publish = latest_run(options.directory)
     except argparse.ArgumentTypeError as error:
         parser.error(str(error))
-    options.cases = [case for case in (*cases.RATE_CASES, *cases.CPU_CASES) if options.cases in case.name]
-    if not options.cases:
-        parser.error("--cases matches no name, such as 'put, 64 clients'")
+    options.cases = selected_cases(options)
+    if "requests" in options.parts and not options.cases:
+        parser.error(
+            "these options select no case. --cases takes a part of a name, such as 'put, 64 clients'"
+        )
     return options
+
+
+def selected_parts(options: argparse.Namespace) -> list[str]:
+    if options.outage or options.matrix == "failover":
+        return ["failover"]
+    if options.matrix is not None:
+        return ["requests"] if options.matrix else ["idle", "failover", "requests"]
+    if options.jobs or options.watch:
+        return ["jobs"]
+    return options.parts or (["requests"] if options.bars or options.quick or options.combines else [*SHARES])
+
+
+def selected_cases(options: argparse.Namespace) -> list[cases.Requests]:
+    if options.combines:
+        selected = cases.combinations(
+            options.operations or OPERATIONS,
+            options.connections or (1, 64),
+            options.value_bytes or (cases.VALUE_BYTES,),
+        )
+    else:
+        selected = [
+            *(cases.HEADLINES if options.bars or options.quick else cases.RATE_CASES),
+            *cases.CPU_CASES,
+        ]
+    text = options.matrix or options.cases
+    return [replace(case, turn_s=options.seconds or case.turn_s) for case in selected if text in case.name]
+
+
+def current(flag: str, name: str) -> str:
+    if f"{flag} {name}" in RETIRED:
+        refuse(flag, name)
+    return RENAMED.get(name, name)
+
+
+def refuse(flag: str, value: str) -> NoReturn:
+    instead = RETIRED.get(f"{flag} {value}") or RETIRED.get(flag, "--help lists what can be measured")
+    raise argparse.ArgumentTypeError(f"{flag} {value} is no longer offered. Instead, {instead}")
+
+
+def duration(text: str) -> float:
+    if not 0 < float(text) < math.inf:
+        raise argparse.ArgumentTypeError("must be positive")
+    return float(text)
 
 
 def positive(text: str) -> int:
@@ -118,9 +242,14 @@ def positive(text: str) -> int:
 
 
 def key_count(text: str) -> int:
-    if positive(text) % cases.KEYS_STEP:
-        raise argparse.ArgumentTypeError(f"must be a multiple of {cases.KEYS_STEP}")
-    return int(text)
+    """Rounds up to a number that the jobs can divide."""
+    return math.ceil(positive(text) / cases.KEYS_STEP) * cases.KEYS_STEP
+
+
+def latest_run(directory: Path) -> Results:
+    if not (paths := list(directory.glob("*.jsonl"))):
+        raise argparse.ArgumentTypeError(f"{directory} has no saved run")
+    return saved_run(max(paths, key=os.path.getmtime))
 
 
 def saved_run(path: str | Path) -> Results:
@@ -141,7 +270,7 @@ def main() -> int:
         programs.install_zookeeper()
     options.directory.mkdir(parents=True, exist_ok=True)
     if options.flat_cost is not None:
-        return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS)
+        return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS, quick=options.quick)
     if options.values_in_store is not None:
         return values_in_store.run(options.directory, options.values_in_store)
     if options.release:
@@ -161,14 +290,20 @@ def measure(options: argparse.Namespace) -> int:
             new() for name, new in (("nats", Nats), ("zookeeper", ZooKeeper)) if name in options.systems
         ]
     ours, builds = Raftkv(cases.GRPC, programs.compiled()), other_builds(options.python)
+    deployed = [
+        Raftkv(cases.GRPC, programs.compiled(), is_deployed=True),
+        *(Etcd(is_deployed=True) for _ in etcd),
+    ]
     if options.prepare:
         return 0
     run = begin(options, options.keys, options.rounds, ours, *etcd, *others)
+    jobs = [job for job in cases.jobs(run.results.about.keys) if job.name in WATCH_JOBS or not options.watch]
     steps: dict[str, Callable[[float], None]] = {
         "idle": partial(parts.idle, run, [ours, *etcd, *others]),
         "failover": partial(parts.failover, run, [ours, *etcd]),
         "requests": partial(parts.requests, run, [ours, *etcd, *others, *builds], selected=options.cases),
-        "jobs": partial(parts.heavy_jobs, run, [ours, *etcd]),
+        "deployed": partial(parts.deployed, run, deployed),
+        "jobs": partial(parts.heavy_jobs, run, [ours, *etcd], jobs=jobs),
     }
     shares = {part: share for part, share in SHARES.items() if part in options.parts}
     minutes = MINUTES if options.minutes is None else options.minutes / sum(shares.values())
@@ -181,7 +316,7 @@ def measure(options: argparse.Namespace) -> int:
             traceback.print_exc()
             has_crashed = True
     run.say("done")
-    report(run.results)
+    report(run.results, options.cases if options.combines else cases.RATE_CASES)
     has_failed = has_crashed or any(turn.side not in cases.PEERS for turn in run.results.failed())
     if not options.is_whole:
         print(*verdicts.failed_controls(run.results), "Only a whole run can be published.", sep="\n")
@@ -205,7 +340,14 @@ def begin(options: argparse.Namespace, keys: int, rounds: int, ours: Raftkv, *pe
     commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=ROOT, text=True).strip()
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     cores = f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()})"
-    about = About(time.strftime("%Y-%m-%d"), commit, f"Nodes and clients shared {cores}", versions, keys)
+    about = About(
+        time.strftime("%Y-%m-%d"),
+        commit,
+        f"Nodes and clients shared {cores}",
+        versions,
+        keys,
+        options.deployed_keys,
+    )
     if saved := options.saved:
         is_same = (saved.about.commit, saved.about.machine) == (commit, about.machine)
         if not is_same or not versions.items() <= saved.about.versions.items():
@@ -229,8 +371,9 @@ def large_delete(options: argparse.Namespace) -> int:
     return int(turn.figures[cases.WAIT] > LARGE_DELETE_WAIT_S_MAX)
 
 
-def report(run: Results) -> None:
-    print("", *(text for name, text in pages.texts(run).items() if name != "headlines"), "", sep="\n\n")
+def report(run: Results, requests: Sequence[cases.Requests]) -> None:
+    texts = pages.texts(run) | {"requests": pages.requests(run, requests)}
+    print("", *(text for name, text in texts.items() if name != "headlines"), "", sep="\n\n")
     for target, is_met in verdicts.targets(run):
         print(f"{'met   ' if is_met else 'MISSED'} {target}")
     for turn in run.failed():

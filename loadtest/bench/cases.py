@@ -5,7 +5,9 @@ A *side* is a cluster and the protocol through which it gets its load.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from itertools import product
 from typing import Final, Literal
 
 from loadtest.bench.results import Comparison, Results
@@ -30,21 +32,25 @@ WAIT: Final = "longest_wait_s"  # of the small requests beside a heavy job
 FAILURES: Final = "failures"  # of those requests
 ELECTIONS: Final = "elections"
 MEMORY: Final = "memory_bytes"  # of the largest node
+SNAPSHOTS: Final = "snapshots"  # that the nodes have finished during the turn
 
 IDLE: Final = "idle"
 FAILOVER: Final = "failover"
+VALUE_BYTES: Final = 128
+
+Operation = Literal["put", "get", "stale", "update"]
 
 
 @dataclass(frozen=True, slots=True)
 class Requests:
     """Clients that each keep one small request in flight."""
 
-    operation: Literal["put", "get", "stale", "update"]
+    operation: Operation
     clients: int
     sides: tuple[str, ...]
-    value_bytes: int = 128
+    value_bytes: int = VALUE_BYTES
     at_all_nodes: bool = False  # or else at the leader
-    turn_s: float = 0.2
+    turn_s: float = field(default=0.2, compare=False)
 
     @property
     def name(self) -> str:
@@ -54,6 +60,8 @@ class Requests:
             "stale": "stale get",
             "update": f"compare-and-put of {self.value_bytes // 1000} KB",
         }[self.operation]
+        if self.operation != "update" and self.value_bytes != VALUE_BYTES:
+            request += f" of {self.value_bytes} B"
         clients = "1 client" if self.clients == 1 else f"{self.clients} clients"
         return f"{request}, {clients}{' on all nodes' if self.at_all_nodes else ''}"
 
@@ -78,6 +86,43 @@ CPU_CASES: Final = (
     Requests("update", 192, (GRPC, ETCD), value_bytes=2000, turn_s=0.3),
     Requests("get", 192, (GRPC, ETCD)),
 )
+
+
+def combinations(
+    operations: Iterable[Operation], clients: Iterable[int], sizes: Iterable[int]
+) -> list[Requests]:
+    """Returns a case for each combination, which is the published one if there is one."""
+    published = {case.name: case for case in RATE_CASES}
+    new = (
+        Requests(operation, count, GET.sides if operation == "get" else (HTTP, GRPC, *PEERS), size)
+        for operation, size, count in product(operations, sizes, clients)
+    )
+    return [published.get(case.name, case) for case in new]
+
+
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """Load on a deployed cluster. It has either a fixed rate or writers."""
+
+    name: str
+    figures: tuple[str, ...]  # that are compared with etcd's
+    turn_s: float  # A turn that waits for snapshots may take longer.
+    rate: int = 0  # requests a second, of which one in four is a put
+    writers: int = 0  # that each keep one put in flight
+    reconnects: bool = False
+
+
+DEPLOYED_KEYS: Final = 100_000  # After a smaller bulk load, raftkv takes no snapshot.
+DEPLOYED_VALUE_BYTES: Final = 1000
+LIGHT: Final = Traffic("100 requests a second", (P99, CPU), 3, rate=100)
+MODERATE: Final = Traffic("1,000 requests a second", (P99, CPU), 1.5, rate=1000)
+RECONNECTING: Final = Traffic(
+    "100 a second, each on a new connection", (P99, CPU), 1.5, rate=100, reconnects=True
+)
+SNAPSHOTTING: Final = Traffic("100 a second, during the snapshots after a bulk load", (P99,), 3, rate=100)
+SUSTAINED: Final = Traffic("64 writers, sustained", (RATE, MEMORY), 15, writers=64)
+STEADY_CASES: Final = (LIGHT, MODERATE, RECONNECTING)
+DEPLOYED_CASES: Final = (*STEADY_CASES, SNAPSHOTTING, SUSTAINED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +162,7 @@ def jobs(keys: int) -> list[Job]:
     ]
 
 
-def fastest(results: Results, case: Requests, sides: tuple[str, ...]) -> str:
+def fastest(results: Results, case: Requests | Traffic, sides: tuple[str, ...]) -> str:
     return max(sides, key=lambda side: results.median(case.name, RATE, side) or 0)
 
 
@@ -151,5 +196,6 @@ def all_comparisons(results: Results) -> list[Comparison]:
     return [
         *(each for case in (*RATE_CASES, *CPU_CASES) for each in comparisons(results, case)),
         *(against_etcd(job.name, DURATION) for job in jobs(results.about.keys)),
+        *(against_etcd(case.name, figure) for case in DEPLOYED_CASES for figure in case.figures),
         against_etcd(FAILOVER, DURATION),
     ]

@@ -1,7 +1,7 @@
 """Three nodes of each system, on loopback and with fresh data.
 
 Each has its default settings, except where those would acknowledge a write before it is synced, or would
-limit the data.
+limit the data. A *deployed* cluster also has TLS on all ports, and users. If it is raftkv, it backs up too.
 """
 
 from __future__ import annotations
@@ -9,28 +9,41 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import re
 import secrets
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
 from abc import ABC, abstractmethod
+from base64 import b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from cluster.certificate_authority import make_all
 from cluster.local import PORTS_PER_NODE, find_base_port
 from loadtest.bench import cases, programs
-from loadtest.bench.cases import Requests
+from loadtest.bench.cases import Requests, Traffic
 from loadtest.bench.load import Generator, Report
 from loadtest.bench.processes import Children, Failed, cpu_seconds, listens, memory_bytes, with_children
 
 HOST: Final = "127.0.0.1"
 NODES: Final = range(3)
 TIMEOUT_S: Final = 10.0
+USER: Final = "app"
+PREFIX, PREFIX_END = b"app/", b"app0"  # of the keys that this user may read and write
+
+
+class Snapshots(NamedTuple):
+    """Those of one node, since it has started."""
+
+    finished: int
+    running: int
 
 
 class Cluster(ABC):
@@ -65,6 +78,9 @@ class Cluster(ABC):
     def start(self, parent: Path) -> None:
         """Does not wait for the nodes: `leader` does."""
         self._children = Children(Path(tempfile.mkdtemp(prefix="data-", dir=parent)).absolute())
+        self._start_nodes()
+
+    def _start_nodes(self) -> None:
         for node in NODES:
             (data := self._children.directory / str(node)).mkdir()
             self._children.start(str(node), self._command(node, data), self.environment)
@@ -92,6 +108,10 @@ class Cluster(ABC):
             return None
 
         return self._children.wait_for(find, f"a leader of {self.name}")
+
+    def snapshots(self) -> list[Snapshots]:
+        """Returns those of each node, or nothing if the system does not tell."""
+        return []
 
     def is_taking_snapshot(self) -> bool:
         """False if the system does not tell."""
@@ -126,8 +146,59 @@ class Cluster(ABC):
 class EtcdApi(Cluster):
     """A system that serves etcd's API, and its JSON gateway."""
 
-    def post(self, node: int, path: str, timeout_s: float = TIMEOUT_S, **fields: str) -> Any:
-        return json.loads(request(self.addresses[node], "POST", f"/v3/{path}", json.dumps(fields), timeout_s))
+    def __init__(self, name: str, protocols: Mapping[str, str], *, is_deployed: bool) -> None:
+        super().__init__(name, protocols)
+        self._is_deployed = is_deployed
+        self._scheme = "https" if is_deployed else "http"
+        self._urls = [f"{self._scheme}://{address}" for address in self.addresses]
+        self._tls: ssl.SSLContext | None = None
+        self._token = ""  # root's, once the cluster has users
+
+    def _start_nodes(self) -> None:
+        if self._is_deployed:
+            # The nodes run in this directory, so their flags name the files without it.
+            make_all(self._children.directory, [(f"n{node}", [HOST]) for node in NODES])
+            self._tls = ssl.create_default_context(cafile=self._children.directory / "ca.pem")
+            self._token = ""
+        super()._start_nodes()
+
+    def fill(self, keys: int) -> None:
+        """Turns on the authentication of a deployed cluster, and writes the keys as a user."""
+        password = secrets.token_hex(16)
+        self._add_users(password)
+        self._generator = Generator.for_deployment(
+            endpoints=self._urls,
+            ca_file=str(self._children.directory / "ca.pem"),
+            user=USER,
+            password=password,
+            prefix=PREFIX.decode(),
+            keys=keys,
+            value_bytes=cases.DEPLOYED_VALUE_BYTES,
+        )
+
+    def _add_users(self, password: str) -> None:
+        leader = self.leader()
+        for name in ("root", USER):
+            self.post(leader, "auth/user/add", name=name, password=password)
+            self.post(leader, "auth/role/add", name=name)
+            self.post(leader, "auth/user/grant", user=name, role=name)
+        keys = {"key": b64encode(PREFIX).decode(), "range_end": b64encode(PREFIX_END).decode()}
+        self.post(leader, "auth/role/grant", name=USER, perm={"permType": "READWRITE", **keys})
+        self.post(leader, "auth/enable")
+        self._token = self.post(leader, "auth/authenticate", name="root", password=password)["token"]
+        for node in NODES:  # A client that logs in at a node which lags would go on without a token.
+            self.wait_until_serving(node)
+
+    def send(self, case: Traffic, seconds: float) -> Report:
+        if self._generator is None:
+            raise Failed(f"{self.name} has not been filled")
+        return self._generator.send(case, seconds).checked()
+
+    def post(self, node: int, path: str, timeout_s: float = TIMEOUT_S, **fields: object) -> Any:
+        address, body = self.addresses[node], json.dumps(fields)
+        return json.loads(
+            request(address, "POST", f"/v3/{path}", body, timeout_s, tls=self._tls, authorization=self._token)
+        )
 
     def term(self) -> int:
         return int(self.post(self.leader(), "maintenance/status")["raftTerm"])
@@ -149,8 +220,19 @@ class EtcdApi(Cluster):
 class Raftkv(EtcdApi):
     """Runs the build that `python` imports, or the source in the directory `source`."""
 
-    def __init__(self, name: str, python: str = sys.executable, source: Path | None = None) -> None:
-        super().__init__(name, {name: "grpc"} | ({cases.HTTP: "http"} if name == cases.GRPC else {}))
+    def __init__(
+        self,
+        name: str,
+        python: str = sys.executable,
+        source: Path | None = None,
+        *,
+        is_deployed: bool = False,
+    ) -> None:
+        super().__init__(
+            name,
+            {name: "grpc"} | ({cases.HTTP: "http"} if name == cases.GRPC else {}),
+            is_deployed=is_deployed,
+        )
         self._python = python
         self.environment = {
             "RAFTKV_SECRET": secrets.token_hex(32),
@@ -165,34 +247,63 @@ class Raftkv(EtcdApi):
         )
         return _output(self._python, "-I", "-c", program)
 
+    def snapshots(self) -> list[Snapshots]:
+        def value(metric: str, page: str) -> int:
+            (text,) = re.findall(rf"^raftkv_{metric} (.+)", page, re.MULTILINE)
+            return int(float(text))
+
+        return [
+            Snapshots(value("snapshots_made_total", page), value("snapshot_running", page))
+            for page in self._get_from_all("/metrics")
+        ]
+
     def is_taking_snapshot(self) -> bool:
-        statuses = (json.loads(request(address, "GET", "/v1/status")) for address in self.addresses)
+        statuses = map(json.loads, self._get_from_all("/v1/status"))
         return any(status["snapshot"]["state"] != "idle" for status in statuses)
 
+    def _get_from_all(self, target: str) -> Iterator[str]:
+        authorization = self._token and f"Bearer {self._token}"
+        for address in self.addresses:
+            yield request(address, "GET", target, tls=self._tls, authorization=authorization).decode()
+
     def _command(self, node: int, data: Path) -> Sequence[str]:
+        deployed = []
+        if self._is_deployed:
+            (store := data.with_name("store")).mkdir(exist_ok=True)
+            deployed = [
+                *(f"--tls-cert=n{node}.pem", f"--tls-key=n{node}.key", f"--snapshots={store.as_uri()}"),
+                *(f"--peer-tls-cert=n{node}.pem", f"--peer-tls-key=n{node}.key", "--peer-tls-ca=ca.pem"),
+            ]
         return [
             *(self._python, "-P", "-m", "raftkv", "serve", f"--name=n{node}", f"--data-dir={data}"),
             *(f"--api={self.addresses[node]}", f"--raft={HOST}:{self.ports[node] + 1}"),
-            *(f"--member=n{at}={HOST}:{port + 1},http://{HOST}:{port}" for at, port in enumerate(self.ports)),
+            *(f"--member=n{at}={HOST}:{port + 1},{self._urls[at]}" for at, port in enumerate(self.ports)),
+            *deployed,
         ]
 
 
 class Etcd(EtcdApi):
-    def __init__(self) -> None:
-        super().__init__(cases.ETCD, {cases.ETCD: "grpc"})
+    def __init__(self, *, is_deployed: bool = False) -> None:
+        super().__init__(cases.ETCD, {cases.ETCD: "grpc"}, is_deployed=is_deployed)
         self._program = programs.etcd()
 
     def version(self) -> str:
         return _output(self._program, "--version").split()[2]
 
     def _command(self, node: int, data: Path) -> Sequence[str]:
-        client, peers = f"http://{self.addresses[node]}", [f"http://{HOST}:{port + 1}" for port in self.ports]
+        client, peers = self._urls[node], [f"{self._scheme}://{HOST}:{port + 1}" for port in self.ports]
+        deployed = [
+            *(f"--cert-file=n{node}.pem", f"--key-file=n{node}.key"),
+            *(f"--peer-cert-file=n{node}.pem", f"--peer-key-file=n{node}.key"),
+            *("--peer-trusted-ca-file=ca.pem", "--peer-client-cert-auth"),
+        ]
         return [
             *(self._program, f"--name=n{node}", f"--data-dir={data}", "--log-level=error"),
             *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
             *(f"--listen-peer-urls={peers[node]}", f"--initial-advertise-peer-urls={peers[node]}"),
             "--initial-cluster=" + ",".join(f"n{at}={url}" for at, url in enumerate(peers)),
             f"--quota-backend-bytes={8 << 30}",
+            *(deployed if self._is_deployed else ()),
         ]
 
 
@@ -272,11 +383,19 @@ def request(
     body: str = "",
     timeout_s: float = TIMEOUT_S,
     content_type: str = "application/json",
+    *,
+    tls: ssl.SSLContext | None = None,
+    authorization: str = "",
 ) -> bytes:
     """Sends one request on a new connection. Raises Failed unless the status is 2xx."""
-    connection = http.client.HTTPConnection(address, timeout=timeout_s)
+    connection = (
+        http.client.HTTPSConnection(address, timeout=timeout_s, context=tls)
+        if tls
+        else http.client.HTTPConnection(address, timeout=timeout_s)
+    )
+    headers = {"Content-Type": content_type} | ({"Authorization": authorization} if authorization else {})
     try:
-        connection.request(method, target, body or None, {"Content-Type": content_type})
+        connection.request(method, target, body or None, headers)
         response = connection.getresponse()
         content = response.read()
     except (OSError, http.client.HTTPException) as error:

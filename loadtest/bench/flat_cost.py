@@ -1,7 +1,8 @@
 """Checks that a write's cost does not grow with the data, and that a node stays within its memory limit.
 
 Run it with `scripts/bench.py --flat-cost`, or name some of the `PARTS` after that flag. All of them need
-Linux, 1 GB of memory, 2 GB of disk and about 5 minutes.
+Linux, 1 GB of memory, 2 GB of disk and about 5 minutes. With `--quick`, writes and restarts have a quarter of
+the data.
 """
 
 from __future__ import annotations
@@ -52,11 +53,12 @@ class Row(NamedTuple):
     limit: float
 
 
-def run(directory: Path, parts: Sequence[str]) -> int:
+def run(directory: Path, parts: Sequence[str], *, quick: bool) -> int:
     """Prints the results, and returns 1 if a target was missed."""
+    divisor = 4 if quick else 1
     measurements = {
-        "writes": write_costs(directory),
-        "restart": restart_costs(directory),
+        "writes": write_costs(directory, divisor),
+        "restart": restart_costs(directory, divisor),
         "small-values": memory_peaks(directory, 10),  # memory runs out before the quota does
         "large-values": memory_peaks(directory, VALUE_BYTES),
         "batch-lines": unfinished_lines(directory),
@@ -67,9 +69,9 @@ def run(directory: Path, parts: Sequence[str]) -> int:
     return int(any(row.measured > row.limit for row in rows))
 
 
-def write_costs(directory: Path) -> Iterator[Row]:
+def write_costs(directory: Path, divisor: int) -> Iterator[Row]:
     cpu_us = []
-    for keys in KEY_COUNTS:
+    for keys in (count // divisor for count in KEY_COUNTS):
         amplification, microseconds = write_cost(directory, keys)
         size = f"{keys * VALUE_BYTES // 10**6} MB"
         print(f"{size}: {microseconds:.0f} µs of CPU time per overwrite", flush=True)
@@ -113,12 +115,12 @@ def write_cost(directory: Path, keys: int) -> tuple[float, float]:
         return amplification, (cpu_seconds([pid]) - cpu_s) / writes * 1e6
 
 
-def restart_costs(directory: Path) -> Iterator[Row]:
+def restart_costs(directory: Path, divisor: int) -> Iterator[Row]:
     """Compares a restart just before a snapshot is due with one just after a snapshot."""
     for value_bytes, keys in RESTART_KEYS.items():
         with running(directory, nodes=1) as cluster:
             (name,) = cluster.names
-            written = put_batches(cluster, name, value_bytes, keys)
+            written = put_batches(cluster, name, value_bytes, keys // divisor)
             take_snapshot(cluster, name)
             shortest_s = restart_cpu_seconds(cluster, name)
             latest = snapshot_id(cluster, name)

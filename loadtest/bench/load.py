@@ -6,13 +6,13 @@ import json
 import os
 import select
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from loadtest.bench import programs
-from loadtest.bench.cases import Job, Requests
+from loadtest.bench.cases import Job, Requests, Traffic
 from loadtest.bench.processes import Failed, die_with_parent
 
 TURN_OVERRUN_S_MAX: Final = 60.0  # Its own timeout is shorter, but ZooKeeper's client ignores that.
@@ -27,6 +27,12 @@ class Report:
     seconds: float
     p99_s: float
     longest_s: float
+    latencies_ns: Sequence[int] = ()  # only at a fixed rate
+
+    def checked(self) -> Report:
+        if self.failures:
+            raise Failed(f"{self.failures} requests failed: {self.failure}")
+        return self
 
 
 class Generator:
@@ -51,6 +57,13 @@ class Generator:
         generator._read_line(JOB_S_MAX)
         return generator
 
+    @classmethod
+    def for_deployment(cls, **deployment: object) -> Generator:
+        """Returns once the keys are written. The fields are those in go/load/deployed.go."""
+        generator = cls("-deployed")
+        generator._order(deployment, JOB_S_MAX)
+        return generator
+
     @property
     def is_closed(self) -> bool:
         return self._reports.closed
@@ -65,9 +78,16 @@ class Generator:
             "clients": case.clients,
             "seconds": seconds,
         }
-        with suppress(BrokenPipeError):  # Reading reports that.
-            self._orders.write(json.dumps(order).encode() + b"\n")
-        return Report(**json.loads(self._read_line(seconds + TURN_OVERRUN_S_MAX)))
+        return Report(**json.loads(self._order(order, seconds + TURN_OVERRUN_S_MAX)))
+
+    def send(self, case: Traffic, seconds: float) -> Report:
+        order = {
+            "rate": case.rate,
+            "writers": case.writers,
+            "reconnects": case.reconnects,
+            "seconds": seconds,
+        }
+        return Report(**json.loads(self._order(order, seconds + TURN_OVERRUN_S_MAX)))
 
     def finish(self) -> Report:
         self._orders.close()
@@ -78,6 +98,13 @@ class Generator:
         self._process.wait()
         self._orders.close()
         self._reports.close()
+
+    def _order(self, order: Mapping[str, object], timeout_s: float) -> bytes:
+        if self.is_closed:
+            raise Failed("the load generator has failed in an earlier turn")
+        with suppress(BrokenPipeError):  # Reading reports that.
+            self._orders.write(json.dumps(order).encode() + b"\n")
+        return self._read_line(timeout_s)
 
     def _read_line(self, timeout_s: float) -> bytes:
         has_output = bool(select.select([self._reports], [], [], timeout_s)[0])

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtest.bench import cases, verdicts
-from loadtest.bench.cases import CPU, DURATION, ETCD, GRPC, HTTP, MEMORY, PEERS, RATE, Requests
+from loadtest.bench.cases import CPU, DURATION, ETCD, GRPC, HTTP, MEMORY, PEERS, RATE, Requests, Traffic
 from loadtest.bench.results import Comparison, Results, markdown
 
 PLACE: Final = re.compile(r"(<!-- measured: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -49,31 +49,80 @@ def _headlines(results: Results) -> str:
         rows.append(
             [case.name, *_rates(results, case, (comparison.side, *PEERS)), _ratio(results, comparison)]
         )
+    sustained = _ratio(results, cases.against_etcd(cases.SUSTAINED.name, RATE))
+    rows.append(["put, 64 clients, sustained", *_rates(results, cases.SUSTAINED, (GRPC, *PEERS)), sustained])
     table = markdown(["requests a second", "raftkv", *PEERS, "raftkv against the fastest peer"], rows)
     return (
         f"{table}\n\nEach system has three nodes and syncs every write. {results.about.machine}.\n"
-        "Values have 128 B, raftkv uses its faster API, and each ratio has its 95% interval.\n"
+        "The first four rows are short bursts with values of 128 B. For raftkv, each shows the faster of\n"
+        f"HTTP and gRPC. The last row has TLS, authentication and {_deployed_data(results)},\n"
+        "lasts through snapshots, and compares only with etcd. Each ratio has its 95% interval.\n"
         "The gets of NATS and ZooKeeper may be stale.\n"
-        f"The versions are {_versions(results)}."
+        f"The versions are {_versions(results)}.\n\n{_default_build(results)}"
     )
 
 
-def _requests(results: Results) -> str:
+def _default_build(results: Results) -> str:
+    ratios = (
+        results.ratio(cases.against_compiled(case, RATE, cases.INTERPRETED)) for case in cases.HEADLINES
+    )
+    if not (shares := [ratio.median for ratio in ratios if ratio]):
+        return ""
+    return (
+        "These figures are for the compiled build, in which mypyc has turned the request path into C.\n"
+        f"`scripts/up` runs the interpreted build, which reaches {min(shares):.0%} to {max(shares):.0%}\n"
+        "of its rates in the first three cases.\n"
+        "To get the compiled build, use the image, or "
+        "[build a wheel with `RAFTKV_COMPILE=1`](docs/installing.md#the-compiled-build)."
+    )
+
+
+def _deployed(results: Results) -> str:
+    shown: dict[str, tuple[str, Callable[[float], str]]] = {
+        cases.P99: ("p99 latency", _time),
+        CPU: ("CPU time for a request", _time),
+        RATE: ("puts a second (higher is better)", _count),
+        MEMORY: ("peak memory of the largest node", _mebibytes),
+    }
+    rows = [
+        [case.name, about, *_beside_etcd(results, case.name, figure, show)]
+        for case in cases.DEPLOYED_CASES
+        for figure, (about, show) in shown.items()
+        if figure in case.figures
+    ]
+    table = markdown([f"with {_deployed_data(results)}", "", "raftkv", ETCD, "raftkv against etcd"], rows)
+    turns = [
+        [
+            case.name,
+            _median(results, case.name, cases.SNAPSHOTS, GRPC, _count),
+            *(_median(results, case.name, DURATION, side, "{:.0f} s".format) for side in (GRPC, ETCD)),
+        ]
+        for case in (cases.SNAPSHOTTING, cases.SUSTAINED)
+    ]
+    headings = ["in each round", "raftkv's snapshots", "time measured, raftkv", "time measured, etcd"]
+    return f"{table}\n\n{markdown(headings, turns)}"
+
+
+def _deployed_data(results: Results) -> str:
+    return f"{results.about.deployed_keys:,} values of {cases.DEPLOYED_VALUE_BYTES // 1000} KB"
+
+
+def requests(results: Results, selected: Sequence[Requests] = cases.RATE_CASES) -> str:
     sides = (HTTP, GRPC, *PEERS)
     rows = [
         [case.name, *_rates(results, case, sides), _ratio(results, cases.against_fastest_peer(results, case))]
-        for case in cases.RATE_CASES
+        for case in selected
     ]
     latencies = [
         [case.name, *(_median(results, case.name, cases.P99, side, _time) for side in sides)]
-        for case in cases.RATE_CASES
+        for case in selected
     ]
     rates = markdown(["requests a second", *sides, "raftkv against the fastest peer"], rows)
     return f"{rates}\n\n{markdown(['p99 latency', *sides], latencies)}"
 
 
 def _cpu(results: Results) -> str:
-    rows = [[case.name, *_beside_etcd(results, case.name, CPU)] for case in cases.CPU_CASES]
+    rows = [[case.name, *_beside_etcd(results, case.name, CPU, _time)] for case in cases.CPU_CASES]
     return markdown(["CPU time for a request", "raftkv", ETCD, "raftkv against etcd"], rows)
 
 
@@ -90,7 +139,7 @@ def _jobs(results: Results) -> str:
     rows = [
         [
             job.about,
-            *_beside_etcd(results, job.name, DURATION),
+            *_beside_etcd(results, job.name, DURATION, _time),
             *(_median(results, job.name, cases.WAIT, side, _time) for side in sides),
         ]
         for job in jobs
@@ -122,16 +171,17 @@ def _idle(results: Results) -> str:
 
 
 def _failover(results: Results) -> str:
-    row = ["time without writes", *_beside_etcd(results, cases.FAILOVER, DURATION)]
+    row = ["time without writes", *_beside_etcd(results, cases.FAILOVER, DURATION, _time)]
     return markdown(["after kill -9 of the leader", "raftkv", ETCD, "raftkv against etcd"], [row])
 
 
 PLACES: Final[Mapping[str, Callable[[Results], str]]] = {
     "run": _run,
     "headlines": _headlines,
-    "requests": _requests,
+    "requests": requests,
     "cpu": _cpu,
     "builds": _builds,
+    "deployed": _deployed,
     "jobs": _jobs,
     "idle": _idle,
     "failover": _failover,
@@ -142,15 +192,15 @@ def _versions(results: Results) -> str:
     return ", ".join(f"{system} {version}" for system, version in results.about.versions.items())
 
 
-def _rates(results: Results, case: Requests, sides: Sequence[str]) -> list[str]:
+def _rates(results: Results, case: Requests | Traffic, sides: Sequence[str]) -> list[str]:
     """Shows the highest in bold."""
-    cells = {side: _median(results, case.name, RATE, side, "{:,.0f}".format) for side in sides}
+    cells = {side: _median(results, case.name, RATE, side, _count) for side in sides}
     best = cases.fastest(results, case, tuple(sides))
     return [f"**{cell}**" if cell and side == best else cell for side, cell in cells.items()]
 
 
-def _beside_etcd(results: Results, case: str, figure: str) -> list[str]:
-    medians = (_median(results, case, figure, side, _time) for side in (GRPC, ETCD))
+def _beside_etcd(results: Results, case: str, figure: str, show: Callable[[float], str]) -> list[str]:
+    medians = (_median(results, case, figure, side, show) for side in (GRPC, ETCD))
     return [*medians, _ratio(results, cases.against_etcd(case, figure))]
 
 
@@ -171,6 +221,10 @@ def _time(seconds: float) -> str:
     if seconds < 0.001:
         return f"{seconds * 1e6:.0f} µs"
     return f"{seconds * 1e3:.{int(seconds < 0.01)}f} ms" if seconds < 1 else f"{seconds:.2f} s"
+
+
+def _count(number: float) -> str:
+    return f"{number:,.0f}"
 
 
 def _mebibytes(size: float) -> str:

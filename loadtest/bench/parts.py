@@ -1,4 +1,4 @@
-"""Takes the turns of a run's four parts: idle nodes, failover, small requests and heavy jobs.
+"""Takes the turns of a run's parts: idle nodes, failover, small requests, deployed clusters and heavy jobs.
 
 A turn that fails is recorded with its error, and the others go on.
 """
@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from loadtest.bench import cases, verdicts
-from loadtest.bench.cases import Job, Requests
-from loadtest.bench.clusters import Cluster, EtcdApi, Raftkv, running
-from loadtest.bench.load import JOB_S_MAX, Generator
-from loadtest.bench.processes import POLL_SECONDS, Failed
+from loadtest.bench.cases import Job, Requests, Traffic
+from loadtest.bench.clusters import Cluster, EtcdApi, Raftkv, Snapshots, running
+from loadtest.bench.load import JOB_S_MAX, Generator, Report
+from loadtest.bench.processes import POLL_SECONDS, Failed, peak_memory_bytes
 from loadtest.bench.results import Results, Turn, append
 
 # A node is busy if it takes more than this share of a core. Heartbeats take much less.
@@ -37,6 +37,8 @@ AFTERMATH_S_PER_KEY: Final = 1e-6  # Small requests go on after a job, since it 
 ROUNDS_PER_CLUSTER: Final = 6
 ROUNDS_ENOUGH: Final = 3 * ROUNDS_PER_CLUSTER  # A case may end after these, if its intervals are narrow.
 RESERVE_SHARE: Final = 0.2  # The end of the requests' time is only for cases whose control is off.
+SLICE_S: Final = 1.0  # A turn that waits for snapshots asks for them after each slice of its load.
+SNAPSHOTS_S_PER_KEY_MAX: Final = 1e-3  # several times what they should take
 PROBE: Final = Job("probe", "send 200 small requests a second")
 
 Figures = dict[str, float]
@@ -203,17 +205,98 @@ def _load(case: Requests, side: str, cluster: Cluster, clusters: Sequence[Cluste
     addresses = cluster.prepare(case, side)
     settle(clusters, snapshots_of=[cluster])
     before = cluster.cpu_seconds()
-    report = cluster.run(case, side, addresses, case.turn_s)
-    if report.failures:
-        raise Failed(f"{report.failures} requests failed: {report.failure}")
+    report = cluster.run(case, side, addresses, case.turn_s).checked()
     if case in cases.CPU_CASES:
         settle([cluster], snapshots_of=[])
+    figures |= _figures_of(report, cluster, before)
+
+
+def _figures_of(report: Report, cluster: Cluster, before: Sequence[float]) -> Figures:
+    """`before` has the nodes' CPU times at the start of the turn."""
     cpu_s = max(end - start for start, end in zip(before, cluster.cpu_seconds(), strict=True))
-    figures |= {
+    return {
         cases.RATE: report.requests / report.seconds,
         cases.P99: report.p99_s,
         cases.CPU: cpu_s / report.requests,
     }
+
+
+def deployed(run: Run, clusters: Sequence[EtcdApi], deadline: float) -> None:
+    """Each round has new clusters, since the snapshots after a bulk load come only once."""
+    keys = run.results.about.deployed_keys
+    for number in run.rounds("deployed", deadline):
+        with running(clusters, run.directory):
+            for cluster in _shuffled(clusters):
+                run.take_turn(
+                    cases.SNAPSHOTTING.name, cluster.name, number, partial(after_bulk_load, cluster, keys)
+                )
+                with suppress(Failed):  # Its next turn reports that.
+                    settle([cluster])
+            for case in cases.STEADY_CASES:
+                for cluster in _shuffled(clusters):
+                    run.take_turn(case.name, cluster.name, number, partial(_steady, case, cluster, clusters))
+            for cluster in _shuffled(clusters):
+                run.take_turn(cases.SUSTAINED.name, cluster.name, number, partial(sustain, cluster, keys))
+                cluster.stop()  # The work that it has left would slow the next one down.
+
+
+def after_bulk_load(cluster: EtcdApi, keys: int, figures: Figures) -> None:
+    """Lasts until each node has taken a snapshot of its own accord. Only the slices in which one was being
+    written count, or the wait for them would dilute the p99. etcd has no such work to wait for."""
+    case = cases.SNAPSHOTTING
+    cluster.fill(keys)
+    if not (first := cluster.snapshots()):
+        figures |= {cases.P99: cluster.send(case, case.turn_s).p99_s, cases.DURATION: case.turn_s}
+        return
+    latencies_ns: list[int] = []
+    before = first
+    for report, after in _slices_until_snapshots(
+        cluster, case, [Snapshots(0, 0)] * len(first), keys, SLICE_S
+    ):
+        if after != before or any(node.running for node in after):
+            latencies_ns += report.latencies_ns
+        before = after
+    if not latencies_ns:
+        raise Failed("no snapshot was written after the bulk load")
+    figures[cases.P99] = sorted(latencies_ns)[(len(latencies_ns) - 1) * 99 // 100] / 1e9
+    figures[cases.SNAPSHOTS] = _finished(before) - _finished(first)
+    figures[cases.DURATION] = len(latencies_ns) / case.rate
+
+
+def _steady(case: Traffic, cluster: EtcdApi, clusters: Sequence[Cluster], figures: Figures) -> None:
+    settle(clusters)
+    before = cluster.cpu_seconds()
+    figures |= _figures_of(cluster.send(case, case.turn_s), cluster, before)
+
+
+def sustain(cluster: EtcdApi, keys: int, figures: Figures) -> None:
+    """Lasts until each node has taken another snapshot, so that the rate pays for a whole cycle of them."""
+    case, first = cases.SUSTAINED, cluster.snapshots()
+    slices = list(
+        _slices_until_snapshots(cluster, case, first, keys, case.turn_s * keys / cases.DEPLOYED_KEYS)
+    )
+    figures[cases.DURATION] = seconds = sum(report.seconds for report, _ in slices)
+    figures[cases.RATE] = sum(report.requests for report, _ in slices) / seconds
+    figures[cases.MEMORY] = max(map(peak_memory_bytes, cluster.pids))
+    figures[cases.SNAPSHOTS] = _finished(cluster.snapshots()) - _finished(first)
+
+
+def _slices_until_snapshots(
+    cluster: EtcdApi, case: Traffic, since: Sequence[Snapshots], keys: int, first_s: float
+) -> Iterator[tuple[Report, list[Snapshots]]]:
+    """Sends load until each node has finished more snapshots than in `since`. Asking the nodes takes their
+    time, so that happens between the slices."""
+    limit_s = keys * SNAPSHOTS_S_PER_KEY_MAX
+    for seconds in (first_s, *[SLICE_S] * round(limit_s / SLICE_S)):
+        report, nodes = cluster.send(case, seconds), cluster.snapshots()
+        yield report, nodes
+        if all(now.finished > then.finished for then, now in zip(since, nodes, strict=True)):
+            return
+    raise Failed(f"a node has finished no snapshot in {limit_s:.0f} s")
+
+
+def _finished(nodes: Sequence[Snapshots]) -> int:
+    return sum(node.finished for node in nodes)
 
 
 def settle(

@@ -128,6 +128,14 @@ def memory_bytes(pids: Iterable[int]) -> list[int]:
     return [count * os.sysconf("SC_PAGE_SIZE") for count in pages]
 
 
+def peak_memory_bytes(pid: int) -> int:
+    """Returns the most resident memory that the process has ever had."""
+    _, found, rest = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")
+    if not found:
+        raise Failed(f"process {pid} has exited")
+    return int(rest.split()[0]) << 10
+
+
 def listens(port: int) -> bool:
     with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
         return True

@@ -23,6 +23,7 @@ class About(msgspec.Struct, frozen=True, tag="about"):
     machine: str
     versions: dict[str, str]  # by system
     keys: int  # in the heavy jobs
+    deployed_keys: int = 0
 
 
 class Turn(msgspec.Struct, frozen=True, tag="turn", omit_defaults=True):

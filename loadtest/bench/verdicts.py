@@ -77,13 +77,25 @@ def agree(one: Estimate, other: Estimate) -> bool:
 
 def targets(results: Results) -> Iterator[tuple[str, bool]]:
     """Yields a description of each target that the run has measured, and whether its median meets it."""
-    for case, least in ((cases.PUT_ALONE, 1.1), (cases.PUT, 1.1), (cases.STALE_GET, 1)):
-        if ratio := results.ratio(comparison := cases.against_fastest_peer(results, case)):
+    for comparison, least in (
+        (cases.against_fastest_peer(results, cases.PUT_ALONE), 1.1),
+        (cases.against_fastest_peer(results, cases.PUT), 1.1),
+        (cases.against_fastest_peer(results, cases.STALE_GET), 1),
+        (cases.against_etcd(cases.SUSTAINED.name, RATE), 2),
+    ):
+        if ratio := results.ratio(comparison):
             yield f"{comparison} is {ratio}, at least {least}", ratio.median >= least
     jobs = cases.jobs(results.about.keys)
     for comparison, most in (
         *((cases.against_etcd(case.name, CPU), 0.5) for case in cases.CPU_CASES),
         *((cases.against_etcd(job.name, DURATION), 1) for job in jobs),
+        *(
+            (cases.against_etcd(case.name, figure), 1)
+            for case in (cases.LIGHT, cases.MODERATE)
+            for figure in case.figures
+        ),
+        (cases.against_etcd(cases.SNAPSHOTTING.name, cases.P99), 1.5),
+        (cases.against_etcd(cases.SUSTAINED.name, cases.MEMORY), 1),
     ):
         if ratio := results.ratio(comparison):
             yield f"{comparison} is {ratio}, at most {most}", ratio.median <= most

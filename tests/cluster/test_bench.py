@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from loadtest.bench import cases, parts
-from loadtest.bench.clusters import TIMEOUT_S, Raftkv
+from loadtest.bench.clusters import TIMEOUT_S, Raftkv, running
 from loadtest.bench.results import About, Results
 
 pytestmark = pytest.mark.needs("linux")
@@ -47,3 +47,14 @@ def test_every_heavy_job_gets_the_right_response(run: parts.Run) -> None:
     assert all(
         run.results.median(job.name, cases.DURATION, cases.GRPC) for job in cases.jobs(cases.KEYS_STEP)
     )
+
+
+@pytest.mark.soak
+@pytest.mark.needs("go")
+def test_a_deployed_cluster_serves_every_kind_of_traffic(tmp_path: Path) -> None:
+    cluster = Raftkv(cases.GRPC, is_deployed=True)
+    with running([cluster], tmp_path):
+        cluster.fill(cases.KEYS_STEP)
+        for case in cases.DEPLOYED_CASES:
+            assert len(cluster.send(case, 0.25).latencies_ns) == case.rate // 4
+        assert len(cluster.snapshots()) == len(cluster.addresses)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,12 +12,16 @@ from msgspec.structs import replace
 
 from loadtest.bench import cases, pages, parts, results, verdicts
 from loadtest.bench.cases import CONTROL, CPU, DURATION, ETCD, GRPC, HTTP, NATS, PUT, RATE, ZOOKEEPER
+from loadtest.bench.clusters import Snapshots
 from loadtest.bench.estimates import SAMPLES_MIN, Estimate, estimate
+from loadtest.bench.load import Report
 from loadtest.bench.processes import Failed
 from loadtest.bench.results import About, Comparison, Results, Turn
 
 ROOT = Path(__file__).parents[3]
-ABOUT = About("2026-01-02", "abc123", "Two cores", {"raftkv": "9.9", ETCD: "8.8"}, cases.KEYS)
+ABOUT = About(
+    "2026-01-02", "abc123", "Two cores", {"raftkv": "9.9", ETCD: "8.8"}, cases.KEYS, cases.DEPLOYED_KEYS
+)
 SPEEDS = {HTTP: 5, GRPC: 4, CONTROL: 4, cases.INTERPRETED: 3, ETCD: 1, NATS: 2, ZOOKEEPER: 2.5}
 
 
@@ -24,6 +29,7 @@ def complete_turns() -> Iterator[Turn]:
     """In round n, the whole machine is n + 1 times as fast."""
     sides = {case.name: case.sides for case in (*cases.RATE_CASES, *cases.CPU_CASES)}
     sides |= {job.name: (GRPC, ETCD) for job in cases.jobs(ABOUT.keys)}
+    sides |= {case.name: (GRPC, ETCD) for case in cases.DEPLOYED_CASES}
     sides |= {cases.FAILOVER: (GRPC, ETCD), cases.IDLE: (GRPC, *cases.PEERS)}
     for case, its_sides in sides.items():
         for side in its_sides:
@@ -104,6 +110,7 @@ def test_a_case_goes_on_until_it_is_settled(side: str, factors: tuple[float, ...
         (PUT.name, NATS),
         (cases.CPU_CASES[0].name, ETCD),
         ("hash", ETCD),
+        *((case.name, ETCD) for case in cases.DEPLOYED_CASES),
         (cases.FAILOVER, GRPC),
         (cases.IDLE, GRPC),
     ],
@@ -132,6 +139,9 @@ def test_runs_agree_where_their_intervals_overlap(factors: tuple[float, ...], di
         (cases.STALE_GET.name, ZOOKEEPER, 1.9, 2.1),
         (cases.CPU_CASES[0].name, GRPC, 1.9, 2.1),
         ("hash", GRPC, 3.9, 4.1),
+        (cases.SNAPSHOTTING.name, GRPC, 5.9, 6.1),
+        (cases.SUSTAINED.name, ETCD, 1.9, 2.1),
+        (cases.SUSTAINED.name, GRPC, 0.9, 1.1),
         (cases.IDLE, GRPC, 13, 14),
     ],
 )
@@ -154,6 +164,53 @@ def test_the_headlines_show_whichever_system_wins() -> None:
 )
 def test_a_wide_ratio_is_shown_only_if_it_tells_who_is_ahead(factors: tuple[float, ...], cell: str) -> None:
     assert f"| {cell} |" in pages.texts(run_with(cases.FAILOVER, GRPC, scaled(*factors)))["failover"]
+
+
+def test_the_headlines_have_the_sustained_rate_and_the_default_build() -> None:
+    text = pages.texts(run_with(PUT.name, cases.INTERPRETED, scaled(0.8)))["headlines"]
+    assert "| put, 64 clients, sustained | **14,000** | 3,500 |  |  | 4.00 (4.00 to 4.00) |" in text
+    assert "reaches 60% to 75%" in text
+
+
+class ScriptedCluster:
+    """Each node's script has a character for its state before the load, and after each slice: "r" while its
+    first snapshot runs, or else the number that it has finished. The requests of slice n take 10 - n ms."""
+
+    def __init__(self, *scripts: str) -> None:
+        self.scripts, self.slices, self.pids = scripts, 0, [os.getpid()]
+
+    def fill(self, keys: int) -> None:
+        pass
+
+    def send(self, case: cases.Traffic, seconds: float) -> Report:
+        self.slices += 1
+        return Report(100, 0, "", seconds, 0, 0, [(10 - self.slices) * 10**6] * 100)
+
+    def snapshots(self) -> list[Snapshots]:
+        states = (script[: self.slices + 1][-1] for script in self.scripts)
+        return [Snapshots(0, 1) if state == "r" else Snapshots(int(state), 0) for state in states]
+
+
+def test_only_the_seconds_with_a_snapshot_count_after_a_bulk_load() -> None:
+    parts.after_bulk_load(ScriptedCluster("000rr1", "00000001", "1"), cases.DEPLOYED_KEYS, figures := {})
+    assert figures == {cases.P99: 0.007, cases.SNAPSHOTS: 2, DURATION: 4}
+
+
+@pytest.mark.needs("linux")
+def test_sustained_load_lasts_until_each_node_has_another_snapshot() -> None:
+    parts.sustain(ScriptedCluster("123", "1112"), cases.DEPLOYED_KEYS, figures := {})
+    assert figures[cases.SNAPSHOTS] == 3
+    assert figures[RATE] == 300 / (cases.SUSTAINED.turn_s + 2 * parts.SLICE_S)
+
+
+@pytest.mark.parametrize("turn", [parts.after_bulk_load, parts.sustain])
+@pytest.mark.parametrize("scripts", [("01", "0r"), ("1", "1")])
+def test_a_turn_without_its_snapshots_has_no_figures(
+    turn: Callable[..., None], scripts: tuple[str, ...]
+) -> None:
+    with pytest.raises(Failed, match="no snapshot"):
+        turn(ScriptedCluster(*scripts), cases.DEPLOYED_KEYS, figures := {})
+    assert figures == {}
 
 
 def test_publishing_rewrites_every_place_or_none(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 //
 // It reads one order from each line of its input, carries it out, and prints a report as one line of JSON.
 // Connections stay open between orders, so that a turn of a fraction of a second measures only requests.
-// With -job, it runs one heavy job instead: see jobs.go.
+// With -job, it runs one heavy job instead: see jobs.go. With -deployed, it takes the orders of deployed.go.
 package main
 
 import (
@@ -49,11 +49,16 @@ type tally struct {
 	latencies []time.Duration
 	failures  int
 	failure   string // the latest
+
+	listsLatencies bool // in its report, so that several reports can be merged
 }
 
 func (t *tally) send(ctx context.Context, r request) {
 	began := time.Now()
-	err := r(ctx)
+	t.add(began, r(ctx))
+}
+
+func (t *tally) add(began time.Time, err error) {
 	took := time.Since(began)
 	t.Lock()
 	defer t.Unlock()
@@ -67,10 +72,14 @@ func (t *tally) send(ctx context.Context, r request) {
 func (t *tally) report(took time.Duration) {
 	slices.Sort(t.latencies)
 	last := len(t.latencies) - 1
-	json.NewEncoder(os.Stdout).Encode(map[string]any{
+	report := map[string]any{
 		"requests": len(t.latencies), "failures": t.failures, "failure": t.failure, "seconds": took.Seconds(),
 		"p99_s": t.latencies[last*99/100].Seconds(), "longest_s": t.latencies[last].Seconds(),
-	})
+	}
+	if t.listsLatencies {
+		report["latencies_ns"] = t.latencies
+	}
+	json.NewEncoder(os.Stdout).Encode(report)
 }
 
 func check(err error) {
@@ -97,12 +106,13 @@ func parallel(count, workers int, work func(int)) {
 	group.Wait()
 }
 
-func storedKey(number int) string { return fmt.Sprintf("key-%04d", number%storedKeys) }
+// Each size of value has its own keys, so that loads with different sizes can take turns.
+func storedKey(number, size int) string { return fmt.Sprintf("%d-%04d", size, number%storedKeys) }
 
 type generator struct {
 	stores   map[string][]store   // by protocol and endpoint
 	requests map[string][]request // by load, one for each client
-	stored   int                  // the size of the stored keys' values
+	stored   map[int]bool         // the sizes of value whose keys are written
 }
 
 func (g *generator) connect(protocol, endpoint string) []store {
@@ -120,12 +130,12 @@ func (g *generator) prepare(l load) []request {
 	}
 	value := make([]byte, l.ValueBytes)
 	rand.Read(value)
-	if l.Operation != "update" && g.stored != len(value) {
+	if l.Operation != "update" && !g.stored[len(value)] {
 		stores := g.connect(l.Protocol, l.Endpoints[0])
 		parallel(storedKeys, 64, func(number int) {
-			check(stores[number%connections].put(context.Background(), storedKey(number), value))
+			check(stores[number%connections].put(context.Background(), storedKey(number, len(value)), value))
 		})
-		g.stored = len(value)
+		g.stored[len(value)] = true
 	}
 	for client := range l.Clients {
 		stores := g.connect(l.Protocol, l.Endpoints[client%len(l.Endpoints)])
@@ -141,16 +151,12 @@ func requestOf(l load, client int, s store, value []byte) request {
 	case "put":
 		return func(ctx context.Context) error {
 			number++
-			return s.put(ctx, storedKey(number), value)
+			return s.put(ctx, storedKey(number, len(value)), value)
 		}
 	case "get", "stale":
 		return func(ctx context.Context) error {
 			number++
-			found, err := s.get(ctx, storedKey(number), l.Operation == "stale")
-			if err == nil && len(found) != len(value) {
-				return fmt.Errorf("%s has %d bytes instead of %d", storedKey(number), len(found), len(value))
-			}
-			return err
+			return getExpecting(ctx, s, storedKey(number, len(value)), l.Operation == "stale", len(value))
 		}
 	case "update":
 		return s.(etcdStore).updater(fmt.Sprintf("own-%04d", client), value)
@@ -174,12 +180,17 @@ func run(requests []request, duration time.Duration) {
 }
 
 func main() {
+	isDeployed := flag.Bool("deployed", false, "load a cluster that has TLS and users")
 	flag.Parse()
+	if *isDeployed {
+		runDeployed(json.NewDecoder(os.Stdin))
+		return
+	}
 	if *jobName != "" {
 		runJob()
 		return
 	}
-	g := generator{stores: map[string][]store{}, requests: map[string][]request{}}
+	g := generator{stores: map[string][]store{}, requests: map[string][]request{}, stored: map[int]bool{}}
 	for orders := json.NewDecoder(os.Stdin); ; {
 		var next order
 		err := orders.Decode(&next)

@@ -25,6 +25,14 @@ type store interface {
 	get(ctx context.Context, key string, stale bool) ([]byte, error)
 }
 
+func getExpecting(ctx context.Context, s store, key string, stale bool, size int) error {
+	found, err := s.get(ctx, key, stale)
+	if err == nil && len(found) != size {
+		return fmt.Errorf("%s has %d bytes instead of %d", key, len(found), size)
+	}
+	return err
+}
+
 func dial(protocol, endpoint string) store {
 	switch protocol {
 	case "http":
@@ -60,7 +68,10 @@ func (s httpStore) get(ctx context.Context, key string, stale bool) ([]byte, err
 
 func (s httpStore) send(ctx context.Context, method, target string, body []byte) ([]byte, error) {
 	url := "http://" + s.endpoint + "/v1/kv/" + target
-	response, err := s.client.Do(must(http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))))
+	return contentOf(s.client.Do(must(http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body)))))
+}
+
+func contentOf(response *http.Response, err error) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
