@@ -112,6 +112,12 @@ def extracting(commit: str, paths: tuple[str, ...], target: Path) -> Iterator[Pa
             tree.rename(target)
 
 
+def files_of(release: Release) -> dict[str, bool]:
+    """Returns each path, and whether it is executable."""
+    lines = _git("ls-tree", "-r", release.commit).decode().splitlines()
+    return {line.partition("\t")[2]: line.startswith("100755") for line in lines}
+
+
 def source_of(release: Release, path: str) -> str:
     return _git("show", f"{release.commit}:{path}").decode()
 
