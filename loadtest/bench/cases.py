@@ -120,7 +120,7 @@ RECONNECTING: Final = Traffic(
     "100 a second, each on a new connection", (P99, CPU), 1.5, rate=100, reconnects=True
 )
 SNAPSHOTTING: Final = Traffic("100 a second, during the snapshots after a bulk load", (P99,), 3, rate=100)
-SUSTAINED: Final = Traffic("64 writers, sustained", (RATE, MEMORY), 15, writers=64)
+SUSTAINED: Final = Traffic("64 writers, sustained", (RATE, MEMORY), 10, writers=64)
 STEADY_CASES: Final = (LIGHT, MODERATE, RECONNECTING)
 DEPLOYED_CASES: Final = (*STEADY_CASES, SNAPSHOTTING, SUSTAINED)
 

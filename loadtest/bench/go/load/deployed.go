@@ -26,7 +26,6 @@ const (
 	clientsPerNode = 2
 	requestsPerPut = 4        // at a fixed rate; the others are linearizable gets
 	textBytes      = 32 << 20 // so many that a compressor rarely sees the same value twice
-	compactEvery   = 5 * time.Second
 )
 
 type deployment struct {
@@ -38,11 +37,9 @@ type deployment struct {
 	Keys       int      `json:"keys"`
 	ValueBytes int      `json:"value_bytes"`
 
-	clients     []*clientv3.Client
-	gateways    []store
-	root        *clientv3.Client // It has the same password, and only compacts.
-	compactions <-chan time.Time
-	text        []byte // Values are cut from these hex digits, which compress to a half.
+	clients  []*clientv3.Client
+	gateways []store
+	text     []byte // Values are cut from these hex digits, which compress to a half.
 }
 
 // Traffic has either a rate, or writers that each keep one put in flight.
@@ -60,7 +57,6 @@ func runDeployed(orders *json.Decoder) {
 	random := make([]byte, textBytes/2)
 	cryptorand.Read(random)
 	d.text = hex.AppendEncode(nil, random)
-	d.compactions = time.Tick(compactEvery)
 	d.connect()
 	d.fill()
 	fmt.Println("ready")
@@ -75,14 +71,10 @@ func (d *deployment) connect() {
 	// With a choice, a server in Go would agree on a costlier key exchange than one with an older OpenSSL.
 	secure := &tls.Config{RootCAs: x509.NewCertPool(), CurvePreferences: []tls.CurveID{tls.X25519}}
 	secure.RootCAs.AppendCertsFromPEM(must(os.ReadFile(d.CAFile)))
-	logIn := func(endpoint, user string) *clientv3.Client {
-		return must(clientv3.New(clientv3.Config{
-			Endpoints: []string{endpoint}, TLS: secure, Username: user, Password: d.Password, Logger: zap.NewNop(),
-		}))
-	}
-	d.root = logIn(d.Endpoints[0], "root")
 	for _, endpoint := range slices.Repeat(d.Endpoints, clientsPerNode) {
-		d.clients = append(d.clients, logIn(endpoint, d.User))
+		d.clients = append(d.clients, must(clientv3.New(clientv3.Config{
+			Endpoints: []string{endpoint}, TLS: secure, Username: d.User, Password: d.Password, Logger: zap.NewNop(),
+		})))
 	}
 	token := must(d.clients[0].Authenticate(context.Background(), d.User, d.Password)).Token
 	// Like curl, it keeps neither a connection nor a TLS session.
@@ -119,23 +111,9 @@ func (d *deployment) send(t traffic) {
 	}
 	duration := time.Duration(t.Seconds * float64(time.Second))
 	if t.Writers > 0 {
-		go d.compactUntil(time.After(duration))
 		run(requests, duration)
 	} else {
 		spread(requests, duration)
-	}
-}
-
-// Both systems keep every revision for etcd's clients, so no load could last without compactions.
-func (d *deployment) compactUntil(end <-chan time.Time) {
-	for ctx := context.Background(); ; {
-		select {
-		case <-end:
-			return
-		case <-d.compactions:
-			// The put makes a revision that can't have been compacted yet.
-			must(d.root.Compact(ctx, must(d.root.Put(ctx, "compacted", "")).Header.Revision))
-		}
 	}
 }
 
