@@ -16,7 +16,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.etcd import messages_pb2 as etcd
 from tests.campaigns.network import Network
-from tests.documentation.walk import PATH, START_CLUSTER, Walk
+from tests.documentation.walk import PATH, Walk
 from tests.etcd.peers import Caller, real_etcd
 
 PAGE = Path(__file__).parents[2] / "docs" / "moving-from-etcd.md"
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.needs("etcd")
 def test_the_documented_migration_from_etcd_works(tmp_path: Path) -> None:
     """Runs in a network namespace, where etcd's port is free."""
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": PATH}) as walk:
-        assert walk.run_page(START_CLUSTER + PAGE.read_text()) >= 8
+        assert walk.run_page(PAGE.read_text()) >= 8
 
 
 class Proxy:
