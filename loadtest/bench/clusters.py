@@ -273,10 +273,10 @@ class Raftkv(EtcdApi):
             deployed = [
                 *(f"--tls-cert=n{node}.pem", f"--tls-key=n{node}.key", f"--snapshots={store.as_uri()}"),
                 *(f"--peer-tls-cert=n{node}.pem", f"--peer-tls-key=n{node}.key", "--peer-tls-ca=ca.pem"),
-                # This is the default without etcd's clients. With them, the history grows as fast as the
-                # journal, and no snapshot is due for minutes. Compacting both systems every few seconds
-                # instead would be unfair: it costs etcd almost a third of its rate.
-                "--history-bytes-max=64MiB",
+                # For etcd's clients, the history would grow as fast as the journal, and no snapshot would be
+                # due for minutes. Compacting both systems every few seconds instead would be unfair: it costs
+                # etcd almost a third of its rate. The usual default, 64MiB, would count as not set.
+                "--history-bytes-max=64MB",
             ]
         return [
             *(self._python, "-P", "-m", "raftkv", "serve", f"--name=n{node}", f"--data-dir={data}"),
