@@ -1,14 +1,19 @@
-"""Runs the documentation's examples verbatim, except for the ports. Each page gets its own cluster."""
+"""Runs the documentation's examples verbatim, except for the ports.
+
+Each page starts in its own copy of the folder in which a reader has followed README.
+"""
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
-from cluster.local import find_base_port
+from cluster.local.processes import supervisors_in
+from tests.cluster.test_readme import walk_in_checkout
 from tests.documentation.examples import examples
-from tests.documentation.walk import NODES, PATH, START_CLUSTER, UP, Walk
+from tests.documentation.walk import FIRST_STEPS, PATH, START_CLUSTER, Walk
 
 DOCS = Path(__file__).parents[2] / "docs"
 # Other tests cover these pages. The tutorial, Ceph and k6 need a checkout (test_readme.py). Patroni needs
@@ -41,9 +46,25 @@ def test_pages_with_examples_exist() -> None:
     assert {"coordination.md", "http.md", "client.md"} <= {page.name for page in PAGES}
 
 
+@pytest.fixture(scope="module")
+def after_readme(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
+    """Returns the data that README's first steps leave, and the base port that its members have recorded."""
+    directory = tmp_path_factory.mktemp("readme")
+    with walk_in_checkout(directory) as walk:
+        walk.run_page(FIRST_STEPS)
+    return directory / "raftkv-data", walk.base_port
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_example_prints_its_documented_output(page: Path, tmp_path: Path) -> None:
+def test_every_example_prints_its_documented_output(
+    page: Path, after_readme: tuple[Path, int], tmp_path: Path
+) -> None:
     text = page.read_text()
-    starts = any(UP.match(example.text) for example in examples(text))
-    with Walk(tmp_path, environment={"PATH": PATH}, base_port=find_base_port(NODES)) as walk:
-        assert walk.run_page(text if starts else START_CLUSTER + text) > 0
+    data, base_port = after_readme
+    shutil.copytree(data, tmp_path / data.name, ignore=shutil.ignore_patterns("reserve"))
+    with Walk(tmp_path, environment={"PATH": PATH}, base_port=base_port) as walk:
+        if next(examples(text)).text != "raftkv down":  # Starting it only for that would be wasted time.
+            walk.run_page(START_CLUSTER)
+        assert walk.run_page(text) > 0
+        running = {folder.name for folder in tmp_path.iterdir() if supervisors_in(folder)}
+        assert running <= {data.name}, "the page must stop its own clusters, or the next one lacks the ports"

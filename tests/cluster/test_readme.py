@@ -80,7 +80,7 @@ def test_without_ceph_the_packages_are_named(tmp_path: Path) -> None:
 @pytest.mark.needs("k6", "linux")
 def test_k6_loads_a_cluster_of_ones_own_with_tls_and_a_token(tmp_path: Path) -> None:
     secured = page(
-        "scripts/up --tls --auth",
+        "scripts/up --detach --tls --auth",
         "export URLS=https://127.0.0.1:8400 SSL_CERT_FILE=raftkv-data/tls/ca.pem",
         "raftkv token create k6 --read loadtest/ --write loadtest/ --out token"
         " --endpoints $URLS --ca-file $SSL_CERT_FILE --token-file raftkv-data/admin-token",
@@ -110,6 +110,8 @@ def test_incorrect_page_is_detected(tmp_path: Path) -> None:
             walk.run_page(page("(exit 7)"))
         with pytest.raises(Failed, match="did not become ready"):
             walk.run_page(page("scripts/up"))
+        with pytest.raises(Failed, match="never returns"):
+            walk.run_page(page("raftkv up --tls", "raftkv status"))
 
 
 def test_skipped_commands_are_reported_with_a_reason(tmp_path: Path) -> None:

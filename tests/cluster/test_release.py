@@ -35,7 +35,7 @@ CLIENT_PACKAGES_MAX = 12
 START_SECONDS_MAX = 300.0  # an emulated processor is slow, and the machine may be busy
 FIRST_STEPS = """\
 ```sh
-raftkv up
+raftkv up --detach
 raftkv kv put hello world
 raftkv kv get hello
 ```
@@ -130,7 +130,7 @@ def test_client_only_install_has_few_dependencies_and_works_as_documented(
     path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with Walk(tmp_path, environment=path, base_port=find_base_port(NODES)) as walk:
         page = (ROOT / "docs" / "client.md").read_text()
-        assert walk.run_page("```sh\nraftkv up\n```\n" + page) > 5
+        assert walk.run_page("```sh\nraftkv up --detach\n```\n" + page) > 5
 
 
 # --- the image -------------------------------------------------------------------------------------------

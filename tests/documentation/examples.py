@@ -76,6 +76,7 @@ class Example:
     printed: str | None
     program: bool = False
     block: int | None = None
+    ends_block: bool = True
 
 
 def blocks(markdown: str) -> Iterator[Block]:
@@ -101,7 +102,7 @@ def examples(markdown: str) -> Iterator[Example]:
             yield Example(block.line, f"printf %s {shlex.quote(block.text)} > {block.file}", None)
         elif block.language == "sh":
             *others, last = _commands(block)
-            yield from others
+            yield from (replace(other, ends_block=False) for other in others)
             if following is not None and following.language == "output":
                 last = replace(last, printed=following.text.rstrip("\n"))
             yield last

@@ -1,10 +1,12 @@
 """Runs the examples of a documentation page from top to bottom, and compares their output with the page.
 
-`up` commands stay in the foreground, so they run in the background until the next `up`, as if in a second
-terminal. Their output is not compared. If the page's ports are in use on this machine, free ones are
-substituted in both commands and expected output. A command that cannot run here is skipped, and the reason is
-reported. After a command kills a node, the walk continues once `up` has restarted it. Before a command
-deletes the nodes' data, the walk stops `up`, as the reader is told to.
+Each command must return before the next one runs, as when a reader pastes the block. So an `up` without
+--detach may only end its block: it keeps that terminal, and the reader goes on in a second one. The walk
+stops no cluster before the page ends, so a page that needs the ports again must run `raftkv down` itself.
+
+If the page's ports are in use on this machine, free ones are substituted in both commands and expected
+output. A command that cannot run here is skipped, and the reason is reported. After a command kills a node,
+the walk continues once `up` has restarted it.
 
 `python -m tests.documentation.walk` runs README and the trials of k6 and Ceph in a fresh clone.
 `scripts/campaigns/walk` runs only README's first steps.
@@ -16,15 +18,16 @@ import argparse
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from cluster.local import find_base_port, port_is_free, ports_of
+from cluster.local.processes import nodes_in, stop, supervisors_in
 from tests import needs
 from tests.documentation.examples import DEFAULT_SHELL, Example, Failed, Shell, examples, sections
 from tests.waiting import wait_until
@@ -32,14 +35,14 @@ from tests.waiting import wait_until
 ROOT = Path(__file__).parents[2]
 BASE_PORT = 8400  # as used in the pages
 NODES = 5  # the most that a page may use: three from `up`, plus added members
-UP = re.compile(r"^((?:\S*/)?(?:scripts/up|raftkv up)\b)(.*)$", re.DOTALL)
+UP = re.compile(r"^(?:\S*/)?(?:scripts/up|raftkv up)\b")
+DETACH = re.compile(r" (--detach|-d)\b")
 KILLS_A_NODE = re.compile(r"kill -9 .*\bleader\.pid\b")
-DELETES_THE_DATA = "rm -r raftkv-data"
 EXAMPLE_SECONDS = 300  # the first `scripts/up` installs from a package index
 STOP_SECONDS = 120
 FIRST_STEPS_SECONDS_MAX = 180
 READY = "ready: 3 of 3"
-START_CLUSTER = "```sh\nraftkv up\n```\n"  # assumed by pages that start no nodes themselves
+START_CLUSTER = "```sh\nraftkv up --detach\n```\n"  # assumed by pages that start no nodes themselves
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # includes `raftkv`
 
 
@@ -51,7 +54,7 @@ FIRST_STEPS = section("README.md", "Start")
 
 
 class Walk:
-    """A shell in `directory`, and the cluster that the page's commands most recently started there."""
+    """A shell in `directory`, whose clusters are stopped at the end."""
 
     def __init__(
         self,
@@ -70,7 +73,6 @@ class Walk:
         self._echo = echo
         endpoints = ",".join(f"127.0.0.1:{self.base_port + 10 * number}" for number in range(3))
         overrides = {} if self.base_port == BASE_PORT else {"RAFTKV_ENDPOINTS": endpoints}
-        self._endpoints = endpoints
         self._shell = Shell(directory, {**overrides, **(environment or {})}, shell)
         self._log = Path(tempfile.mkstemp(prefix="raftkv-walk-")[1])
         self._up_pid: int | None = None
@@ -80,7 +82,10 @@ class Walk:
 
     def __exit__(self, kind: object, *_: object) -> None:
         try:
-            self._stop()
+            for record in self._directory.glob("*/up.json"):
+                stop(supervisors_in(record.parent), STOP_SECONDS)
+                stop(nodes_in(record.parent).values(), STOP_SECONDS)
+            self._close_first_terminal()
         except Failed:
             if kind is None:  # otherwise the earlier error is more informative
                 raise
@@ -105,19 +110,20 @@ class Walk:
             self._echo(f"skipped: {example.text}\n    {reason}")
             return
         self._echo(f"$ {example.text}")
-        if example.text == DELETES_THE_DATA:
-            self._stop()
+        if self.base_port != BASE_PORT:
+            example = replace(example, text=UP.sub(rf"\g<0> --base-port {self.base_port}", example.text))
         if example.program:
             self._run_program(example)
-        elif (up := UP.match(example.text)) is not None:
-            self._start(example, f"{up[1]} --base-port {self.base_port}{up[2]}")
+        elif UP.match(example.text) and not DETACH.search(example.text):
+            self._run_in_first_terminal(example)
         elif KILLS_A_NODE.match(example.text):
             # On a busy machine the nodes may be between two leaders, and the file is then empty.
             leader = self._directory / "raftkv-data" / "leader.pid"
             wait_until(lambda: leader.read_text().strip(), "a leader")
-            before = self._log.read_text().count(READY)
+            log = self._log if self._up_pid else leader.with_name("up.log")
+            before = log.read_text().count(READY)
             self._shell.check(example, EXAMPLE_SECONDS)
-            self._wait_ready(example, before + 1)
+            wait_until(lambda: log.read_text().count(READY) > before, "the restart of the killed node")
         else:
             self._shell.check(example, EXAMPLE_SECONDS)
 
@@ -136,33 +142,27 @@ class Walk:
         words = [str(python if python.exists() else sys.executable), "-c", example.text]
         self._shell.check(Example(example.line, shlex.join(words), example.printed), EXAMPLE_SECONDS)
 
-    def _start(self, example: Example, command: str) -> None:
-        """Runs an `up` command in the background and waits until it reports readiness."""
-        self._stop()
-        self._log.write_bytes(b"")  # the shell's child does this too, but only after `echo`
-        code, output, errors = self._shell.run(f"{command} >>{self._log} 2>&1 & echo $!")
-        if code != 0:
-            raise Failed(f"{command}\n{output}\n{errors}")
-        self._up_pid = int(output)
-        self._wait_ready(example, 1)
-
-    def _wait_ready(self, example: Example, times: int) -> None:
-        """Waits until the cluster has reported readiness `times` times."""
+    def _run_in_first_terminal(self, example: Example) -> None:
+        """Leaves a foreground `up` running, and returns once it has printed that it is ready."""
+        location = f"line {example.line}: {example.text}"
+        if not example.ends_block:
+            raise Failed(f"{location} never returns, so the rest of its block would not run. Add --detach")
+        self._log.write_bytes(b"")
+        pid = int(self._shell.run(f"{example.text} >>{self._log} 2>&1 & echo $!")[1])
         deadline = time.monotonic() + EXAMPLE_SECONDS
-        while (log := self._log.read_text()).count(READY) < times:
-            exited = self._shell.run(f"kill -0 {self._up_pid}")[0] != 0
-            if exited or time.monotonic() > deadline:
-                self._up_pid = None if exited else self._up_pid
-                raise Failed(f"line {example.line}: {example.text} did not become ready\n{log}")
+        while READY not in self._log.read_text():
+            if self._shell.run(f"kill -0 {pid}")[0] != 0 or time.monotonic() > deadline:
+                raise Failed(f"{location} did not become ready\n{self._log.read_text()}")
             time.sleep(0.1)
+        self._up_pid = pid
 
-    def _stop(self) -> None:
+    def _close_first_terminal(self) -> None:
         if self._up_pid is None:
             return
         pid, self._up_pid = self._up_pid, None
         # The shell is its parent, so only the shell's `wait` can reap it.
-        code, _, _ = self._shell.run(f"kill -TERM {pid}; wait {pid}", STOP_SECONDS)
-        if code not in (0, 128 + signal.SIGTERM):
+        code, _, _ = self._shell.run(f"wait {pid}", STOP_SECONDS)
+        if code != 0:
             raise Failed(f"the cluster exited with code {code}\n{self._log.read_text()}")
 
 

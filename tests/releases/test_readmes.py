@@ -64,6 +64,8 @@ def with_output_blocks(readme: str) -> str:
 def test_examples_match_their_documented_output(release: Release, tmp_path: Path) -> None:
     readme = with_documented_differences((checkout(release).root / "README.md").read_text(), release)
     readme = readme.replace("\nscripts/up\n", "\n.venv/bin/raftkv up\n")
+    # The text tells the reader to press Ctrl-C before these commands.
+    readme = re.sub(r"(?m)^(?=\S+ up --snapshots|rm -r raftkv-data)", ".venv/bin/raftkv down\n", readme)
     readme = re.sub(r"(?m)^STORE=.*", f"STORE=file://{tmp_path}/store", readme)
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "store").mkdir()
