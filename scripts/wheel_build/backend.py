@@ -20,6 +20,7 @@ import sysconfig
 import tempfile
 import tomllib
 import warnings
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,6 @@ import setuptools
 from setuptools import build_meta
 from setuptools.build_meta import (  # noqa: F401  # pip looks for these hooks in this module
     build_editable,
-    build_sdist,
     get_requires_for_build_editable,
     get_requires_for_build_sdist,
     prepare_metadata_for_build_editable,
@@ -39,6 +39,11 @@ from setuptools.command.build_ext import build_ext
 # Not the strict settings of pyproject.toml: a newer dependency or Python must not fail an install with a
 # finding such as an unused `type: ignore`.
 MYPY_OPTIONS = ("--config-file=", "--ignore-missing-imports", "--follow-imports=silent")
+
+SOURCE_FOLDERS = ("raftkv", "cluster")
+SOURCE_FILES = ("pyproject.toml", "README.md", "LICENSE", "MANIFEST.in", "scripts/wheel_build/backend.py")
+# What builds, merges and editors leave among the sources.
+LEFTOVERS = ("__pycache__", "*.so", "build", "dist", ".*", "*.orig", "*.rej", "*.bak", "*~", "#*#")
 
 NO_COMPILER = (
     "raftkv: RAFTKV_COMPILE=1 needs a C compiler and Python's headers, so this build is interpreted. "
@@ -62,33 +67,51 @@ def build_wheel(
         if has_compiler():
             return build_compiled_wheel(wheel_directory)
         warn(NO_COMPILER)
-    name: str = build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
-    return name
+    wheel_directory = os.path.abspath(wheel_directory)
+    metadata_directory = metadata_directory and os.path.abspath(metadata_directory)
+    with in_clean_copy():
+        return str(build_meta.build_wheel(wheel_directory, config_settings, metadata_directory))
+
+
+def build_sdist(sdist_directory: str, config_settings: dict[str, Any] | None = None) -> str:
+    sdist_directory = os.path.abspath(sdist_directory)
+    with in_clean_copy():
+        return str(build_meta.build_sdist(sdist_directory, config_settings))
 
 
 def build_compiled_wheel(wheel_directory: str) -> str:
-    """Compiles the project in the current directory, and returns the wheel's name. It has no fallback.
-
-    Builds from a copy, because setuptools would put what it finds in build/ into a later, pure wheel.
-    """
-    with tempfile.TemporaryDirectory(prefix="raftkv-wheel-") as copy:
-        for file in ("pyproject.toml", "README.md", "LICENSE"):
-            shutil.copy(file, copy)
-        ignore = shutil.ignore_patterns("__pycache__", "*.so")
-        for folder in ("raftkv", "cluster"):
-            # cluster/monitoring links to files of the Helm chart, which `docker build` does not have.
-            shutil.copytree(folder, Path(copy, folder), symlinks=True, ignore=ignore)
-        warnings.filterwarnings("ignore", "setup.py install is deprecated")  # as setuptools' backend does
-        with contextlib.chdir(copy):
-            setuptools.setup(
-                script_args=["--quiet", "bdist_wheel"],
-                ext_modules=extensions(),
-                cmdclass={"build_ext": ParallelBuild},
-            )
-        (wheel,) = Path(copy, "dist").glob("*.whl")
+    """Compiles the project in the current directory, and returns the wheel's name. It has no fallback."""
+    wheel_directory = os.path.abspath(wheel_directory)
+    warnings.filterwarnings("ignore", "setup.py install is deprecated")  # as setuptools' backend does
+    with in_clean_copy():
+        setuptools.setup(
+            script_args=["--quiet", "bdist_wheel"],
+            ext_modules=extensions(),
+            cmdclass={"build_ext": ParallelBuild},
+        )
+        (wheel,) = Path("dist").glob("*.whl")
         os.makedirs(wheel_directory, exist_ok=True)
         shutil.copy(wheel, wheel_directory)
         return wheel.name
+
+
+@contextlib.contextmanager
+def in_clean_copy() -> Iterator[None]:
+    """Changes into a temporary copy of the sources.
+
+    setuptools packs whatever earlier builds have left in build/lib or listed in raftkv.egg-info. In the
+    checkout, a build would get the modules of other commits, and leave its own to the build of a rollback.
+    """
+    with tempfile.TemporaryDirectory(prefix="raftkv-wheel-") as copy:
+        for file in filter(os.path.exists, SOURCE_FILES):  # Only an sdist needs all of them.
+            Path(copy, file).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(file, Path(copy, file))
+        ignore = shutil.ignore_patterns(*LEFTOVERS)
+        for folder in SOURCE_FOLDERS:
+            # cluster/monitoring links to files of the Helm chart, which `docker build` does not have.
+            shutil.copytree(folder, Path(copy, folder), symlinks=True, ignore=ignore)
+        with contextlib.chdir(copy):
+            yield
 
 
 def extensions() -> list[Any]:

@@ -6,7 +6,9 @@ import asyncio
 import os
 import subprocess
 import sys
+import tarfile
 import tomllib
+import zipfile
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -109,6 +111,23 @@ def test_only_a_build_that_compiles_requires_mypy(project: Path) -> None:
     assert not requires_mypy("wheel", RAFTKV_COMPILE="")
     assert requires_mypy("wheel", RAFTKV_COMPILE="true")
     assert not requires_mypy("editable")
+
+
+def test_a_build_neither_takes_nor_leaves_stale_files(project: Path) -> None:
+    """The build of a rollback would pack whatever this one leaves in build/lib."""
+    stale = ("build/lib/raftkv/stale.py", "raftkv/stale.so", "raftkv/stale.txt", "raftkv/console/stale.orig")
+    for name in (*stale, "raftkv.egg-info/SOURCES.txt"):
+        (project / name).parent.mkdir(parents=True, exist_ok=True)
+        (project / name).write_text("\n".join(stale))
+    call_backend(project, "build_wheel('dist'), backend.build_sdist('dist')", RAFTKV_COMPILE="0")
+    with (
+        zipfile.ZipFile(*project.glob("dist/*.whl")) as wheel,
+        tarfile.open(*project.glob("dist/*.gz")) as sdist,
+    ):
+        for names in (wheel.namelist(), sdist.getnames()):
+            assert any(name.endswith("raftkv/console/main.js") for name in names)
+            assert [name for name in names if Path(name).stem == "stale"] == []
+    assert list((project / "build").rglob("*.py")) == [project / stale[0]]
 
 
 def test_an_unknown_value_of_the_switch_is_rejected(project: Path) -> None:
