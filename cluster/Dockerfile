@@ -1,7 +1,7 @@
 # Runs a raftkv node, or any other `raftkv` command. Build it from the repository's root:
 #
-#   scripts/image                                       raftkv:dev and raftkv:<version>, with labels
-#   docker build -f cluster/Dockerfile -t raftkv:dev .  the same by hand, on any system
+#   scripts/image                  raftkv:dev and raftkv:<version>, with labels
+#   docker build -t raftkv:dev .   the same by hand, on any system; ./Dockerfile is a link to this file
 #
 # It uses no BuildKit features, so that docker-compose 1.29 can build it too.
 

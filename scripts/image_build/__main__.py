@@ -53,6 +53,7 @@ def main() -> None:
     snapshot = None if options.newest else debian.SNAPSHOT
     with tempfile.TemporaryDirectory(prefix="raftkv-image-") as name:
         try:
+            say("downloading the Python of Debian 13")
             compiler = Path(name) / "compiler"
             debian.unpack(
                 debian.Packages(debian.CACHE, this_machine(), snapshot).download("python3"), compiler
@@ -78,6 +79,10 @@ def main() -> None:
                 shutil.copy(Path(name) / machine / UPPER_LAYER / SBOM_PATH, sbom)
 
 
+def say(step: str) -> None:
+    print(f"raftkv: {step}", file=sys.stderr)
+
+
 def this_machine() -> str:
     return next(name for name, kernel in MACHINES.items() if kernel == os.uname().machine)
 
@@ -86,12 +91,15 @@ def make_layers(directory: Path, machine: str, snapshot: str | None, compiler: P
     """Puts the files that change with each commit in their own layer, so that upgrades are small."""
     lower, upper = directory / "dependencies", directory / UPPER_LAYER
     lower.mkdir(parents=True)
+    say(f"{machine}, step 1 of 4: downloading Debian's packages")
     packages = debian.Packages(debian.CACHE, machine, snapshot)
     debian.unpack(packages.download(*debian.WANTED), lower)
     debian.finish(lower)
+    say(f"{machine}, step 2 of 4: installing the Python packages")
     python.install_dependencies(lower, MACHINES[machine])
     python.compile_all(lower, compiler)
 
+    say(f"{machine}, step 3 of 4: compiling raftkv, which takes a few minutes")
     headers = directory / "headers"
     debian.unpack(packages.download(f"libpython{python.VERSION}-dev"), headers)
     python.install_raftkv(upper, MACHINES[machine], compiler=compiler, headers=headers, dependencies=lower)
@@ -103,6 +111,7 @@ def make_layers(directory: Path, machine: str, snapshot: str | None, compiler: P
     sites = [root / python.SITE for root in (lower, upper)]
     (upper / SBOM_PATH).write_text(bill_of_materials(status, sites, created()))
 
+    say(f"{machine}, step 4 of 4: packing the layers")
     layers = []
     for root in (lower, upper):
         layers.append(root.with_suffix(".tar"))
