@@ -47,13 +47,9 @@ def run_collection(url: str, *options: str, **environment: str) -> subprocess.Co
     )
 
 
-@pytest.mark.parametrize(
-    ("local", "role"),
-    [pytest.param("open", "leader", marks=pytest.mark.soak), ("secure", "follower")],
-    indirect=["local"],
-    ids=lambda value: str(value),
-)
-def test_collection_passes_on_a_live_cluster(local: LocalCluster, role: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("local", ["secure", pytest.param("open", marks=pytest.mark.soak)], indirect=True)
+def test_collection_passes_on_a_live_cluster(local: LocalCluster, tmp_path: Path) -> None:
+    role = "follower" if local.auth else "leader"
     leader = local.wait_leader()
     name = leader if role == "leader" else next(name for name in local.names if name != leader)
     report = tmp_path / "report.json"
@@ -74,6 +70,27 @@ def test_collection_passes_on_a_live_cluster(local: LocalCluster, role: str, tmp
     responses = [execution for execution in run["executions"] if "response" in execution]
     wrong = [sentence for response in responses for sentence in mismatches(response)]
     assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize("local", ["secure"], indirect=True)
+def test_the_harmless_part_administers_nothing(local: LocalCluster, tmp_path: Path) -> None:
+    wait_settled(local)
+    report = tmp_path / "report.json"
+    result = run_collection(
+        local.api_url("n1"),
+        *("--harmless", "--reporters", "cli,json", "--reporter-json-export", str(report)),
+        RAFTKV_TOKEN_FILE=str(local.token_path),
+        RAFTKV_CA_FILE=str(local.tls_dir / "ca.pem"),
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    changed = {
+        each["request"]["url"]["path"][1]
+        for each in json.loads(report.read_text())["run"]["executions"]
+        if "response" in each
+        and each["request"]["method"] not in ("GET", "HEAD")
+        and each["response"]["code"] != 405
+    }
+    assert changed == {"kv", "batch", "txn", "leases", "locks", "elections"}
 
 
 # --- responses against the OpenAPI document ----------------------------------------------------------------
