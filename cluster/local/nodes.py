@@ -85,6 +85,7 @@ class LocalCluster(Layout):
         # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide.
         self._launcher = Launcher({**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})})
         self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest of each node, alive or not
+        self._log_starts: dict[str, int] = {}  # where the output of those processes begins
         self._paused: set[str] = set()  # the nodes that got SIGSTOP, and no SIGCONT since
 
     def __enter__(self) -> LocalCluster:
@@ -117,11 +118,12 @@ class LocalCluster(Layout):
         process = self._processes.get(name)
         return None if process is None else process.poll()
 
-    def last_log_lines(self, name: str, count: int = 10) -> list[str]:
+    def last_log_lines(self, name: str, count: int = 10, *, only_last_run: bool = False) -> list[str]:
+        start = self._log_starts.get(name, 0) if only_last_run else 0
         try:
             with self.log_path(name).open("rb") as log:
                 size = log.seek(0, os.SEEK_END)
-                log.seek(max(0, size - LOG_TAIL_BYTES))
+                log.seek(max(start, size - LOG_TAIL_BYTES))
                 return log.read().decode(errors="replace").splitlines()[-count:]
         except FileNotFoundError:
             return []
@@ -160,6 +162,7 @@ class LocalCluster(Layout):
         assert not self.alive(name), f"{name} runs already"
         self.node_dir(name).mkdir(parents=True, exist_ok=True)
         self._credentials.create_missing(with_token=self.auth)
+        self._log_starts[name] = self.log_path(name).stat().st_size if self.log_path(name).exists() else 0
         self._processes[name] = self._launcher.start(self.command(name), self.log_path(name))
         self._paused.discard(name)
 

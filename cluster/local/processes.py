@@ -42,7 +42,7 @@ def stop(processes: Iterable[Process], timeout_s: float) -> list[Process]:
         deadline = time.monotonic() + timeout_s
         while running and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
-            running = [process for process in running if _command_of(process.pid) == process.command]
+            running = [process for process in running if not _has_exited(process)]
     return running
 
 
@@ -70,6 +70,15 @@ def _has_open(pid: int, path: Path) -> bool:
                 if descriptor.samefile(path):
                     return True
     return False
+
+
+def _has_exited(process: Process) -> bool:
+    command = _command_of(process.pid)
+    if _HAS_PROC and not command:  # It is exiting, but has its ports and locks until its last thread is done.
+        with suppress(OSError):
+            status = Path(f"/proc/{process.pid}/status").read_text()
+            return "\nState:\tZ" in status and "\nThreads:\t1\n" in status
+    return command != process.command
 
 
 def _command_of(pid: int) -> str:

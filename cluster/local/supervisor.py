@@ -167,7 +167,7 @@ class Supervisor:
                 report(f"{name} was {cause_of(code) if code else 'stopped'}, and restarts in {delay:g} s")
                 return
             report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
-        for line in self._cluster.last_log_lines(name, count=8):
+        for line in self._cluster.last_log_lines(name, count=8, only_last_run=self._brief):
             _print(f"    {line}")
 
     def _stop_in_order(self) -> None:
@@ -189,7 +189,8 @@ def cause_of(code: int) -> str:
 
 
 def end_of_log(cluster: LocalCluster, name: str) -> str:
-    return "\n    ".join([f"{cluster.log_path(name)} ends:", *cluster.last_log_lines(name, count=8)])
+    lines = cluster.last_log_lines(name, count=8, only_last_run=True)
+    return "\n    ".join([f"{cluster.log_path(name)} ends:", *lines])
 
 
 class Announcer:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -64,9 +63,8 @@ def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) 
     directory.mkdir()
     with walk_in_checkout(directory) as walk:
         walk.run_page((ROOT / "docs/ceph.md").read_text())
-        daemons = [int(file.read_text()) for file in directory.glob("raftkv-ceph/run/*.pid")]
-    assert len(daemons) == 2
-    assert [pid for pid in daemons if os.path.exists(f"/proc/{pid}/exe")] == []
+        assert (directory / "raftkv-ceph/created").exists()
+        assert list(directory.glob("raftkv-ceph/run/*.pid")) == []  # Each stays until its daemon has exited.
 
 
 def test_without_ceph_the_packages_are_named(tmp_path: Path) -> None:

@@ -118,7 +118,7 @@ Examples:
     metavar="FILE",
     help="Encrypt backups with the first key in FILE; restore with any of them.",
 )
-# With this shell command, scripts/up has its Ceph stopped after the nodes of a detached cluster.
+# With this shell command, scripts/up has its Ceph stopped before `raftkv down` returns.
 @click.option("--after-stop", hidden=True)
 @click.argument("serve_arguments", nargs=-1, type=click.UNPROCESSED)
 def up(

@@ -1,0 +1,208 @@
+"""`raftkv up --detach` leaves a ready cluster or nothing, and `raftkv down` stops that and nothing else."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import pty
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from cluster.cli import cli
+from cluster.commands.setup.up import _warn_of_other_cluster
+from cluster.local import LocalCluster, find_base_port, get, port_is_free, ports_of, processes
+from cluster.local.layout import Layout
+from tests.cluster.test_up import Up, alive, pid_of, refused
+from tests.waiting import HANG_S, wait_until
+
+DATA = Path("raftkv-data")
+UP = (sys.executable, "-m", "raftkv", "up")
+
+
+@pytest.fixture
+def port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
+    """The test runs in a folder whose default cluster has one node, on this port."""
+    (tmp_path / "a folder" / DATA).mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "a folder")
+    port = find_base_port()
+    (DATA / "up.json").write_text(json.dumps({"nodes": 1, "base_port": port}))
+    yield port
+    for record in Path().glob("*/up.json"):
+        down("--data-dir", str(record.parent))
+
+
+def detach(*arguments: str, code: int = 0) -> str:
+    """Reads both pipes to their end, as `$(…)` does."""
+    result = subprocess.run([*UP, "--detach", *arguments], capture_output=True, text=True, timeout=HANG_S)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stderr if code else result.stdout
+
+
+def down(*arguments: str, code: int = 0) -> str:
+    result = CliRunner().invoke(cli, ["down", *arguments])
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def is_ready(port: int) -> bool:
+    return get(f"http://127.0.0.1:{port}/readyz").status == 200
+
+
+def has_stopped(port: int) -> bool:
+    return all(port_is_free("127.0.0.1", each) for each in ports_of(port, 3))
+
+
+@pytest.mark.parametrize(
+    "has_proc", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["proc", "lsof"]
+)
+def test_life_of_a_detached_cluster(port: int, has_proc: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not has_proc and not shutil.which("lsof"):
+        pytest.skip("needs lsof")
+    monkeypatch.setattr(processes, "_HAS_PROC", has_proc)
+    printed = detach("--snapshots", "backup")
+    assert is_ready(port)
+    assert printed.endswith(f"http://127.0.0.1:{port}/docs\n")
+    assert "waits" not in printed
+
+    node = pid_of(port)
+    assert "already running" in detach("--snapshots", "backup")
+    assert "but not with --values-in-store" in detach("--values-in-store", code=1)
+    assert "formed without TLS" in refused("--detach", "--tls")
+
+    shutil.copytree(DATA, "copy", ignore=shutil.ignore_patterns("reserve", "*.tmp"))
+    assert "No cluster is running" in down("--data-dir", "copy")
+    assert "another raftkv cluster. Stop it with `raftkv down`," in refused("--data-dir", "copy")
+    assert "directory of one node" in down("--data-dir", str(DATA / "n1"), code=2)
+    assert pid_of(port) == node
+
+    os.kill(node, signal.SIGKILL)
+    wait_until(lambda: "ready: 1 of 1" in (DATA / "up.log").read_text())
+    assert "n1 was killed by SIGKILL" in (DATA / "up.log").read_text()
+    assert "\n " not in (DATA / "up.log").read_text(), "neither the node's log nor the examples are repeated"
+
+    processes.send(processes.supervisors_in(DATA), signal.SIGSTOP)  # Or it would end once its node fails.
+    DATA.rename("moved")
+    assert "Stopped" in down("--data-dir", "moved")
+    assert has_stopped(port)
+    assert "No cluster is running" in down("--data-dir", "moved")
+    assert "No cluster is running" in down()
+    assert not DATA.exists()
+
+
+def test_a_failed_start_gives_its_cause_and_leaves_no_node(port: int) -> None:
+    (DATA / "n2").mkdir()
+    (DATA / "n2/node.log").write_text("from an earlier run\n")
+    (DATA / "n2/journal").touch()
+    error = detach("--nodes", "2", code=1)
+    assert "n2 failed" in error
+    assert "journal" in error
+    assert "from an earlier run" not in error
+    assert has_stopped(port)
+    assert "No cluster is running" in down()
+
+
+def test_an_interrupted_start_leaves_no_node(port: int) -> None:
+    never_ready = [*UP, "--detach", "--nodes", "2", "--", "--join"]
+    with subprocess.Popen(never_ready, stderr=subprocess.PIPE, text=True) as up:
+        wait_until(lambda: processes.nodes_in(DATA))
+        up.send_signal(signal.SIGINT)
+        assert "interrupted" in up.communicate(timeout=HANG_S)[1]
+    assert up.returncode == 1
+    assert has_stopped(port)
+
+
+def test_a_program_that_has_got_a_recorded_pid_is_left_alone(port: int) -> None:
+    """It even has the lock file open, as a pager would."""
+    with (
+        (DATA / "up.lock").open("w") as lock,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=lock) as other,
+    ):
+        for name in ("up.lock", "leader.pid"):
+            (DATA / name).write_text(f"{other.pid}\n")
+        assert "No cluster is running" in down()
+        assert not (DATA / "leader.pid").exists()
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert "is in use by" in down(code=1)
+    assert other.returncode == 0
+
+
+def test_a_node_that_was_started_by_hand_is_stopped(port: int) -> None:
+    """On macOS, a killed supervisor leaves such nodes too."""
+    with LocalCluster(DATA, nodes=1, base_port=port) as by_hand:
+        by_hand.start_all()
+        by_hand.wait_ready()
+        assert "still running in raftkv-data: n1" in refused()
+        record = (DATA / "up.json").rename("aside")
+        assert "No cluster is running" in down(), "only the directories of `raftkv up` count"
+        record.rename(DATA / "up.json")
+        by_hand.pause("n1")
+        assert "Stopped" in down()
+        assert by_hand.wait_stopped("n1") == 0
+
+
+def test_a_foreground_cluster_gets_its_failed_node_back_and_is_stopped(port: int) -> None:
+    (DATA / "n2").mkdir()
+    (DATA / "n2/journal").touch()
+    with Up(DATA, "--nodes", "2") as up:
+        up.wait_printed("n2 FAILED")
+        wait_until((DATA / "n1/identity.json").exists)
+        (DATA / "n2/journal").unlink()
+        assert "already running" in detach()
+        assert is_ready(port + 10)
+        assert "Stopped" in down()
+        assert has_stopped(port)
+        assert up.process.wait(HANG_S) == 0
+
+
+def test_a_closed_terminal_stops_a_foreground_cluster_in_order(port: int) -> None:
+    screen, terminal = pty.openpty()
+    with subprocess.Popen(UP, stdout=terminal, stderr=terminal) as up:
+        os.close(terminal)
+        with open(screen) as lines:
+            next(line for line in lines if "/docs" in line)
+        node = pid_of(port)
+        up.send_signal(signal.SIGHUP)
+    assert up.returncode == 0
+    assert not alive(node)
+    assert "signal=SIGTERM" in (DATA / "n1/node.log").read_text()
+
+
+@pytest.mark.parametrize(
+    ("current", "variables", "warning"),
+    [
+        ("", {}, ""),
+        ("here", {}, ""),
+        ("prod", {"RAFTKV_ENDPOINTS": "127.0.0.1:9400"}, ""),
+        ("prod", {}, "the current context, prod, sends"),
+        ("here", {"RAFTKV_CONTEXT": "prod"}, "unset it"),
+        ("here", {"RAFTKV_ENDPOINTS": "127.0.0.1:9500"}, "RAFTKV_ENDPOINTS sends"),
+        ("deleted", {}, "no context 'deleted'"),
+    ],
+)
+def test_settings_that_lead_to_another_cluster_are_pointed_out(
+    current: str,
+    variables: dict[str, str],
+    warning: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    contexts = {
+        "here": {"RAFTKV_ENDPOINTS": "localhost:9410"},
+        "prod": {"RAFTKV_ENDPOINTS": "127.0.0.2:9400"},
+    }
+    (tmp_path / "raftkv").mkdir()
+    (tmp_path / "raftkv/contexts.json").write_text(json.dumps({"current": current, "by_name": contexts}))
+    for name, value in {"XDG_CONFIG_HOME": str(tmp_path), **variables}.items():
+        monkeypatch.setenv(name, value)
+    _warn_of_other_cluster(Layout(tmp_path, nodes=3, base_port=9400))
+    printed = capsys.readouterr().err
+    assert warning in printed if warning else not printed
