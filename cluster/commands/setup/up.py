@@ -118,8 +118,8 @@ Examples:
     metavar="FILE",
     help="Encrypt backups with the first key in FILE; restore with any of them.",
 )
-# With this shell command, scripts/up has its Ceph stopped before `raftkv down` returns.
-@click.option("--after-stop", hidden=True)
+# With this option, scripts/up has its Ceph stopped before `raftkv down` returns.
+@click.option("--after-stop", hidden=True, help="A shell command to run once the nodes have stopped.")
 @click.argument("serve_arguments", nargs=-1, type=click.UNPROCESSED)
 def up(
     detach: bool,
