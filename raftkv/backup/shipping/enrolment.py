@@ -11,9 +11,10 @@ at that level keeps using format 1.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, TypeVar
+
+import msgspec
 
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older import format_1
@@ -27,8 +28,7 @@ T = TypeVar("T")
 LEVEL_WAIT_S: Final = 5.0
 
 
-@dataclass(frozen=True, slots=True)
-class Committed:
+class Committed(msgspec.Struct, frozen=True):
     """What the cluster's committed state says about its store."""
 
     recorded: StoreIdentity | None = None  # None until a leader has recorded a store

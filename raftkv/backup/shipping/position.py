@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
+
+import msgspec
 
 from raftkv.backup.layout.ranges import COMMANDS
 from raftkv.kv.command import log_time_of
@@ -24,8 +25,7 @@ class JournalEntry(NamedTuple):
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class Position:
+class Position(msgspec.Struct, frozen=True):
     """The node's position in the log. `journal` is the live log, so read it only during the tick."""
 
     term: int | None  # None unless the node is the leader and has applied its no-op.

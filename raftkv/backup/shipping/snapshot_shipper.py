@@ -27,6 +27,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+import msgspec
+
 from raftkv.backup.buckets.bucket import Step, is_full
 from raftkv.backup.expiry.pruning import Pruned, prune, release_values
 from raftkv.backup.expiry.restorable import Restorable, raise_floor
@@ -66,8 +68,7 @@ class ArchivePolicy:
     keep: Retention = DEFAULT_RETENTION  # this node's own setting
 
 
-@dataclass(frozen=True, slots=True)
-class ShipperInput:
+class ShipperInput(msgspec.Struct, frozen=True):
     """The node's current state. An index is 0 if there is no such entry."""
 
     term: int | None  # None unless the node is the leader

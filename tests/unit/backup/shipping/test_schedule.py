@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.backup.expiry.retention import Newest, Window
 from raftkv.backup.layout.catalogue import Catalogue
