@@ -93,12 +93,11 @@ def encode_frame(
     if body_bytes > FRAME_BODY_BYTES_MAX:
         raise ValueError(f"a frame of {body_bytes} bytes; it can hold {FRAME_BODY_BYTES_MAX}")
     start = _FRAME_START.pack(FRAME_MAGIC, version, 0, sequence, body_bytes, record_count)
-    checksum = zlib.crc32(start, seed)
+    checksum = body_seed = zlib.crc32(start, seed)
     for part in parts:
         checksum = zlib.crc32(part, checksum)
-    packed = _CHECKSUM.pack(checksum)
-    head = start + packed + _CHECKSUM.pack(zlib.crc32(packed, zlib.crc32(start, seed)))
-    return b"".join((head, *parts, FRAME_END))
+    checksums = _FRAME_CHECKSUMS.pack(checksum, zlib.crc32(_CHECKSUM.pack(checksum), body_seed))
+    return b"".join([start, checksums, *parts, FRAME_END])
 
 
 def decode_frame_head(data: bytes, at: int, seed: int) -> FrameHead | None:

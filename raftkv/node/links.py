@@ -119,12 +119,6 @@ class Links:
             on_fatal=on_fatal,
         )
         self.succession = Succession(disk.path, disk.verdict, executors, on_fatal)
-        self._commits = CommitDelay(
-            lambda peer, message: self.transport.send(peer, message),
-            now_s,
-            asyncio.get_running_loop().call_later,
-        )
-        self.send = self._commits.send  # sends a Raft message to a peer
         self.tunnel = Tunnel(
             send=lambda peer, segment: self.transport.send_segment(peer, segment),
             round_trip_s=lambda peer: self.transport.round_trip_s(peer) or 0.0,
@@ -150,6 +144,8 @@ class Links:
             limits=settings.transport,
             credentials=credentials,
         )
+        self._commits = CommitDelay(self.transport.send, now_s, asyncio.get_running_loop().call_later)
+        self.send = self._commits.send  # sends a Raft message to a peer
         self._addresses = _Addresses(self.transport, self.tunnel)
 
     def start(self) -> None:

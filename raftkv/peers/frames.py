@@ -131,7 +131,7 @@ class Opener:
             if end - body < length:
                 break
             payload = view[body : body + length]
-            if not hmac.compare_digest(self._mac(self._sequence, payload), view[start + LENGTH_BYTES : body]):
+            if not hmac.compare_digest(self._mac(self._sequence, payload), data[start + LENGTH_BYTES : body]):
                 raise FrameError(f"frame {self._sequence} was not sent by the peer, or is out of sequence")
             self._sequence += 1
             start = body + length
@@ -150,7 +150,7 @@ class Opener:
             raise FrameError(f"frame {self._sequence - 1} can't be decrypted") from None
 
     def _length(self, data: memoryview, offset: int) -> int:
-        (length,) = _LENGTH.unpack_from(data, offset)
+        length: int = _LENGTH.unpack_from(data, offset)[0]
         if not 0 < length <= self._frame_bytes_max:
             raise FrameError(f"a frame of {length} bytes; 1 to {self._frame_bytes_max} are allowed")
-        return int(length)
+        return length

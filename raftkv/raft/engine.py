@@ -235,7 +235,14 @@ class Engine:
 
     def receive(self, peer: str, instance: str, message: Message) -> None:
         """Handles a message from the authenticated member `peer`, which runs on the disk `instance`."""
-        self.handle(lambda: self._dispatch(peer, instance, message))
+        if self._stopped:
+            return
+        try:  # This is `handle`, without a closure for each message.
+            self._dispatch(peer, instance, message)
+        except Exception as error:  # noqa: BLE001
+            self.fail(error)
+        else:
+            self._advance()
 
     def part_received(self, peer: str) -> None:
         """Reports that a piece of a long message has arrived, behind which heartbeats may be queued.

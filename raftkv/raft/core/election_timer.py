@@ -64,11 +64,15 @@ class TimerState(Enum):
     SEARCHING = auto()
 
 
+# Each message of a leader needs these, and Python 3.11 looks up an enum's members slowly.
+FOLLOWING, VOTED, LEADER_GONE, SEARCHING = TimerState
+
+
 class ElectionTimer:
     """The timer of one member. Times are seconds on the engine's clock, and `rng` draws the timeouts."""
 
     def __init__(self, timing: Timing, rng: random.Random, now: float) -> None:
-        self.state = TimerState.SEARCHING
+        self.state = SEARCHING
         # The verdict of the fitness monitor, which overwrites it at each assessment. Another reason to let
         # others campaign first needs its own condition in `is_due`.
         self.others_are_fitter = False
@@ -85,40 +89,40 @@ class ElectionTimer:
     def restart(self, now: float) -> None:
         """The member has started, or has stopped leading."""
         self._votes = 0
-        self._enter(TimerState.SEARCHING, now)
+        self._enter(SEARCHING, now)
 
     def leader_heard(self, now: float) -> None:
         self._leader_heard_at, self._votes = now, 0
-        self._enter(TimerState.FOLLOWING, now)
+        self._enter(FOLLOWING, now)
 
     def voted(self, now: float) -> None:
         self._votes += 1
-        self._enter(TimerState.VOTED, now, backoff=min(self._votes, BACKOFF_MAX))
+        self._enter(VOTED, now, backoff=min(self._votes, BACKOFF_MAX))
 
     def leader_gone(self, now: float, turn: int) -> None:
         """All voters learn this at once, so they take turns instead of waiting for a random time. `turn` is
         the number of voters that go before this one."""
-        self.state, self._since = TimerState.LEADER_GONE, now
+        self.state, self._since = LEADER_GONE, now
         self.deadline = min(self.deadline, max(now, self._promised_until) + self._turns_s(turn))
 
     def give_way(self, now: float) -> None:
         """The member has granted a pre-vote, so it takes no more turns."""
-        if self.state is TimerState.LEADER_GONE:
-            self._enter(TimerState.SEARCHING, now)
+        if self.state is LEADER_GONE:
+            self._enter(SEARCHING, now)
 
     def ran_out(self, now: float, voters: int) -> None:
         """Sets the timer for the next attempt. Taking turns ends after one election timeout."""
-        if self.state is TimerState.LEADER_GONE and now < self._since + self._timing.election_timeout_s_max:
+        if self.state is LEADER_GONE and now < self._since + self._timing.election_timeout_s_max:
             self.deadline = now + self._turns_s(voters)  # The others may not have noticed yet.
         else:
-            self._enter(TimerState.SEARCHING, now)
+            self._enter(SEARCHING, now)
 
     def tick(self, now: float, *, is_syncing: bool) -> None:
         """A follower's timer runs even during a sync, because heartbeats don't wait for its disk."""
         elapsed_s, self._ticked_at = now - self._ticked_at, now
         if elapsed_s > self._timing.election_timeout_s_max:
             self.awake_since = now
-        if is_syncing and self.state is not TimerState.FOLLOWING:
+        if is_syncing and self.state is not FOLLOWING:
             stopped_s = min(elapsed_s, now - self._since)
             self._since += stopped_s
             self.deadline += stopped_s
@@ -130,7 +134,7 @@ class ElectionTimer:
     def supports_someone(self, now: float) -> bool:
         """Returns whether the member must refuse a pre-vote."""
         is_recent = now < self._since + self._timing.election_timeout_s_min
-        return (is_recent and self.state in (TimerState.FOLLOWING, TimerState.VOTED)) or self.is_promised(now)
+        return (is_recent and self.state in (FOLLOWING, VOTED)) or self.is_promised(now)
 
     def had_leader_lately(self, now: float) -> bool:
         """Returns whether the first pre-vote of another voter may still be on its way."""
@@ -152,7 +156,7 @@ class ElectionTimer:
     def _head_start_s(self) -> float:
         """Long enough for the timers of all other voters to run out, and for their pre-votes to arrive."""
         timing = self._timing
-        if self.state is TimerState.LEADER_GONE:
+        if self.state is LEADER_GONE:
             return 2 * timing.heartbeat_s
         return timing.election_timeout_s_max - timing.election_timeout_s_min + timing.heartbeat_s
 
@@ -162,7 +166,7 @@ class ElectionTimer:
     def _enter(self, state: TimerState, now: float, backoff: int = 1) -> None:
         """The timeout is random, so that two members seldom campaign at the same time."""
         timing = self._timing
-        start, end = self.window if state is TimerState.FOLLOWING else ANY_TIME
+        start, end = self.window if state is FOLLOWING else ANY_TIME
         shortest_s = timing.election_timeout_s_min
         range_s = backoff * timing.election_timeout_s_max - shortest_s
         timeout_s = self._rng.uniform(shortest_s + start * range_s, shortest_s + end * range_s)

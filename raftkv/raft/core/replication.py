@@ -331,7 +331,7 @@ class Replication:
         """On a leader, the members that have responded within an election timeout, including itself."""
         raft = self._raft
         oldest = raft.clock() - raft.timing.election_timeout_s_max
-        responsive = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
+        responsive = [peer for peer, progress in self.progress.items() if progress.last_response > oldest]
         return frozenset((raft.name, *responsive))
 
     @property

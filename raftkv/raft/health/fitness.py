@@ -100,6 +100,8 @@ def symptoms(condition: Condition) -> Iterator[Reason]:
 
 def severity(reasons: Collection[str]) -> int:
     """Orders members, the fittest first. One defect outweighs all milder ones together."""
+    if not reasons:
+        return 0
     return sum(1 << rank for rank, reason in enumerate(reversed(REASONS)) if reason in reasons)
 
 

@@ -48,11 +48,9 @@ CHECKPOINTS_PER_TERM = 4
 _STALE_ENTRIES_MAX = 1_000  # stale queue entries allowed, beyond one per live lease
 
 
-class _Epoch(NamedTuple):
-    """Changes when the cluster begins to log renewals, or was restored. Then all timers are set again."""
-
-    level: int
-    leases_since_ms: int
+# Changes when the cluster begins to log renewals, or was restored. Then all timers are set again. It is only
+# compared, but after every entry, so it is a plain tuple.
+_Epoch = tuple[int, int]
 
 
 class _Start(NamedTuple):
@@ -100,7 +98,7 @@ class Deadlines:
 
     def _current_epoch(self) -> _Epoch:
         history = self._applier.machine.open_history
-        return _Epoch(history.rules_level, history.leases_since_ms)
+        return history.rules_level, history.leases_since_ms
 
     def _inherited_end(self, lease: Lease) -> float:
         """Returns the end of a lease that was last granted or renewed before `restart`."""
