@@ -159,6 +159,7 @@ class RaftNode:
         self._files = ExitStack()
 
         self._next_tick: asyncio.TimerHandle | None = None
+        self._next_tick_at = 0.0
         self._members_maintained_at = self._disk_verified_at = time.monotonic()
         self._verifying_disk = False  # Only one check runs at a time, so that none queue up on a hung disk.
         self._wall_clock_offset_s = 0.0  # It changes when the system clock is set.
@@ -273,7 +274,7 @@ class RaftNode:
             hooks=Hooks(
                 on_applied=self._entries_applied,
                 on_role=self._note_leadership,
-                on_wake=lambda: self._schedule_tick(TICK_S),
+                on_wake=self._tick_within,
                 on_forwarded=lambda writes: self._accept_forwarded(writes),
                 on_records=self._on_records,
                 on_sync=self.measures.synced,
@@ -302,11 +303,18 @@ class RaftNode:
         finally:  # An exception must not end the ticks.
             self._schedule_tick(max(rest_s, now + TICK_S - time.monotonic(), 0.0))
 
+    def _tick_within(self, seconds: float) -> None:
+        """A tick that is due sooner stays, because it may be for a heartbeat."""
+        delay_s = max(seconds, TICK_S)
+        if time.monotonic() + delay_s < self._next_tick_at:
+            self._schedule_tick(delay_s)
+
     def _schedule_tick(self, delay_s: float) -> None:
         if self._next_tick is not None:
             self._next_tick.cancel()
         if self._phase < _Phase.HALTED:
-            self._next_tick = self._loop.call_later(delay_s, self._tick, time.monotonic() + delay_s)
+            self._next_tick_at = time.monotonic() + delay_s
+            self._next_tick = self._loop.call_later(delay_s, self._tick, self._next_tick_at)
 
     def _tick_engine(self, engine: Engine, now: float) -> None:
         self._check_wall_clock(engine)

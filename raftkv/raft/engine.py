@@ -70,7 +70,7 @@ from raftkv.raft.ports import Hooks, Ports
 from raftkv.raft.requests.first_commands import FirstCommands
 from raftkv.raft.requests.forwarding import Forwarder, ForwardReceiver
 from raftkv.raft.requests.lease_deadlines import Deadlines
-from raftkv.raft.requests.proposals import Done, Proposals
+from raftkv.raft.requests.proposals import EXPIRE_S, Done, Proposals
 from raftkv.raft.requests.read_index import ReadIndex
 from raftkv.raft.snapshots.compaction import Compaction, SnapshotSchedule
 from raftkv.raft.snapshots.receiving import CatchUp, ChunkSource
@@ -124,7 +124,9 @@ class Engine:
         self._hooks = hooks = hooks or Hooks()
         self._ports = ports
         self._advance_is_due = False  # A call of `_advance_now` is scheduled.
-        self._rests = False  # The node has put off the next tick; see `rest`.
+        self._rest_s = 0.0  # For how long the node has put off the next tick; see `rest`.
+        self._ticked_index = 0  # The log's last index at the latest tick.
+        self._log_lags = False  # An entry was under way at the last two ticks, so flow control needs more.
         self._led_term = 0  # The latest term in which this member began to lead, or 0 if it has not led yet.
         self._auth_switches = 0  # How often authentication had been turned on or off at the last role change.
 
@@ -201,37 +203,47 @@ class Engine:
 
     def tick(self) -> None:
         """Runs the timers for elections, heartbeats and retries. Call it about every 20 ms, or see `rest`."""
-        self._rests = False
+        self._rest_s = 0.0
         self.handle(self._on_tick)
 
     def rest(self) -> float:
-        """Returns how long the next tick can wait: until a timer is due, or 0 while any work is under way.
+        """Returns how long the next tick can wait: until a timer is due, or 0 while any work needs ticks.
 
-        A request or a change of role ends the rest with `Hooks.on_wake`, because either sets a timer that
-        may be due earlier. Other work, such as a snapshot, can wait for that tick.
+        Requests advance with messages and syncs, and need a tick only for their deadlines. A tick costs more
+        than a read, so they get no others.
+
+        A request, a handover or a change of role shortens the rest with `Hooks.on_wake`, because each sets a
+        timer that may be due earlier. Other work, such as a snapshot, can wait for that tick.
         """
-        if self._has_work():
+        if self._needs_ticks():
             return 0.0
-        self._rests = True
-        return min(self.core.next_timer_s(), self.deadlines.next_timer_s(), REST_S_MAX)
+        longest_s = self.proposals.next_timer_s() if self._has_requests() else REST_S_MAX
+        self._rest_s = min(self.core.next_timer_s(), self.deadlines.next_timer_s(), longest_s)
+        return self._rest_s
 
-    def _has_work(self) -> bool:
+    def _needs_ticks(self) -> bool:
         return (
-            not self.core.is_settled
-            or self.syncs.timer.running
-            or bool(self.proposals.outstanding)
-            or self.forwarder.has_writes
-            or self.reads.has_reads
+            self.core.leader is None
+            or self._log_lags
             or self.transfer.to is not None
             or self.compaction.running
             or self.applier.machine.open_history.has_changes_to_free
             or bool(self.catch_up.why_behind())
         )
 
-    def _wake(self) -> None:
-        if self._rests:
-            self._rests = False
-            self._hooks.on_wake()
+    def _has_requests(self) -> bool:
+        return (
+            self.syncs.timer.running
+            or self.forwarder.has_writes
+            or self.reads.has_reads
+            or not self.core.is_settled
+            or bool(self.proposals.outstanding)
+        )
+
+    def _wake(self, within_s: float = 0.0) -> None:
+        if self._rest_s > within_s:
+            self._rest_s = within_s
+            self._hooks.on_wake(within_s)
 
     def receive(self, peer: str, instance: str, message: Message) -> None:
         """Handles a message from the authenticated member `peer`, which runs on the disk `instance`."""
@@ -325,6 +337,7 @@ class Engine:
         """Starts a handover to `to`, or else to the best voter. Returns False if none can take over."""
         started = self.transfer.begin(to, by_hand=by_hand)
         if started:
+            self._wake()
             self._advance_soon()
         return started
 
@@ -458,7 +471,7 @@ class Engine:
         if not self._advance_is_due:
             self._advance_is_due = True
             self._ports.soon(self._advance_now)
-            self._wake()
+            self._wake(within_s=EXPIRE_S)
 
     def _advance_now(self) -> None:
         self._advance_is_due = False
@@ -524,6 +537,8 @@ class Engine:
 
     def _on_tick(self) -> None:
         self.core.tick()
+        self._log_lags = self.core.settled_index < self._ticked_index
+        self._ticked_index = self.core.last_index
         self.core.liveness.log_quorum()
         self.catch_up.tick()
         self.compaction.tick()

@@ -44,8 +44,8 @@ class Hooks:
     on_applied: Callable[[], None] = lambda: None
     # The role, the term or the leader has changed.
     on_role: Callable[[], None] = lambda: None
-    # The engine's rest has ended early, so its ticks must resume.
-    on_wake: Callable[[], None] = lambda: None
+    # The engine's rest ends early: it needs a tick within this many seconds.
+    on_wake: Callable[[float], None] = lambda within_s: None
     # A new membership is in effect, or is committed.
     on_membership: Callable[[], None] = lambda: None
     # A follower has forwarded writes, which the node must propose or reject.

@@ -177,7 +177,7 @@ class Core(MemberState):
             self.follower.part_received(peer, now)
 
     def tick(self) -> None:
-        """Runs the timers. Call it several times per heartbeat, unless the member `is_settled`."""
+        """Runs the timers. Call it by `next_timer_s`, and several times per heartbeat while a member lags."""
         now = self.clock()
         self.timer.tick(now, is_syncing=self.log.durable_position < self.log.position)
         if self.is_leader:
@@ -186,12 +186,14 @@ class Core(MemberState):
             self.election.tick(now)
 
     @property
+    def settled_index(self) -> int:
+        """The last index that is applied here and, on a leader, held by all who respond."""
+        return min(self.last_applied, self.replication.matched_by_all)
+
+    @property
     def is_settled(self) -> bool:
-        """Whether there is a leader and the whole log is applied. A leader also waits for all who respond."""
-        return (
-            self.leader is not None
-            and self.last_applied == self.last_index == self.replication.matched_by_all
-        )
+        """Whether there is a leader, and the whole log is settled."""
+        return self.leader is not None and self.settled_index == self.last_index
 
     def next_timer_s(self) -> float:
         """Returns the time until the next heartbeat or election. A leader's message draws a new election

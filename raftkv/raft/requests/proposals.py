@@ -138,6 +138,11 @@ class Proposals:
                 )
             )
 
+    def next_timer_s(self) -> float:
+        """Returns the time until `expire` checks the deadlines again. Reads and forwarded writes are checked
+        at the same ticks."""
+        return max(self._next_expiry_at - self._clock(), 0.0)
+
     def lead(self, log_time_ms: int) -> None:
         """Starts log time for a new leader from `log_time_ms`, the latest stamp in its log."""
         self._log_clock = _LogClock(self._clock, self._clock(), log_time_ms)

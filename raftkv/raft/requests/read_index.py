@@ -30,8 +30,8 @@ from dataclasses import dataclass
 from raftkv.errors import NoLeader, NotReady, RaftkvError
 from raftkv.raft.core.core import Core
 from raftkv.raft.messages import AT_ONCE, NO_READ_INDEX, ReadIndexReply, ReadIndexRequest
+from raftkv.raft.requests.proposals import EXPIRE_S
 
-EXPIRE_S = 0.05  # how late a caller may learn that its deadline has passed
 FIRST_REQUEST_ID_BITS = 48  # This leaves ample room to count up within the 63 bits of a message.
 BACKOFF_MAX = 2  # A request is tiny, so the pause between two repeats grows only this much.
 

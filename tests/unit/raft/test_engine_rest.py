@@ -1,4 +1,4 @@
-"""An idle member puts off its next tick, but never beyond a timer, and not while it has work."""
+"""A member puts off its next tick, but never beyond a timer, and not while its work needs ticks."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from raftkv.kv.operations import Compact, GrantLease, Put
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine import REST_S_MAX
 from raftkv.raft.requests.lease_deadlines import STEP_S_MAX
+from raftkv.raft.requests.proposals import EXPIRE_S
 from tests.hooks import set_hooks
 from tests.unit.raft.snapshots.test_compaction import Solo
 from tests.unit.raft.test_engine import Node, Trio
@@ -25,6 +26,13 @@ def idle(timing: Timing | None = None) -> tuple[Trio, Node, Node]:
     leader = trio.elect()
     trio.wait(0.3)
     return trio, leader, trio.follower_of(leader)
+
+
+def tick_after_a_heartbeat(trio: Trio) -> None:
+    trio.clock.now += trio.timing.heartbeat_s + 1e-6
+    for node in trio.nodes.values():
+        node.engine.tick()
+    trio.settle()
 
 
 def test_a_leader_rests_until_its_next_heartbeat() -> None:
@@ -54,9 +62,13 @@ def test_a_rest_is_no_longer_than_the_shortest_election_timeout() -> None:
     assert 0 < follower.engine.rest() <= 0.1
 
 
-@pytest.mark.parametrize("work", ["write", "forward", "read", "transfer", "leader_gone"])
-def test_work_ends_a_rest_at_once(work: str) -> None:
+@pytest.mark.parametrize(
+    ("work", "within_s"),
+    [("write", EXPIRE_S), ("forward", EXPIRE_S), ("read", EXPIRE_S), ("transfer", 0), ("leader_gone", 0)],
+)
+def test_work_shortens_a_rest_to_what_it_needs(work: str, within_s: float) -> None:
     trio, leader, follower = idle()
+    tick_after_a_heartbeat(trio)
     engine = (leader if work in ("write", "transfer") else follower).engine
     set_hooks(engine, on_wake=(wake := mock.Mock()))
     assert engine.rest() > 0
@@ -67,10 +79,36 @@ def test_work_ends_a_rest_at_once(work: str) -> None:
         "transfer": engine.transfer_leadership,
         "leader_gone": lambda: engine.peer_gone(leader.name),
     }[work]()
-    wake.assert_called_once()
-    assert engine.rest() == 0
+    wake.assert_called_once_with(within_s)
+    assert engine.rest() == pytest.approx(within_s)
     trio.wait(0.3)
     assert engine.rest() > 0
+
+
+def test_only_an_entry_that_outlasts_a_rest_gets_every_tick() -> None:
+    trio, leader, follower = idle()
+    follower.held_lanes = {"journal"}
+    leader.engine.propose([PUT], lambda _: None)
+    trio.settle()
+    tick_after_a_heartbeat(trio)
+    assert leader.engine.rest() == pytest.approx(EXPIRE_S)
+    tick_after_a_heartbeat(trio)
+    assert leader.engine.rest() == 0
+    follower.held_lanes = set()
+    trio.settle()
+    tick_after_a_heartbeat(trio)
+    assert leader.engine.rest() == pytest.approx(trio.timing.heartbeat_s)
+
+
+@pytest.mark.parametrize("timeout_s", [0.001, 0.06, 0.11, 0.27])
+def test_rests_do_not_delay_a_timeout(timeout_s: float) -> None:
+    trio, leader, _ = idle()
+    deadline = trio.clock.now + timeout_s
+    leader.engine.read_index(done := mock.Mock(), timeout_s)
+    while not done.called:
+        trio.clock.now += leader.engine.rest() + 1e-6
+        leader.engine.tick()
+    assert deadline <= trio.clock.now <= deadline + EXPIRE_S + 1e-5
 
 
 def test_heartbeats_do_not_end_a_rest() -> None:
