@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -37,7 +38,9 @@ AFTERMATH_S_PER_KEY: Final = 1e-6  # Small requests go on after a job, since it 
 ROUNDS_PER_CLUSTER: Final = 6
 ROUNDS_ENOUGH: Final = 3 * ROUNDS_PER_CLUSTER  # A case may end after these, if its intervals are narrow.
 RESERVE_SHARE: Final = 0.2  # The end of the requests' time is only for cases whose control is off.
-SLICE_S: Final = 1.0  # A turn that waits for snapshots asks for them after each slice of its load.
+# A turn that waits for snapshots sends its load in slices, and asks the nodes once for each.
+SLICE_S: Final = 1.0
+SUSTAINED_SLICE_S: Final = 2.0
 SNAPSHOTS_S_PER_KEY_MAX: Final = 1e-3  # several times what they should take
 PROBE: Final = Job("probe", "send 200 small requests a second")
 
@@ -250,12 +253,14 @@ def after_bulk_load(cluster: EtcdApi, keys: int, figures: Figures) -> None:
         return
     latencies_ns: list[int] = []
     before = first
-    for report, after in _slices_until_snapshots(
-        cluster, case, [Snapshots(0, 0)] * len(first), keys, SLICE_S
-    ):
+    for seconds in _slices(SLICE_S, keys):
+        # Asking during the load would delay its requests.
+        report, after = cluster.send(case, seconds), cluster.snapshots()
         if after != before or any(node.running for node in after):
             latencies_ns += report.latencies_ns
         before = after
+        if all(node.finished for node in after):
+            break
     if not latencies_ns:
         raise Failed("no snapshot was written after the bulk load")
     figures[cases.P99] = sorted(latencies_ns)[(len(latencies_ns) - 1) * 99 // 100] / 1e9
@@ -272,26 +277,24 @@ def _steady(case: Traffic, cluster: EtcdApi, clusters: Sequence[Cluster], figure
 def sustain(cluster: EtcdApi, keys: int, figures: Figures) -> None:
     """Lasts until each node has taken another snapshot, so that the rate pays for a whole cycle of them."""
     case, first = cases.SUSTAINED, cluster.snapshots()
-    slices = list(
-        _slices_until_snapshots(cluster, case, first, keys, case.turn_s * keys / cases.DEPLOYED_KEYS)
-    )
-    figures[cases.DURATION] = seconds = sum(report.seconds for report, _ in slices)
-    figures[cases.RATE] = sum(report.requests for report, _ in slices) / seconds
+    reports = [cluster.send(case, case.turn_s * keys / cases.DEPLOYED_KEYS)]
+    latest, slices = first, _slices(SUSTAINED_SLICE_S, keys)
+    with ThreadPoolExecutor(1) as thread:
+        while any(now.finished == then.finished for then, now in zip(first, latest, strict=True)):
+            # Asking between the slices would give the snapshots time that is not counted.
+            asking = thread.submit(cluster.snapshots)
+            reports.append(cluster.send(case, next(slices)))
+            latest = asking.result()
+    figures[cases.DURATION] = seconds = sum(report.seconds for report in reports)
+    figures[cases.RATE] = sum(report.requests for report in reports) / seconds
     figures[cases.MEMORY] = max(map(peak_memory_bytes, cluster.pids))
-    figures[cases.SNAPSHOTS] = _finished(cluster.snapshots()) - _finished(first)
+    figures[cases.SNAPSHOTS] = _finished(latest) - _finished(first)
 
 
-def _slices_until_snapshots(
-    cluster: EtcdApi, case: Traffic, since: Sequence[Snapshots], keys: int, first_s: float
-) -> Iterator[tuple[Report, list[Snapshots]]]:
-    """Sends load until each node has finished more snapshots than in `since`. Asking the nodes takes their
-    time, so that happens between the slices."""
+def _slices(seconds: float, keys: int) -> Iterator[float]:
+    """Yields the length of each slice, and raises Failed once the snapshots are long overdue."""
     limit_s = keys * SNAPSHOTS_S_PER_KEY_MAX
-    for seconds in (first_s, *[SLICE_S] * round(limit_s / SLICE_S)):
-        report, nodes = cluster.send(case, seconds), cluster.snapshots()
-        yield report, nodes
-        if all(now.finished > then.finished for then, now in zip(since, nodes, strict=True)):
-            return
+    yield from [seconds] * round(limit_s / seconds)
     raise Failed(f"a node has finished no snapshot in {limit_s:.0f} s")
 
 

@@ -173,11 +173,12 @@ def test_the_headlines_have_the_sustained_rate_and_the_default_build() -> None:
 
 
 class ScriptedCluster:
-    """Each node's script has a character for its state before the load, and after each slice: "r" while its
+    """Each node's script has a character for each time that it is asked about snapshots: "r" while its
     first snapshot runs, or else the number that it has finished. The requests of slice n take 10 - n ms."""
 
     def __init__(self, *scripts: str) -> None:
         self.scripts, self.slices, self.pids = scripts, 0, [os.getpid()]
+        self.asked = 0
 
     def fill(self, keys: int) -> None:
         pass
@@ -187,7 +188,8 @@ class ScriptedCluster:
         return Report(100, 0, "", seconds, 0, 0, [(10 - self.slices) * 10**6] * 100)
 
     def snapshots(self) -> list[Snapshots]:
-        states = (script[: self.slices + 1][-1] for script in self.scripts)
+        self.asked += 1
+        states = (script[: self.asked][-1] for script in self.scripts)
         return [Snapshots(0, 1) if state == "r" else Snapshots(int(state), 0) for state in states]
 
 
@@ -200,7 +202,7 @@ def test_only_the_seconds_with_a_snapshot_count_after_a_bulk_load() -> None:
 def test_sustained_load_lasts_until_each_node_has_another_snapshot() -> None:
     parts.sustain(ScriptedCluster("123", "1112"), cases.DEPLOYED_KEYS, figures := {})
     assert figures[cases.SNAPSHOTS] == 3
-    assert figures[RATE] == 300 / (cases.SUSTAINED.turn_s + 2 * parts.SLICE_S)
+    assert figures[RATE] == 400 / (cases.SUSTAINED.turn_s + 3 * parts.SUSTAINED_SLICE_S)
 
 
 @pytest.mark.parametrize("turn", [parts.after_bulk_load, parts.sustain])
