@@ -64,12 +64,16 @@ def with_output_blocks(readme: str) -> str:
 def test_examples_match_their_documented_output(release: Release, tmp_path: Path) -> None:
     readme = with_documented_differences((checkout(release).root / "README.md").read_text(), release)
     readme = readme.replace("\nscripts/up\n", "\n.venv/bin/raftkv up\n")
-    # The text tells the reader to press Ctrl-C before these commands.
-    readme = re.sub(r"(?m)^(?=\S+ up --snapshots|rm -r raftkv-data)", ".venv/bin/raftkv down\n", readme)
+    # The text tells the reader to press Ctrl-C before this command.
+    readme = re.sub(r"(?m)^(?=\S+ up --snapshots)", ".venv/bin/raftkv down\n", readme)
     readme = re.sub(r"(?m)^STORE=.*", f"STORE=file://{tmp_path}/store", readme)
+    if release.version == "0.4.0":  # The rest needs a checkout, with k6, Ceph, Docker and Helm.
+        readme = readme.partition("```sh\nloadtest/run smoke")[0]
+    is_short = "```output" in readme  # From 0.5.0 on, it has only the first steps.
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "store").mkdir()
     shutil.copytree(ROOT / "raftkv" / "kv", tmp_path / "raftkv" / "kv", ignore=shutil.ignore_patterns("__*"))
 
     with Walk(tmp_path, skip=SKIPPED_COMMANDS, base_port=find_base_port(), shell="bash") as walk:
-        assert walk.run_page(with_output_blocks(readme)) - len(walk.skipped) >= 10
+        count = walk.run_page(readme if is_short else with_output_blocks(readme))
+        assert count - len(walk.skipped) >= (4 if is_short else 10)
