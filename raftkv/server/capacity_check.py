@@ -101,7 +101,7 @@ class CapacityCheck:
         self._service.writes.keys.read_followers(followers)
         if self._measured_space is None:
             return
-        # Judging the same figures again would take a tenth of an idle node's time.
+        # Judging the same figures again would add 2 to 3% to an idle node's CPU time.
         reading = _with_others(capacity.reading, self._measured_space)
         before, self._read_at = self._read_at, (engine.wal.position, machine.applied_index)
         if reading is not capacity.reading or self._read_at != before:
