@@ -48,6 +48,11 @@ SHARE_MIN = 0.5  # of the limits; see `SnapshotSchedule`
 PAGE_RECORDS = 250
 # This leaves most of the CPU to clients: a million keys take 10 s.
 RECORDS_PER_TICK = 2_000
+# Compressing and hashing this much takes about a tenth of a tick. A gigabyte takes 40 s.
+BYTES_PER_TICK = 500_000
+# A snapshot exceeds that limit if it must, to advance this many times as fast as the journal grows.
+BYTES_PER_JOURNAL_BYTE = 16
+_TICKS_PER_S = 50  # See `Engine.tick`.
 
 _Done = Callable[[Manifest | BaseException], None]
 
@@ -60,7 +65,7 @@ class _Attempt:
     end: LogPoint  # the last entry that it covers
     started_at: float
     requesters: list[_Done]  # They get its result.
-    follower_waits: bool = False  # A follower can't catch up without it.
+    is_needed: bool = False  # A follower can't catch up without it, or this member can't restart.
 
 
 class _Failure(NamedTuple):
@@ -92,7 +97,7 @@ class Compaction:
         self._full_journal = full_journal
         self._ports = ports
         self._fail = fail
-        self._throttle = _Throttle(is_lifted=self._is_urgent)
+        self._throttle = _Throttle(is_urgent=self._is_urgent, has_time=self._has_time)
 
         self._attempt: _Attempt | None = None  # None unless a snapshot is being written
         self._next_requesters: list[_Done] = []  # They wait for the attempt after that.
@@ -187,7 +192,7 @@ class Compaction:
         if self._may_start_unrequested():
             self._start()
         if self._attempt is not None:
-            self._attempt.follower_waits = True
+            self._attempt.is_needed = True
         return None
 
     def replace(self, damaged: str) -> None:
@@ -195,6 +200,8 @@ class Compaction:
         is_latest = self.manifest is not None and self.manifest.id == damaged
         if is_latest and self._may_start_unrequested():
             self._start()
+        if is_latest and self._attempt is not None:
+            self._attempt.is_needed = True
 
     def adopt_foreign(self, manifest: Manifest) -> None:
         """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
@@ -251,9 +258,18 @@ class Compaction:
         """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
         assert self._attempt is not None
         disk_is_tight = self._room_bytes < _AMPLE_ROOM_BYTES
-        if self._attempt.follower_waits or self._memory_is_tight or disk_is_tight:
+        if self._attempt.is_needed or self._memory_is_tight or disk_is_tight:
             return True
         return self._schedule.is_overdue(self._trimmer.growth())
+
+    def _has_time(self) -> bool:
+        """Whether nobody waits for the snapshot, and it is well ahead of the writes. Until it is done, each
+        write takes space in the journal, and may keep an old record in memory."""
+        attempt = self._attempt
+        assert attempt is not None
+        if attempt.requesters or self._next_requesters:
+            return False
+        return attempt.job.read_bytes >= BYTES_PER_JOURNAL_BYTE * self._trimmer.size_after(attempt.end).bytes
 
     def _may_start(self) -> bool:
         return self._attempt is None and not self._suspended
@@ -339,6 +355,8 @@ class SnapshotSchedule:
       a snapshot at once, and every write would wait. Three voters have the shares 1, 5/6 and 2/3.
 
     A snapshot is due earlier if a restart would spend too long on the journal (`snapshot/replay_cost.py`).
+    After a bulk load that is true of all members at once, so they take turns, in the order of their names.
+    Each one estimates how long those before it need. It awaits no message, so no member can hold up another.
     """
 
     def __init__(self, core: Core, applier: Applier, limits: CompactionLimits) -> None:
@@ -346,6 +364,7 @@ class SnapshotSchedule:
         self._applier = applier
         self._limits = limits
         self._idle = IdleDetector()
+        self._turn_at: float | None = None  # None unless this member waits for its turn
 
     def may_be_due(self, growth: LogSize) -> bool:
         """Whether the smallest share of the limits is reached. This is much cheaper than `is_due`."""
@@ -364,10 +383,15 @@ class SnapshotSchedule:
         return entries >= factor * self._limits.log_entries_max or size >= factor * self._limits.log_bytes_max
 
     def poll_idle(self, now: float) -> bool:
-        """Samples the rate of writes. Returns True at the end of a quiet period, if a restart would take at
-        least as long to replay the journal as to load the state."""
+        """Samples the rate of writes. Returns True at this member's turn after a quiet period, if a restart
+        would take at least as long to replay the journal as to load the state."""
         is_idle = self._idle.was_idle(now, self._applier.machine.open_history.unsaved_writes)
-        return is_idle and self._replay_in_loads >= 1
+        if is_idle and self._turn_at is None and self._replay_in_loads >= 1:
+            self._turn_at = now + self._rank * self._turn_s
+        if self._turn_at is None or now < self._turn_at:
+            return False
+        self._turn_at = None
+        return self._replay_in_loads >= 1  # Another snapshot may have been taken meanwhile.
 
     @property
     def allows_long_journal(self) -> bool:
@@ -391,9 +415,19 @@ class SnapshotSchedule:
 
     @property
     def _share(self) -> float:
-        name, voters = self._core.name, self._core.members.voters
-        rank = len([voter for voter in voters if voter < name])
-        return 1 - (1 - SHARE_MIN) * rank / len(voters)
+        return 1 - (1 - SHARE_MIN) * self._rank / len(self._core.members.voters)
+
+    @property
+    def _rank(self) -> int:
+        return len([voter for voter in self._core.members.voters if voter < self._core.name])
+
+    @property
+    def _turn_s(self) -> float:
+        """Roughly how long `_Throttle` makes a snapshot take."""
+        machine = self._applier.machine
+        ticks_for_keys = max(machine.keys / RECORDS_PER_TICK, machine.items.bytes / BYTES_PER_TICK)
+        other_records = machine.open_history.count + machine.idempotency.records
+        return (ticks_for_keys + other_records / RECORDS_PER_TICK) / _TICKS_PER_S
 
     @property
     def _replay_in_loads(self) -> float:
@@ -404,26 +438,32 @@ class SnapshotSchedule:
 
 
 class _Throttle:
-    """Limits the records that are read between two ticks, except while `is_lifted()`. It outlives a job, so
-    that small snapshots which follow each other share the limit."""
+    """Limits the records that are read between two ticks, and also their bytes while the snapshot
+    `has_time()`. Nothing limits one that `is_urgent()`.
 
-    def __init__(self, is_lifted: Callable[[], bool]) -> None:
-        self._is_lifted = is_lifted
-        self._records_left = RECORDS_PER_TICK
+    It outlives a job, so that small snapshots which follow each other share the limits.
+    """
+
+    def __init__(self, *, is_urgent: Callable[[], bool], has_time: Callable[[], bool]) -> None:
+        self._is_urgent = is_urgent
+        self._has_time = has_time
+        self._records_left, self._bytes_left = RECORDS_PER_TICK, BYTES_PER_TICK
         self._paused: Callable[[], None] | None = None  # the step that waits for the next tick
 
     def run(self, step: Callable[[], None]) -> None:
-        """Calls `step` now or, if the limit is reached, at the next tick."""
-        if self._records_left > 0 or self._is_lifted():
-            step()
-        else:
+        """Calls `step` now or, if a limit is reached, at the next tick."""
+        is_at_limit = self._records_left <= 0 or (self._bytes_left <= 0 and self._has_time())
+        if is_at_limit and not self._is_urgent():
             self._paused = step
+        else:
+            step()
 
-    def spend(self, records: int) -> None:
+    def spend(self, records: int, size_bytes: int) -> None:
         self._records_left -= records
+        self._bytes_left -= size_bytes
 
     def tick(self) -> None:
-        self._records_left = RECORDS_PER_TICK
+        self._records_left, self._bytes_left = RECORDS_PER_TICK, BYTES_PER_TICK
         step, self._paused = self._paused, None
         if step is not None:
             step()
@@ -447,6 +487,7 @@ class _Job:
         done: _Done,
     ) -> None:
         self.progress = 0.0  # the share of the records that has been read
+        self.read_bytes = 0  # of those records
         self._image = image
         self._writer = writer
         self._ports = ports
@@ -463,7 +504,9 @@ class _Job:
     def _write_page(self) -> None:
         """Hands the next page to the thread, or commits the snapshot after the last one."""
         page = self._image.next_page(PAGE_RECORDS)
-        self._throttle.spend(len(page))
+        size_bytes = sum(map(len, page.records))
+        self._throttle.spend(len(page), size_bytes)
+        self.read_bytes += size_bytes
         self.progress += len(page) / max(self._image.records_total, 1)
         if page:
             self._ports.run("snapshot", lambda: self._writer.write(page), self._page_written)

@@ -120,9 +120,9 @@ class LogTrimmer:
 
     def growth(self) -> LogSize:
         """Returns the size of the log after the latest snapshot."""
-        return self._size_after(self.snapshot_end())
+        return self.size_after(self.snapshot_end())
 
-    def _size_after(self, start: LogPoint) -> LogSize:
+    def size_after(self, start: LogPoint) -> LogSize:
         last_index = self._core.last_index
         return LogSize(last_index - start.index, self._wal.memory.bytes_through(last_index) - start.offset)
 
@@ -145,7 +145,7 @@ class LogTrimmer:
     def trim_memory(self, room_bytes: int) -> None:
         """Keeps the log in memory within the limits while the journal grows beyond them."""
         start = self.point_at(max(self._trimmed_index, self.snapshot_end().index))
-        if self._limits.are_reached(self._size_after(start), factor=1.0):
+        if self._limits.are_reached(self.size_after(start), factor=1.0):
             self._trimmed_index = min(self._core.last_applied, self._wal.durable_index)
             self._release_most(self._trimmed_index)
             self._drop(room_bytes)

@@ -42,6 +42,35 @@ def test_an_import_is_followed_by_one_snapshot(monkeypatch: pytest.MonkeyPatch) 
     assert compaction.snapshots_taken == 1
 
 
+def test_members_take_turns_after_an_import(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"WRITES_MIN": 20, "IDLE_S": 0.2, "IDLE_WRITES_PER_S": 10}.items():
+        monkeypatch.setattr(replay_cost, name, value)
+    for name, value in {"PAGE_RECORDS": 1, "RECORDS_PER_TICK": 8}.items():
+        monkeypatch.setattr(f"raftkv.raft.snapshots.compaction.{name}", value)
+    trio = Trio()
+    leader = trio.elect()
+    for number in range(40):
+        leader.put(b"%d" % number)
+        trio.settle()
+    members = [node.engine.compaction for node in trio.nodes.values()]
+    writing = []
+    for _ in range(55):
+        trio.wait(0.02)
+        writing.append(sum(member.running for member in members))
+    assert [member.snapshots_taken for member in members] == [1, 1, 1]
+    # A turn's length is an estimate, so the next one may begin a tick early.
+    assert writing.count(1) >= 25
+    assert sum(count > 1 for count in writing) <= 2
+
+
+@pytest.mark.parametrize("started_at", range(5))
+def test_the_quiet_period_counts_from_the_import_whenever_a_member_has_started(started_at: int) -> None:
+    detector = replay_cost.IdleDetector()
+    for now in range(started_at, 20):
+        detector.was_idle(now, writes=0)
+    assert [now for now in range(20, 30) if detector.was_idle(now, writes=10**6)] == [25]
+
+
 def test_writes_without_a_pause_cause_a_snapshot_before_the_journal_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -185,6 +185,32 @@ def test_a_snapshot_is_throttled_unless_something_waits_for_it(monkeypatch, reas
     assert solo.request() == []
 
 
+@pytest.mark.parametrize(
+    ("event", "stays_slow"),
+    [
+        pytest.param(lambda solo: solo.write(size=1), True, id="few writes"),
+        pytest.param(lambda solo: solo.write(size=5000), False, id="many writes"),
+        pytest.param(Solo.request, False, id="request"),
+        pytest.param(lambda solo: solo.snapshots.suspend(lambda: None), False, id="suspension"),
+        pytest.param(lambda solo: solo.snapshots.note_memory(is_tight=True), False, id="memory"),
+        pytest.param(lambda solo: solo.snapshots.replace(solo.snapshots.manifest.id), False, id="damage"),
+    ],
+)
+def test_large_values_are_written_slowly_while_there_is_time(monkeypatch, event, stays_slow: bool) -> None:
+    monkeypatch.setattr(compaction, "PAGE_RECORDS", 1)
+    monkeypatch.setattr(compaction, "BYTES_PER_TICK", 5000)
+    solo = Solo()
+    solo.request()
+    solo.run(*(Put(b"%d" % number, bytes(5000)) for number in range(6)))
+    solo.snapshots.start_if_useful()
+    event(solo)
+    solo.tick()
+    assert solo.snapshots.running == stays_slow
+    for _ in range(6):
+        solo.tick()
+    assert (solo.snapshots.running, solo.snapshots.manifest.keys) == (False, 6)
+
+
 @pytest.mark.parametrize("change", [Put(b"b", bytes(500)), Delete(b"a")], ids=["grown", "shrunk"])
 def test_on_a_low_disk_a_snapshot_is_due_once_it_frees_enough(change) -> None:
     solo = Solo()
@@ -304,6 +330,17 @@ def test_a_quiet_member_takes_a_snapshot_if_that_would_shorten_a_restart(monkeyp
     monkeypatch.setattr(IdleDetector, "was_idle", lambda *_: is_idle)
     solo.tick()
     assert solo.snapshots.snapshots_taken == is_due
+
+
+@pytest.mark.parametrize(("loads_at_turn", "is_due"), [(1, True), (0.5, False)])
+def test_new_writes_do_not_cancel_a_turn_but_another_snapshot_does(monkeypatch, loads_at_turn, is_due):
+    schedule = Solo().snapshots._schedule
+    for name, value in {"_rank": 2, "_turn_s": 10, "_replay_in_loads": 1}.items():
+        monkeypatch.setattr(compaction.SnapshotSchedule, name, value)
+    monkeypatch.setattr(IdleDetector, "was_idle", lambda _, now, writes: now <= 5)
+    assert not any(map(schedule.poll_idle, (0, 5, 19)))
+    monkeypatch.setattr(compaction.SnapshotSchedule, "_replay_in_loads", loads_at_turn)
+    assert [schedule.poll_idle(20), schedule.poll_idle(21)] == [is_due, False]
 
 
 def test_a_busy_member_takes_a_snapshot_once_a_restart_would_be_too_slow(monkeypatch) -> None:
