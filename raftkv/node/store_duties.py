@@ -107,7 +107,10 @@ class StoreDuties:
             has_values=engine.machine.objects.live_bytes > 0,
         )
         if wants_snapshot and not engine.compaction.running:
-            engine.compaction.request(lambda _: None)
+            if backup.snapshot_is_urgent:
+                engine.compaction.request(lambda _: None)
+            else:
+                engine.compaction.start_if_useful()  # This one is slower, and leaves more to the clients.
 
     def _ensure_backup(self, engine: Engine, local: DirectoryStore) -> Backup:
         """Returns the backup. Creates it at first, and again when the cluster has moved to another store."""

@@ -226,7 +226,10 @@ class BackupProcess(NodeProcess):
             self.backup.advance(position, engine.compaction.manifest, remembered)
             and not engine.compaction.running
         ):
-            engine.compaction.request(lambda _: None)
+            if self.backup.snapshot_is_urgent:
+                engine.compaction.request(lambda _: None)
+            else:
+                engine.compaction.start_if_useful()
         log = self.backup._log_shipper
         assert log is not None
         if leading and log._role.stage is not log_shipper._Stage.UNREAD:

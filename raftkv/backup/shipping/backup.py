@@ -139,6 +139,11 @@ class Backup:
         return self._snapshot_shipper.worker.steps
 
     @property
+    def snapshot_is_urgent(self) -> bool:
+        """Whether the snapshot that `advance` asks for repairs the backup, rather than only renewing it."""
+        return self._snapshot_schedule.is_urgent()
+
+    @property
     def is_idle(self) -> bool:
         return not (self._log_shipper.running or self._snapshot_shipper.worker.is_busy)
 

@@ -440,6 +440,10 @@ class SnapshotSchedule:
             return now.newest is None or now.newest.index < self._needed_index
         return self._has_interval_passed and self._has_unpublished_changes
 
+    def is_urgent(self) -> bool:
+        """Whether the newest data may not be restorable until the store gets another snapshot."""
+        return bool(self._needed_index) or self.newest_may_lack_values()
+
     @property
     def _has_interval_passed(self) -> bool:
         """The interval counts from the store's newest snapshot, or from when this leader found none. It
