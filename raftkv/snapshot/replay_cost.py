@@ -28,7 +28,11 @@ def replay_in_loads(writes: int, records: int, state_bytes: int) -> float:
 
 
 class IdleDetector:
-    """Measures the rate of writes, in periods of `IDLE_S`."""
+    """Measures the rate of writes, in periods of `IDLE_S`.
+
+    A period ends early once it has too many writes. So after a bulk load, the first quiet period ends at
+    about the same time on all members, and they can count their turns from there.
+    """
 
     def __init__(self) -> None:
         self._began_at = float("-inf")
@@ -36,8 +40,8 @@ class IdleDetector:
 
     def was_idle(self, now: float, writes: int) -> bool:
         """Whether a period with few writes has just ended. `writes` is a counter, which may be reset."""
-        if now < self._began_at + IDLE_S:
+        are_few = 0 <= writes - self._writes_before <= IDLE_WRITES_PER_S * IDLE_S
+        if are_few and now < self._began_at + IDLE_S:
             return False
-        added = writes - self._writes_before
         self._began_at, self._writes_before = now, writes
-        return 0 <= added <= IDLE_WRITES_PER_S * IDLE_S
+        return are_few

@@ -54,6 +54,8 @@ log = logging.getLogger("raftkv.backup")
 WAITING_BYTES_MAX: Final = 1 << 20
 RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
 FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
+# The same above `WAITING_BYTES_MAX`. A follower keeps entries in memory until it has seen them in the store.
+BUSY_FOLLOWER_POLL_S: Final = 1.0
 LAGGING_INTERVALS: Final = 5  # the archive counts as lagging once it is this many intervals behind
 LAGGING_S_MIN: Final = 5.0  # but no sooner than this, however short the interval
 STALL_TIMEOUT_S: Final = 30.0  # longer than any store's own timeout
@@ -80,6 +82,7 @@ class _Follower:
 
     term: None = None
     poll: _Poll | None = None  # kept until the node has applied that far, and can compare it
+    polled_at: float = LONG_AGO  # when the last poll started
 
 
 @dataclass(slots=True)
@@ -226,9 +229,12 @@ class LogShipper:
             self._history.compare(newest, now)
             if self.is_confirmed and newest is not None and newest.last > self.archived:
                 self.archived, self._behind_since = newest.last, started_at
+        if max(self.archived, now.first_index) < now.urgent_index and not self.failures.in_row:
+            self._due_at = min(self._due_at, follower.polled_at + BUSY_FOLLOWER_POLL_S)
         if self._clock() >= self._due_at and now.applied > self.archived:
-            self._due_at = self._clock() + FOLLOWER_POLL_S
-            on_polled = partial(self._on_polled, follower, self._clock())
+            follower.polled_at = self._clock()
+            self._due_at = follower.polled_at + FOLLOWER_POLL_S
+            on_polled = partial(self._on_polled, follower, follower.polled_at)
             self._worker.start(self._stored_log.newest, on_polled, self._on_error)
 
     def _on_polled(self, follower: _Follower, started_at: float, newest: NewestRange | None) -> None:

@@ -107,6 +107,14 @@ def test_a_snapshot_is_taken_for_changes_in_time_and_for_damage_at_once(passed_s
 
 
 @pytest.mark.parametrize(
+    ("fields", "is_urgent"),
+    [({"revision": 6}, False), ({"gap": 5}, True), ({"newest": Mock(index=4), "released_index": 5}, True)],
+)
+def test_only_a_snapshot_that_repairs_the_backup_is_urgent(fields, is_urgent) -> None:
+    assert schedule_at(10, **fields).is_urgent() == is_urgent
+
+
+@pytest.mark.parametrize(
     ("index", "released_index", "is_outdated"), [(60, 60, False), (60, 61, True), (49, 0, True)]
 )
 def test_a_stored_snapshot_is_outdated_by_its_age_or_by_released_values(
@@ -365,6 +373,20 @@ def test_a_follower_polls_rarely_and_only_while_the_store_may_lack_entries() -> 
         leader.applied,
         None,
     )
+
+
+@pytest.mark.parametrize(
+    ("is_busy", "error", "expected"), [(True, None, 8), (False, None, 1), (True, TIMED_OUT, 5)]
+)
+def test_a_follower_that_keeps_much_for_the_store_polls_every_second(is_busy, error, expected) -> None:
+    follower = LogNode()
+    follower.write(3)
+    follower.term = None
+    follower.archived.newest = polls = Mock(return_value=None, side_effect=error)
+    for _ in range(16):
+        follower.now += 0.5
+        follower.advance(urgent_index=follower.applied if is_busy else 1)
+    assert polls.call_count == expected
 
 
 def tick(node: LogNode, *pauses_s: float) -> None:
