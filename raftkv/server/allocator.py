@@ -17,13 +17,11 @@ from raftkv.service.resources import memory_resident
 FREED_BYTES_KEPT = 32 << 20
 HEAP_BYTES_MAX = 16 << 20  # larger buffers get their own pages, which are returned at once
 # A trim blocks other allocations, and pages that are reused must be faulted in again. So unless memory is
-# low, it waits until this much has been freed.
+# low, it waits until it may gain this much, or this share of a small process.
 TRIM_AFTER_BYTES = 64 << 20
+TRIM_AFTER_SHARE = 1 / 32
 TRIM_POLL_S = 0.5
-# A small node never frees that much, and would stay as large as its worst burst has made it. So this share
-# of the process is also worth a trim, but only now and then.
-SMALL_TRIM_SHARE = 1 / 32
-POLLS_PER_SMALL_TRIM = 40
+POLLS_PER_COUNT = 20  # Counting the free bytes blocks allocations too: for 4 to 9 ms with 200 MB of data.
 POLLS_PER_COLLECTION = 20  # A full collection blocks the event loop, so a lasting shortage causes few.
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # from malloc.h
@@ -72,22 +70,19 @@ class Trimmer:
         if is_low and self._polls_until_collection <= 0:
             self._polls_until_collection = POLLS_PER_COLLECTION
             self._collect()
-        free_bytes = _free_heap_bytes()
-        self._least_free_bytes = min(self._least_free_bytes, free_bytes)
         self._polls += 1
-        if is_low or self._is_worth_a_trim(free_bytes - self._least_free_bytes):
+        if is_low or (self._polls % POLLS_PER_COUNT == 0 and self._is_worth_a_trim()):
             _libc.malloc_trim(0)
             self._least_free_bytes = _free_heap_bytes()
             self._trimmed_to_bytes = memory_resident() or 0
 
-    def _is_worth_a_trim(self, freed_bytes: int) -> bool:
-        if freed_bytes >= TRIM_AFTER_BYTES:
-            return True
-        if self._polls % POLLS_PER_SMALL_TRIM:
-            return False
-        # Free pages that were used and freed again between two polls show only as growth.
+    def _is_worth_a_trim(self) -> bool:
+        free_bytes = _free_heap_bytes()
+        self._least_free_bytes = min(self._least_free_bytes, free_bytes)
+        # Free pages that were used and freed again between two counts show only as growth.
         grown_bytes = (memory_resident() or 0) - self._trimmed_to_bytes
-        return max(freed_bytes, grown_bytes) > SMALL_TRIM_SHARE * self._trimmed_to_bytes
+        gain_bytes = max(free_bytes - self._least_free_bytes, grown_bytes)
+        return gain_bytes > min(TRIM_AFTER_BYTES, TRIM_AFTER_SHARE * self._trimmed_to_bytes)
 
     def _run(self) -> None:
         while True:

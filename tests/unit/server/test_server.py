@@ -67,24 +67,26 @@ print([faults() for _ in range(5)][-1])
 
 @pytest.mark.needs("glibc")
 @pytest.mark.parametrize(
-    ("megabytes", "memory_is_low", "returned"), [(100, False, True), (20, True, True), (20, False, False)]
+    ("polls", "memory_is_low", "returned"),
+    [(allocator.POLLS_PER_COUNT, False, True), (1, True, True), (1, False, False)],
 )
 @pytest.mark.slow
-def test_freed_memory_is_returned_to_the_os_if_large_or_needed(megabytes, memory_is_low, returned) -> None:
+def test_freed_memory_is_returned_soon_or_at_once_if_needed(polls, memory_is_low, returned) -> None:
     program = f"""
 from raftkv.server import allocator
 from raftkv.service.resources import memory_resident
 
 allocator.configure()
 trimmer = allocator.Trimmer(lambda: {memory_is_low})
-values = [b"v" * 20_000 + b"%d" % number for number in range({megabytes} * 50)]
+values = [b"v" * 20_000 + b"%d" % number for number in range(1_000)]
 del values[:-1]
 before = memory_resident()
-trimmer.trim_if_due()
+for _ in range({polls}):
+    trimmer.trim_if_due()
 print((before - memory_resident()) // 10**6)
 """
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert (int(result.stdout) > 0.8 * megabytes) == returned
+    assert (int(result.stdout) > 16) == returned
 
 
 @pytest.mark.needs("glibc")
@@ -99,7 +101,7 @@ allocator.configure()
 trimmer, kept, before = allocator.Trimmer(lambda: False), [], memory_resident()
 for burst in range(2):
     kept.append([b"v" * 20_000 + b"%d" % number for number in range(1_000)][-1])
-    for _ in range(allocator.POLLS_PER_SMALL_TRIM):
+    for _ in range(allocator.POLLS_PER_COUNT):
         trimmer.trim_if_due()
     assert memory_resident() - before < 4_000_000, burst
 """
