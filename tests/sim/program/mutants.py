@@ -118,6 +118,10 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 history.History, "_note_overflow", "self.announced is None or floor <= self.announced", "True"
             ),
+            # With few keys, their traces would keep those watches going too.
+            Edit(
+                history.History, "_leave_traces", "self._traces.add(dropped, self._dropped_to, zones)", "pass"
+            ),
         ),
         exposed_by=lambda shape: shape.scenario == "calm" and shape.limits.history_changes_max == 10,
     ),
