@@ -275,7 +275,7 @@ class Raftkv(EtcdApi):
                 *(f"--peer-tls-cert=n{node}.pem", f"--peer-tls-key=n{node}.key", "--peer-tls-ca=ca.pem"),
                 # For etcd's clients, the history would grow as fast as the journal, and no snapshot would be
                 # due for minutes. Compacting both systems every few seconds instead would be unfair: it costs
-                # etcd almost a third of its rate. The usual default, 64MiB, would count as not set.
+                # etcd almost a third of its rate.
                 "--history-bytes-max=64MB",
             ]
         return [

@@ -5,6 +5,7 @@ The code reads `Limits`. `LIMITS` describes the same fields for `/v1/limits`, th
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
@@ -259,9 +260,10 @@ def watch_bytes_max(limits: Limits, machine_bytes: int) -> int:
     return (max(limits.memory_bytes_max or machine_bytes, MEMORY_BYTES_LEAST) - PROCESS_BYTES) // 4
 
 
-def with_lasting_history(limits: Limits, machine_bytes: int) -> Limits:
+def with_lasting_history(limits: Limits, machine_bytes: int, explicit: Container[str] = ()) -> Limits:
     """Returns the limits for a cluster that has etcd clients, which expect the history to last until they
-    compact it. Each history limit that is at its default is raised as far as memory allows."""
+    compact it. Each history limit that is at its default is raised as far as memory allows, unless it is
+    among the `explicit` settings."""
     defaults = Limits()
     share = within_memory(limits.memory_bytes_max or machine_bytes)["history_bytes_max"]
     raised = {
@@ -270,7 +272,9 @@ def with_lasting_history(limits: Limits, machine_bytes: int) -> Limits:
         "history_bytes_max": max(limits.history_bytes_max, min(share, LASTING_HISTORY_BYTES_MAX)),
     }
     unset = {
-        name: maximum for name, maximum in raised.items() if getattr(limits, name) == getattr(defaults, name)
+        name: maximum
+        for name, maximum in raised.items()
+        if name not in explicit and getattr(limits, name) == getattr(defaults, name)
     }
     return replace(limits, **unset)
 

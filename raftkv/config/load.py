@@ -62,6 +62,7 @@ class Config(Settings):
     audit_key: bytes | None = field(default=None, repr=False)
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt
     snapshots_kept: SnapshotRetention | None = None  # from deprecated settings, in place of `backup_window`
+    explicit: frozenset[str] = field(default=frozenset(), compare=False)  # set, even if to their defaults
     warnings: tuple[str, ...] = ()  # about valid but risky settings; logged once at startup
 
     @property
@@ -117,6 +118,7 @@ def load(
         backup_keys=backup_keys,
         audit_key=audit_key,
         snapshots_kept=snapshot_retention(deprecated, has_window=has_window),
+        explicit=frozenset(explicit),
     )
     check_consistency(config, config.limits, has_backup_key=bool(backup_keys), bootstrap_token=token)
     return replace(config, warnings=(*warnings, *tls_warnings(config, config.client_url)))

@@ -104,7 +104,7 @@ class NodeServer:
             remote=open_store(config),
             credentials=self.security.peer,
         )
-        self._history_bytes_max = history_bytes_in_memory(config.limits)
+        self._history_bytes_max = history_bytes_in_memory(config)
         self._open_files = open_files
         self._on_listening = on_listening
         self._on_ready = on_ready

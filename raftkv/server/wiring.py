@@ -87,7 +87,9 @@ def node_settings(config: Config) -> NodeSettings:
         ),
         transport=_transport_limits(config),
         history=_history_window(config.limits),
-        lasting_history=_history_window(with_lasting_history(config.limits, resources.memory_limit())),
+        lasting_history=_history_window(
+            with_lasting_history(config.limits, resources.memory_limit(), config.explicit)
+        ),
         archive_interval_s=config.archive_interval,
         archive=ArchivePolicy(
             interval_s=config.snapshot_interval_seconds,
@@ -121,11 +123,12 @@ def _drill_settings(config: Config) -> DrillSettings | None:
     )
 
 
-def history_bytes_in_memory(limits: Limits) -> int | None:
+def history_bytes_in_memory(config: Config) -> int | None:
     """Returns the most history that this node's memory limit allows for, or None if it has no such limit."""
+    limits = config.limits
     if not limits.memory_bytes_max:
         return None
-    return with_lasting_history(limits, limits.memory_bytes_max).history_bytes_max
+    return with_lasting_history(limits, limits.memory_bytes_max, config.explicit).history_bytes_max
 
 
 def _history_window(limits: Limits) -> bounds.Window:

@@ -17,7 +17,7 @@ from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.net.addresses import parse_address
-from raftkv.server.wiring import secrets_of
+from raftkv.server.wiring import history_bytes_in_memory, node_settings, secrets_of
 
 SECRET = "0123456789abcdef"
 MEMBERS = (
@@ -502,3 +502,21 @@ def test_default_election_timeouts_outlast_the_largest_transaction(operations: i
     tuned = configured({"transaction_operations_max": operations, "election_timeout_ms_max": 900})
     assert (tuned.election_timeout_ms_min, tuned.election_timeout_ms_max) == (500, 900)
     assert any("can cause an election" in warning for warning in tuned.warnings) == (timeout_ms > 500)
+
+
+@pytest.mark.parametrize(
+    ("flags", "environment", "kept"),
+    [
+        ({}, {}, [False, False, False]),
+        ({"history_changes_max": "100000"}, {}, [True, False, False]),
+        ({"history_bytes_max": "64MiB"}, {}, [False, True, False]),
+        ({}, {"RAFTKV_HISTORY_SECONDS_MAX": "24h"}, [False, False, True]),
+    ],
+)
+def test_a_history_limit_that_is_set_to_its_default_holds_for_etcds_clients(flags, environment, kept) -> None:
+    config = configured({"memory_bytes_max": "4GiB", **flags}, **environment)
+    node = node_settings(config)
+    assert [
+        usual == lasting for usual, lasting in zip(node.history, node.lasting_history, strict=True)
+    ] == kept
+    assert history_bytes_in_memory(config) == node.lasting_history.bytes
