@@ -65,6 +65,7 @@ class _Attempt:
     end: LogPoint  # the last entry that it covers
     started_at: float
     requesters: list[_Done]  # They get its result.
+    is_awaited: bool = False  # Somebody other than a requester waits for it.
     is_needed: bool = False  # A follower can't catch up without it, or this member can't restart.
 
 
@@ -182,6 +183,11 @@ class Compaction:
         if self._may_start_unrequested() and applied > self._trimmer.snapshot_end().index:
             self._start()
 
+    def hurry(self) -> None:
+        """Writes the current snapshot, if there is one, as fast as one that was requested."""
+        if self._attempt is not None:
+            self._attempt.is_awaited = True
+
     def prepare_offer(self) -> bytes | None:
         """Returns the encoded manifest of a snapshot from which a follower can continue with this log.
 
@@ -267,7 +273,7 @@ class Compaction:
         write takes space in the journal, and may keep an old record in memory."""
         attempt = self._attempt
         assert attempt is not None
-        if attempt.requesters or self._next_requesters:
+        if attempt.is_awaited or attempt.requesters or self._next_requesters:
             return False
         return attempt.job.read_bytes >= BYTES_PER_JOURNAL_BYTE * self._trimmer.size_after(attempt.end).bytes
 

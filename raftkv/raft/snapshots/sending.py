@@ -159,6 +159,7 @@ class SnapshotSender:
                 self.offer(peer, self._core.replication.sequence)
         elif image_bytes <= space_bytes and self._core.last_applied > applied_index:
             compaction.start_if_useful()
+            compaction.hurry()
 
     def on_fetch(self, peer: str, message: SnapshotFetch) -> None:
         """Reads the requested part on an executor thread, and then sends it."""

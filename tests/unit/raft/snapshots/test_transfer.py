@@ -21,7 +21,7 @@ from raftkv.raft.messages import (
     SnapshotPart,
     TimeoutNow,
 )
-from raftkv.raft.snapshots import receiving
+from raftkv.raft.snapshots import compaction, receiving
 from raftkv.raft.snapshots.receiving import CORRUPT_RETRY_S
 from raftkv.raft.snapshots.sending import LogCatchUp, SnapshotSender
 from raftkv.snapshot.codec import Manifest, encode_manifest
@@ -332,6 +332,20 @@ def test_only_a_leader_rescues_a_full_disk_and_only_a_members() -> None:
     leader.core.step_down(2)
     leader.sender.rescue_if_full("n2", full, 0)
     assert leader.sent == []
+
+
+def test_the_snapshot_that_rescues_a_full_disk_is_not_paced_by_its_bytes(monkeypatch) -> None:
+    monkeypatch.setattr(compaction, "BYTES_PER_TICK", 1)
+    cluster = Trio()
+    leader = cluster.elect()
+    follower = next(node for node in cluster.nodes.values() if node is not leader)
+    leader.put(b"a")
+    cluster.settle()
+    leader.engine.receive(follower.name, follower.instance, FitnessReport((), space_bytes=1 << 20))
+    assert leader.engine.compaction.running
+    while leader.work():
+        pass
+    assert leader.engine.compaction.snapshots_taken == 1
 
 
 def test_the_journal_is_read_for_a_follower_one_piece_after_another_and_never_on_a_guess() -> None:
