@@ -313,7 +313,7 @@ class Watches:
         try:
             values = await self._resolver.fetch(feed.needs(position), deadline_in(STALE_S), keep=False)
         except RaftkvError as error:
-            self._fail_blocked(feed, position, error)
+            self._fail_blocked(feed, position, error.bare())
         except Exception:  # a blocked watcher must not wait forever
             log.exception("watch_failed position=%d", position)
             self._fail_blocked(feed, position, InternalError("see this node's log"))

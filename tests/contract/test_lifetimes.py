@@ -23,7 +23,7 @@ from raftkv.api.relay import relay
 from raftkv.api.request import Request
 from raftkv.budget import Part
 from raftkv.config.limits import Limits
-from raftkv.errors import NoLeader
+from raftkv.errors import NoLeader, RaftkvError
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import OBSERVE, WATCH
@@ -37,6 +37,7 @@ from raftkv.peers.inbound import InboundConnection
 from raftkv.peers.outbound import OutboundConnection
 from raftkv.rest.keyspace import watch
 from raftkv.service import locks
+from raftkv.system.clock import deadline_in
 from raftkv.wire.grpc import framed
 from raftkv.wire.http2.streams import Stream
 from raftkv.wire.pause_detector import reset
@@ -236,6 +237,19 @@ async def test_nothing_outlives_a_task_that_is_cancelled_before_its_first_step()
         connection.send(request("GET", "/v1/kv/large"))
         await until(lambda: cancelled)
         node.api._on_pause_ended(60.0)
+    await node.close()
+
+
+async def test_nothing_outlives_a_renewal_that_is_refused_at_once() -> None:
+    """A waiter for a lock swallows that error, and tries again."""
+    node = await start_node(Limits())
+    node.consensus.follow("n2", "http://127.0.0.1:1")
+    async with nothing_outlives(RaftkvError):
+        try:
+            await node.service.leases.renew(1, deadline=deadline_in(5))
+        except RaftkvError as error:
+            code = error.code
+    assert code == "not_leader"
     await node.close()
 
 

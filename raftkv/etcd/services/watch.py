@@ -172,7 +172,7 @@ class WatchStream:
             self.end(error)
             return
         except RaftkvError as error:
-            self.queue.add_rejected(error)
+            self.queue.add_rejected(error.bare())
             return
         service.make_history_last()
         machine = service.machine

@@ -204,7 +204,7 @@ class Writes:
                 command, done, deadline or deadline_in(OWN_WRITE_S), owner=NODE_OWNER, forward=True
             )
         except RaftkvError as error:
-            done(error)
+            done(error.bare())
 
     def write_all(
         self,
@@ -235,7 +235,7 @@ class Writes:
                     pipelined=pipelined,
                 )
             except RaftkvError as error:
-                group.ended(error)
+                group.ended(error.bare())
             except Exception:  # one bad command must not take the others down, or the engine
                 log.exception("internal_error command=%s", type(commands[start]).__name__)
                 group.ended(InternalErrorOnWrite("the write hit a bug; the node's log has the details"))
