@@ -67,7 +67,8 @@ def _has_open(pid: int, path: Path) -> bool:
     with suppress(OSError):  # It has exited, or belongs to another user.
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):  # It was closed meanwhile.
-                if descriptor.samefile(path):
+                # A copy that is made of hard links has the same files, but in another directory.
+                if descriptor.samefile(path) and descriptor.resolve().parent.samefile(path.resolve().parent):
                     return True
     return False
 

@@ -80,6 +80,10 @@ def test_life_of_a_detached_cluster(port: int, has_proc: bool, monkeypatch: pyte
     shutil.copytree(DATA, "copy", ignore=shutil.ignore_patterns("reserve", "*.tmp"))
     assert "No cluster is running" in down("--data-dir", "copy")
     assert "another raftkv cluster. Stop it with `raftkv down`," in refused("--data-dir", "copy")
+    if has_proc:  # lsof can't tell hard links apart.
+        Path("links").mkdir()
+        os.link(DATA / "up.lock", "links/up.lock")  # as `cp -al` does
+        assert processes.supervisors_in(Path("links")) == []
     assert "directory of one node" in down("--data-dir", str(DATA / "n1"), code=2)
     assert pid_of(port) == node
 
