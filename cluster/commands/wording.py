@@ -15,11 +15,21 @@ from cluster.commands.output import size
 
 _NOUNS = "claims|entries|files|keys|leases|lines|objects|ranges|snapshots|users|values|watches"
 _IRREGULAR = {"entries": "entry", "watches": "watch", "are": "is", "were": "was", "have": "has"}
+# What follows a list of members, and its form after a single name.
+_SINGULAR = {
+    "still use an old secret: put the new one in the first line of their": (
+        "still uses an old secret: put the new one in the first line of its"
+    ),
+    "still have a leader": "still has a leader",
+    "at their raft addresses": "at its raft address",
+    "respond here, but can't reach each other": "responds here, but not to every member",
+}
 _PHRASE = re.compile(
     r"(?<!\S)(?:"
     r"""b?(?P<quote>['"])(?:\\.|[^\\])*?(?P=quote)"""  # a quoted key, whose text must stay as it is
     rf"|(?P<one>1 (?:{_NOUNS})(?: are| were| have)?)\b"
     r"|(?P<bytes>\d{1,20}(?: of (?:its )?\d{1,20})?) bytes\b"
+    rf"|(?<!, )(?P<name>\S+) (?P<plural>{'|'.join(_SINGULAR)})"
     r"|(?:none|(?P<failures>\d+) more) may fail)"
 )
 
@@ -38,6 +48,8 @@ def _reword(match: re.Match[str]) -> str:
         return match[0].removeprefix("b")  # Python marks bytes with it.
     if match["one"]:
         return " ".join(_IRREGULAR.get(word, word.removesuffix("s")) for word in match["one"].split())
+    if match["name"]:
+        return f"{match['name']} {_SINGULAR[match['plural']]}"
     if match["bytes"]:
         return re.sub(r"\d+", lambda number: size(int(number[0])), match["bytes"])
     if failures := match["failures"]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from contextlib import suppress
 from typing import Any
@@ -60,6 +61,9 @@ def watch(
         raise click.UsageError("--glob takes the place of a KEY or a --prefix")
     if glob is None and (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or a --prefix")
+    if key is not None and key.endswith("/") and sys.stderr.isatty():
+        advice = f"For the keys under it, pass --prefix {shlex.quote(key)}"
+        click.echo(f"raftkv: watching only the key {key!r}. {advice}", err=True)
     timeout_s = click.get_current_context().params["timeout_s"]
     try:
         changes = client.watch(

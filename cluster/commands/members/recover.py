@@ -170,7 +170,7 @@ def _still_serves(old: Original, voters: Sequence[str], *, assume_lost: bool) ->
     """Asks the old members, and prints what follows. Raises BadRequest if their answers leave it open."""
     answers = _ask(old)
     if answers.serving:
-        click.echo(
+        report(
             f"raftkv: warning: the majority is not lost: {', '.join(sorted(answers.serving))} still have "
             "a leader. So this makes only a copy. To replace that cluster, stop its nodes and recover again",
             err=True,

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.commands.wording import readable
 from cluster.diagnosis.check import Check
 from cluster.diagnosis.cluster_checks import (
     backup_check,
@@ -138,6 +139,7 @@ def test_secret_rotation_steps_are_reported() -> None:
     assert report((1, 1), unreachable="n3").startswith("ok")
     assert "firewall, or the secret files differ" in report((1, 1), unreachable="n2")
     assert report((2, 1), old="n2").startswith("warn n2 still use")
+    assert readable(report((2, 1), old="n2")).startswith("warn n2 still uses ")
     assert report((2, 2), unreachable="n2").endswith("keep it")
     assert "remove the old one from the secret file of n1, n2" in report((2, 2))
 

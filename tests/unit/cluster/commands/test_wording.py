@@ -25,6 +25,11 @@ def on_terminal(runner, *arguments):
         ("1 snapshots of 10893 bytes", "1 snapshot of 11 KiB"),
         ("1 keys are copied, as of etcd's 1 entries", "1 key is copied, as of etcd's 1 entry"),
         ("uses 1024 of its 2048 bytes", "uses 1.0 KiB of its 2.0 KiB"),
+        ("not lost: n1 still have a leader", "not lost: n1 still has a leader"),
+        ("n1, n2 still have a leader", "n1, n2 still have a leader"),
+        ("n1 can't reach n2 at their raft addresses", "n1 can't reach n2 at its raft address"),
+        ("n2, n3 at their raft addresses", "n2, n3 at their raft addresses"),
+        ("n2 respond here, but can't reach each other", "n2 responds here, but not to every member"),
         ("differs under b'a'", "differs under 'a'"),
         ("11 keys, n1 keys, 0 keys", "11 keys, n1 keys, 0 keys"),
         ("1 keys, such as 'my 1 keys of 2048 bytes'", "1 key, such as 'my 1 keys of 2048 bytes'"),
@@ -78,6 +83,13 @@ def test_only_a_terminal_gets_a_hint():
     with node(problem(404, "key_not_found")) as fake:
         assert "raftkv kv list" not in run_against(fake, "get", "k").stderr
         assert "raftkv kv list" in on_terminal(run_against, fake, "get", "k").stderr
+
+
+def test_a_watch_of_what_looks_like_a_prefix_says_so(monkeypatch):
+    monkeypatch.setattr("raftkv.client.SyncClient.watch", lambda *_, **__: [])
+    assert "--prefix 'my app/'" in on_terminal(run, "watch", "my app/").stderr
+    for quiet in (run("watch", "app/"), on_terminal(run, "watch", "app")):
+        assert (quiet.exit_code, quiet.output) == (0, "")
 
 
 def test_a_taken_lock_names_its_holder():
