@@ -4,6 +4,7 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -200,3 +201,14 @@ async def test_only_a_new_key_gets_the_ttl(node: Node, http: Http, op: str, body
     assert machine.leases.get(machine.get(b"new").lease).ttl_ms == 60_000
     await http("DELETE", "/v1/kv/new")
     assert not machine.leases.count
+
+
+async def test_refusing_a_batch_takes_linear_work(
+    node: Node, http: Http, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader that examined the rest of the batch for each refused line would miss its heartbeats."""
+    lookups = Mock(wraps=node.service.machine.outcome)
+    monkeypatch.setattr(type(node.service.machine), "outcome", lookups)
+    lines = await batch(http, [{"op": "incr", "key": "n"}] * 200, "idempotency_ttl=1d", "burst")
+    assert Counter(line["status"] for line in lines)[507] > 150
+    assert len(lines) <= lookups.call_count < 5 * len(lines)

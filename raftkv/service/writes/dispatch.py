@@ -29,6 +29,7 @@ from raftkv.errors import (
     InternalErrorOnWrite,
     LeaderChanged,
     NoLeader,
+    NoRoom,
     NotLeader,
     RaftkvError,
 )
@@ -220,9 +221,13 @@ class Writes:
     ) -> None:
         """Calls `write_soon` until all commands are taken, and `done` once for each group. Never raises."""
         start = 0
+        lacked_room = False
         while start < len(commands):
             group = _Group(done, start)
-            alone = forward and self._consensus.forwards_writes  # A follower takes one at a time.
+            # A follower takes one at a time. So does a leader without room, or it would examine all the
+            # remaining commands again for each one that it rejects.
+            alone = lacked_room or (forward and self._consensus.forwards_writes)
+            lacked_room = False
             try:
                 group.count = self.write_soon(
                     commands[start : start + 1] if alone else commands[start:],
@@ -235,6 +240,7 @@ class Writes:
                     pipelined=pipelined,
                 )
             except RaftkvError as error:
+                lacked_room = isinstance(error, NoRoom)
                 group.ended(error.bare())
             except Exception:  # one bad command must not take the others down, or the engine
                 log.exception("internal_error command=%s", type(commands[start]).__name__)
