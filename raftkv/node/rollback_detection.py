@@ -59,7 +59,7 @@ class RollbackDetector:
         send: Callable[[str, Message], None],
     ) -> None:
         self._core = core
-        self._marks = dict(marks)  # Never changed in place, because `tick` compares it by identity.
+        self._marks = dict(marks)  # Never changed in place, because it is compared by identity.
         self._directory = directory
         self._executors = executors
         self._send = send
@@ -70,8 +70,7 @@ class RollbackDetector:
     def tick(self) -> None:
         if self._core.is_leader and self._core.clock() >= self._share_at:
             self._share_new_marks()
-        if self._marks is not self._saved and not self._is_saving:
-            self._save()
+        self._save_if_new()
 
     def _share_new_marks(self) -> None:
         if self._merge(self._acknowledged()):
@@ -79,7 +78,9 @@ class RollbackDetector:
             for peer in self._core.members.peers:
                 self.tell(peer)
 
-    def _save(self) -> None:
+    def _save_if_new(self) -> None:
+        if self._marks is self._saved or self._is_saving:
+            return
         self._is_saving, self._saved = True, self._marks
         content = self._encoded()
         self._executors.run("snapshot-read", lambda: _write(self._directory, content), self._save_ended)
@@ -98,6 +99,8 @@ class RollbackDetector:
             self._marks = message.marks | self._marks  # The copy may predate all other members.
             _write(self._directory, self._encoded())
             raise
+        if self._core.leader is not None:  # Only then may the next tick be far off.
+            self._save_if_new()
 
     def _acknowledged(self) -> dict[str, int]:
         """On a leader, returns the last committed index that each disk is known to hold."""

@@ -57,6 +57,13 @@ def test_a_node_that_lacks_its_mark_stores_it_and_stops(tmp_path: Path) -> None:
     assert load_marks(tmp_path, "another cluster") == {}
 
 
+def test_a_follower_stores_marks_without_waiting_for_a_tick(tmp_path: Path) -> None:
+    cluster = Cluster(WITH_MARKS)
+    marks = {cluster.third.instance: cluster.third.engine.core.last_index}
+    detector_of(cluster.second, tmp_path, []).on_marks(Marks(marks))
+    assert load_marks(tmp_path, cluster.second.engine.membership.cluster) == marks
+
+
 def test_a_damaged_file_is_ignored(tmp_path: Path) -> None:
     cluster = Cluster(WITH_MARKS)
     detector_of(cluster.leader, tmp_path, []).tick()
