@@ -204,7 +204,7 @@ def _new_user(request: Request, name: str, *, no_password: bool = False) -> User
 
 async def _with_password(request: Request, user: User, password: str) -> User:
     if len(password.encode()) > PASSWORD_BYTES_MAX:
-        raise BadRequest(f"a password may have at most {PASSWORD_BYTES_MAX} bytes")
+        raise BadRequest(f"a password may have {PASSWORD_BYTES_MAX} bytes at most")
     request.service.check_leads()  # don't waste a hash on a follower
     return await request.admission.hasher.run(lambda: with_password(user, password), request.client)
 
