@@ -52,8 +52,8 @@ for each in "ab":
 def test_commands_and_programs_are_extracted_with_their_output() -> None:
     program = 'print(1 + 1)  # 2\nprint("x")\nfor each in "ab":\n    print(each)  # a …\n'
     assert list(examples(PAGE)) == [
-        Example(4, "one 'a # b'", None, block=4),
-        Example(5, "two \\\n  more", None, block=4),
+        Example(4, "one 'a # b'", None, block=4, ends_block=False),
+        Example(5, "two \\\n  more", None, block=4, ends_block=False),
         Example(8, "three '{\n  \"a\": 1}'", "first\nsecond", block=4),
         Example(25, "five", None, block=25),
         Example(33, program, "2\na …", program=True),
