@@ -32,6 +32,16 @@ class Watch:
     def run(self, data: bytes) -> None:
         measured = self.inputs % MEASURED_EVERY == 0
         self.inputs += 1
+        bound = self._target.bytes_fixed + self._target.bytes_per_input_byte * len(data)
+        peak = self._peak_bytes(data, measured=measured)
+        if peak > bound:  # Any input may be the one at which Python resizes its table of interned strings.
+            peak = self._peak_bytes(data, measured=True)
+        self.hungriest_bytes = max(self.hungriest_bytes, peak)
+        if peak > bound:
+            raise Finding(f"{peak} bytes allocated for an input of {len(data)}; {bound} are allowed")
+
+    def _peak_bytes(self, data: bytes, *, measured: bool) -> int:
+        """Runs the target, and checks its time. Returns 0 unless the allocations are `measured`."""
         if measured:
             tracemalloc.start()
         started = time.thread_time()
@@ -44,12 +54,9 @@ class Watch:
                 peak = tracemalloc.get_traced_memory()[1]
                 tracemalloc.stop()
         self.slowest_s = max(self.slowest_s, seconds)
-        self.hungriest_bytes = max(self.hungriest_bytes, peak)
         if seconds > SECONDS_MAX:
             raise Finding(f"{seconds:.2f} s for {len(data)} bytes; {SECONDS_MAX} s are allowed")
-        bound = self._target.bytes_fixed + self._target.bytes_per_input_byte * len(data)
-        if peak > bound:
-            raise Finding(f"{peak} bytes allocated for an input of {len(data)}; {bound} are allowed")
+        return peak
 
 
 def limit_memory() -> None:
