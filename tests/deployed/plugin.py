@@ -33,10 +33,10 @@ class TeamRun:
     prefixes: Sequence[str]
     proxy: bool = False
 
-    def as_parameter(self, *marks: pytest.MarkDecorator) -> Any:
+    def as_parameter(self) -> Any:
         if self.proxy:
-            return pytest.param(self, id=f"{RUN_ID} behind nginx", marks=[*marks, pytest.mark.needs("nginx")])
-        return pytest.param(self, id=RUN_ID, marks=marks)
+            return pytest.param(self, id=f"{RUN_ID} behind nginx", marks=pytest.mark.needs("nginx"))
+        return pytest.param(self, id=RUN_ID, marks=pytest.mark.slow)
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class TeamNode:
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     marker = metafunc.definition.get_closest_marker("team")
     if marker is not None and marker.args and "team_run" in metafunc.fixturenames:
-        second = TeamRun(marker.args, **marker.kwargs).as_parameter(pytest.mark.slow)
+        second = TeamRun(marker.args, **marker.kwargs).as_parameter()
         metafunc.parametrize("team_run", [pytest.param(None, id=pytest.HIDDEN_PARAM), second])
 
 

@@ -1,7 +1,6 @@
 """The client, the objects and the commands work with a token for one prefix, while its role is being changed.
 
-These tests run only on the deployed cluster, and without the proxy they belong to the first group.
-`tests/deployed/plugin.py` repeats many more there.
+These tests run only on the deployed cluster. `tests/deployed/plugin.py` repeats many more there.
 """
 
 from __future__ import annotations
