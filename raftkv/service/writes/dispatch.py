@@ -29,7 +29,6 @@ from raftkv.errors import (
     InternalErrorOnWrite,
     LeaderChanged,
     NoLeader,
-    NoRoom,
     NotLeader,
     RaftkvError,
 )
@@ -221,36 +220,33 @@ class Writes:
     ) -> None:
         """Calls `write_soon` until all commands are taken, and `done` once for each group. Never raises."""
         start = 0
-        lacked_room = False
+        offered_max = len(commands)
         while start < len(commands):
             group = _Group(done, start)
-            # A follower takes one at a time. So does a leader without room, or it would examine all the
-            # remaining commands again for each one that it rejects.
-            alone = lacked_room or (forward and self._consensus.forwards_writes)
-            lacked_room = False
+            alone = forward and self._consensus.forwards_writes  # A follower takes one at a time.
+            offered = commands[start : start + (1 if alone else offered_max)]
             try:
                 group.count = self.write_soon(
-                    commands[start : start + 1] if alone else commands[start:],
+                    offered,
                     group.ended,
                     deadline=deadline,
-                    size_bytes=commands[start].size_bytes if alone else size_bytes,
+                    size_bytes=size_of(offered) if alone or start else size_bytes,
                     owner=owner,
                     forward=forward,
                     origin=origin,
                     pipelined=pipelined,
                 )
             except RaftkvError as error:
-                lacked_room = isinstance(error, NoRoom)
                 group.ended(error.bare())
             except Exception:  # one bad command must not take the others down, or the engine
                 log.exception("internal_error command=%s", type(commands[start]).__name__)
                 group.ended(InternalErrorOnWrite("the write hit a bug; the node's log has the details"))
-            end = start + group.count
-            if end < len(commands):
-                size_bytes -= size_of(commands[start:end])
-                if origin is not None:
-                    origin = origin.after(group.count)
-            start = end
+            # A leader examines all that it is offered, even if it takes or rejects only the first command.
+            # Offering it the whole rest each time would take quadratic time, without any heartbeat.
+            offered_max = 2 * group.count
+            start += group.count
+            if origin is not None and start < len(commands):
+                origin = origin.after(group.count)
 
     def _replay(self, command: Command, done: Done, deadline: Deadline, origin: Origin | None) -> bool:
         """Completes a command whose idempotency key is known. Returns False if the key's outcome is still in

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -131,3 +132,31 @@ async def test_every_group_of_a_batch_counts_toward_the_responses_in_flight() ->
     )
     assert service.admission.response_bytes_in_flight <= 55_000
     assert rejections == dict.fromkeys((5, 6, 7, 9), Overloaded)
+
+
+@pytest.mark.parametrize("obstacle", ["overload", "draining", "no leader", "large responses"])
+async def test_a_batch_takes_linear_work_whatever_splits_it(
+    obstacle: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    consensus, service = make_service(
+        writes_in_flight_max=1 if obstacle == "overload" else 1000, response_bytes_max=15_000
+    )
+    await service.write(Put(b"a", bytes(10_000)), deadline=deadline_in(60))
+    service.writes.draining = obstacle == "draining"
+    consensus.propose_soon = Mock(side_effect=NoLeader("") if obstacle == "no leader" else None)
+    lookups, rejected = Mock(wraps=service.machine.outcome), Mock()
+    monkeypatch.setattr(type(service.machine), "outcome", lookups)
+    swaps = [keyed(Put(b"a", b"", return_previous=True), b"%d" % number) for number in range(100)]
+    service.writes.write_all(swaps, rejected, deadline=deadline_in(60), size_bytes=100)
+    assert rejected.call_count + service.writes.in_flight == len(swaps)
+    assert len(swaps) <= lookups.call_count < 5 * len(swaps)
+
+
+async def test_the_commands_after_a_replayed_one_are_still_proposed_in_groups() -> None:
+    consensus, service = make_service()
+    repeated = keyed(PUT, b"key")
+    await service.write(repeated, deadline=deadline_in(60))
+    consensus.propose_soon = Mock()
+    service.writes.write_all([repeated, *[PUT] * 250], Mock(), deadline=deadline_in(60), size_bytes=251)
+    assert service.writes.in_flight == 250
+    assert consensus.propose_soon.call_count < 10
