@@ -441,6 +441,22 @@ async def test_only_lines_over_the_limit_are_rejected(node: Node) -> None:
     assert {(line["code"], line["outcome"]) for line in lines[10:]} == {("overloaded", "not_applied")}
 
 
+@pytest.mark.parametrize("limits", [replace(DEFAULT, batch_in_flight_max=10_000)])
+async def test_other_work_runs_between_the_parts_of_a_batch(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose, events = node.consensus.propose_soon, []
+
+    def record(*arguments: object, **options: object) -> None:
+        events.append("part")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        propose(*arguments, **options)
+
+    monkeypatch.setattr(node.consensus, "propose_soon", record)
+    await node.http("POST", "/v1/batch", b'{"key": "a", "value": "v"}\n' * 600)
+    assert events[:6] == ["part", "other"] * 3
+
+
 @pytest.mark.parametrize("limits", [replace(DEFAULT, batch_in_flight_max=7)])
 async def test_a_batch_buffers_a_bounded_number_of_lines(node: Node) -> None:
     node.consensus.hold()

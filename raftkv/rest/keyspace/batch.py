@@ -127,7 +127,9 @@ class BatchRunner:
 
     async def _start_all(self, lines: Sequence[RawLine]) -> None:
         lines_max = min(self._request.limits.batch_in_flight_max, PART_LINES_MAX)
-        for part in cut_into_parts(lines, lines_max):
+        for number, part in enumerate(cut_into_parts(lines, lines_max)):
+            if number:  # A wide window makes no part wait, and heartbeats must not wait for all of them.
+                await asyncio.sleep(0)
             await self._start(part)
 
     async def _start(self, lines: Sequence[RawLine]) -> None:
