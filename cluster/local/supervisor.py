@@ -336,7 +336,10 @@ class Announcer:
         if self._brief:
             _print("  to stop it:" if self._detached else "  to stop it, press Ctrl-C, or in another shell:")
             _print(f"    {command_for('down', self._cluster.data_dir)}")
-        _print(f"The console is at {urls[0]}/ and the API reference at {urls[0]}/docs", err=not self._brief)
+        reference = f"and the API reference at {urls[0]}/docs"
+        if self._cluster.auth:  # /docs then needs a token, which a link can't carry.
+            reference = f"(sign in with the token in {token}, and choose API for the reference)"
+        _print(f"The console is at {urls[0]}/ {reference}", err=not self._brief)
 
 
 def _describe_response(code: int, body: bytes) -> str:

@@ -212,6 +212,7 @@ def test_missing_admin_token_is_requested(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setenv("RAFTKV_SNAPSHOTS", (tmp_path / "store of another cluster").as_uri())
     with Up(data_dir, "--nodes", "1", "--base-port", str(base), "--auth") as up:
         up.wait_printed("ready: 1 of 1 nodes")
+        up.wait_printed("sign in with the token in .*admin-token")
         with SyncClient(f"http://127.0.0.1:{base}", token=token) as client:
             assert client.status()["archive"] is None, "a trial must not publish where others do"
         saved = token.rename(tmp_path / "kept")
