@@ -15,6 +15,7 @@ from typing import Any
 
 from cluster.diagnosis.readings import Readings
 from raftkv.client import Client, ClientError
+from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.client.transport.requests import requests_of
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
@@ -72,7 +73,11 @@ async def survey(
     cluster = asked_cluster(nodes)
     missing = unqueried(without_strangers(with_strangers_marked(nodes, cluster)))
     nodes += await asyncio.gather(*(query(url, name) for name, url in missing.items()))
-    return in_order(with_strangers_marked(nodes, cluster or asked_cluster(nodes)))
+    nodes = in_order(with_strangers_marked(nodes, cluster or asked_cluster(nodes)))
+    if cluster and ",".join(url.partition("://")[2] for url in client.endpoints) == DEFAULT_HOSTS:
+        # The default endpoints are a guess. A smaller cluster lacks nothing if no member has one of them.
+        return [node for node in nodes if node.name or node.access_denied]
+    return nodes
 
 
 def asked_cluster(endpoints: Sequence[Node]) -> str:
