@@ -32,7 +32,7 @@ from raftkv.values.resolver import HELD_BYTES_MAX, STREAM_FETCH_S
 ETCD = "Once etcd's clients have written or watched, the default is"
 # Details that would make the help of a flag too long.
 NOTES = {
-    "value_bytes_max": "Unless you change it, transactions, batches and etcd's API take "
+    "value_bytes_max": "While it is 1MiB, even explicitly, transactions, batches and etcd's API take "
     f"{ETCD_VALUE_BYTES_MAX / (1 << 20)} MiB.",
     "transaction_operations_max": "In etcd, this is `--max-txn-ops`.",
     "transaction_keys_max": "Only the comparisons and the branch that would run count. Comparing the "
