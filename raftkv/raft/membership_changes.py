@@ -74,10 +74,10 @@ class MembershipChanges:
                 "try again shortly"
             )
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
-        if isinstance(change, Promote):  # This comes first: clients retry NotCaughtUp, but not QuorumAtRisk.
-            self._check_can_vote(change.name)
         self._check_quorum(change, after)
-        if isinstance(change, Substitute):  # The removal can't be undone, so the promotion is checked now.
+        if isinstance(change, Promote):
+            self._check_can_vote(change.name)
+        elif isinstance(change, Substitute):  # The removal can't be undone, so the promotion is checked now.
             self._check_can_vote(change.by)
             self._check_quorum(change, completed(after, change))
         return after

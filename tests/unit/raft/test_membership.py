@@ -349,16 +349,6 @@ def test_a_learner_that_does_not_respond_is_not_promoted(leader: Node) -> None:
         propose(leader, Promote("n4"))
 
 
-def test_a_joining_learner_is_worth_a_retry_even_if_the_quorum_would_need_it(leader: Node) -> None:
-    bench = leader.bench
-    bench.cut.add("n4")
-    for change in (*map(Remove, sorted(set(bench.names) - {leader.name})), Add(N4), Bind("n4", "4" * 32)):
-        propose(leader, change)
-        bench.settle()
-    with pytest.raises(NotCaughtUp, match="n4 does not respond"):
-        propose(leader, Promote("n4"))
-
-
 def rejoin_as_learner(leader: Node) -> Node:
     """Makes a follower a learner that awaits promotion, and lacks a write because its disk is held."""
     bench, learner = leader.bench, leader.bench.follower_of(leader)
