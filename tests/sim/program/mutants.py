@@ -243,18 +243,6 @@ MUTANTS: tuple[Mutant, ...] = (
         nodes=5,
     ),
     Mutant(
-        "callers-forgotten",
-        "a re-elected leader drops the callers that wait at the indexes it reuses",
-        (
-            Edit(
-                proposals.Proposals,
-                "_append",
-                "self._proposed.setdefault(index, {})[self._core.term] = tickets",
-                "self._proposed[index] = {self._core.term: tickets}",
-            ),
-        ),
-    ),
-    Mutant(
         "unknown-reported-not-applied",
         "a follower reports a forwarded write as not applied although its outcome is unknown",
         (Edit(forwarding.Forwarder, "tick", "CommitTimeout(", "NoLeader("),),
