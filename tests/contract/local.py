@@ -303,7 +303,7 @@ class LocalConsensus:
 
     @property
     def keeps_up(self) -> bool:
-        return self.ready and self.leadership.leader is not None and self.machine.history.window is not None
+        return self.ready and self.leadership.leader is not None
 
     leadership_moves = False
 

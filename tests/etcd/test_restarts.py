@@ -171,6 +171,26 @@ async def test_a_node_that_has_not_applied_its_log_sends_a_watch_elsewhere(
     assert await end_of(call) == (Code.UNAVAILABLE, STALE_MEMBER)
 
 
+@pytest.mark.parametrize("keeps_up", [True, False])
+async def test_a_watch_waits_for_the_history_of_a_new_cluster(
+    node: Node, caller: Caller, monkeypatch: pytest.MonkeyPatch, keeps_up: bool
+) -> None:
+    """Reads work once the first leader's no-op is applied, but only its next entry begins the history."""
+    node.consensus.forget_state()
+    node.consensus.ready = keeps_up
+    barriers = []
+
+    async def read_barrier(*arguments: Any, **options: Any) -> None:
+        barriers.append(arguments)
+        if len(barriers) == 2:
+            node.consensus.keep_history()
+
+    monkeypatch.setattr(node.service, "read_barrier", read_barrier)
+    monkeypatch.setattr(watch, "LEADER_WAIT_S", HANG_S)
+    response = await caller.first(WATCH, CREATE, etcd.WatchResponse)
+    assert (response.created, response.canceled) == (True, False)
+
+
 async def test_a_watch_stays_until_load_balancers_have_noticed(node: Node, caller: Caller) -> None:
     call = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
     await call.write(CREATE)

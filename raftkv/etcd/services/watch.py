@@ -90,7 +90,7 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
 
     As in etcd, a node without a leader still serves a stream that does not require one. Raises NoLeader, or
     an error after which the client tries another node."""
-    if service.consensus.keeps_up:
+    if service.consensus.keeps_up and _has_history(service):
         return
     deadline = deadline_in(LEADER_WAIT_S)
     while seconds_until(deadline):
@@ -99,13 +99,19 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
         except (NoLeader, NotReady, Overloaded):
             if not service.consensus.expects_leader:
                 break
-            await asyncio.sleep(LEADER_RETRY_S)
         else:
-            return
+            if _has_history(service):
+                return
+        await asyncio.sleep(LEADER_RETRY_S)
     if wants_leader and not service.consensus.expects_leader:
         raise NoLeader("the stream requires a leader, and this node knows none")
-    if service.machine.history.window is None:  # the entry that begins the history is not applied yet
+    if not _has_history(service):
         raise EtcdError(STALE_MEMBER)
+
+
+def _has_history(service: KVService) -> bool:
+    """Whether the entry that begins the history is applied. A new cluster serves reads just before that."""
+    return service.machine.history.window is not None
 
 
 class WatchStream:
