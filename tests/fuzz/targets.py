@@ -483,15 +483,15 @@ def transaction_samples() -> list[bytes]:
 def run_batch_line(data: bytes) -> None:
     """Checks that parsing lines together, which is a separate code path, matches parsing each alone."""
     lines = data.split(b"\n")
-    individually: list[Line | str] = []
-    for line in lines:
+    for line, together in zip(lines, parse_lines(lines, LIMITS), strict=True):
         try:
-            individually.append(parse_line(line, LIMITS))
+            assert together == parse_line(line, LIMITS)
         except RaftkvError as error:
-            individually.append(str(error))
-    assert [
-        parsed if isinstance(parsed, Line) else str(parsed) for parsed in parse_lines(lines, LIMITS)
-    ] == individually
+            assert not isinstance(together, Line)
+            # The two paths leave the parser different room on the stack. If a line is malformed at just that
+            # depth, only one of them gets far enough to see it.
+            reasons = {str(together), str(error)}
+            assert len(reasons) == 1 or any("nested too deeply" in reason for reason in reasons)
 
 
 def batch_line_samples() -> list[bytes]:
