@@ -475,8 +475,15 @@ class Engine:
 
     def _advance_now(self) -> None:
         self._advance_is_due = False
-        if not self._stopped:
+        if self.receiver.is_paused:
+            self.handle(self._resume_receiver)
+        elif not self._stopped:
             self._advance()
+
+    def _resume_receiver(self) -> None:
+        self.receiver.resume()
+        if self.receiver.is_paused:
+            self._advance_soon()
 
     def _advance(self) -> None:
         """Does everything that has become possible, in a fixed order.
@@ -576,6 +583,8 @@ class Engine:
                 self.reads.on_reply(peer, message)
             case Forward():
                 self.receiver.on_forward(peer, message)
+                if self.receiver.is_paused:
+                    self._advance_soon()
             case ForwardRejected():
                 self.forwarder.on_rejected(message)
             case SnapshotOffer():

@@ -45,6 +45,8 @@ from raftkv.raft.requests.proposals import EXPIRE_S, Done
 MESSAGE_WRITES_MAX: Final = 512
 MESSAGE_BYTES_MAX: Final = 1 << 20
 WINDOW_BYTES_MIN: Final = 256 << 10  # takes two seconds at 1 Mbit/s
+# A rejection takes the leader about 0.1 ms, and a window can hold enough small writes to cause an election.
+REJECTIONS_PER_ROUND: Final = 128
 SESSION_ID_BITS: Final = 63  # IDs are random, so that none repeats after a restart.
 RETRY_S: Final = 0.02  # before a new session in the same term, whose leader has just rejected one
 
@@ -319,12 +321,14 @@ class _Incoming:
         self.session = session
         self.next_number = 0  # Writes with a lower number have been seen, and are skipped.
         self.closed_by: RaftkvError | None = None  # Once set, it rejects all later writes.
+        self.rejections = 0  # since the session last made the receiver pause
         self._peer = peer
         self._send = send
 
     def reject(self, first: int, count: int, error: RaftkvError) -> None:
         if isinstance(error, _LEADERSHIP_MOVES):
             self.closed_by = error.bare()  # later writes must not overtake those that will be sent again
+        self.rejections += 1
         self._send(
             self._peer, ForwardRejected(self.session, first, count, error.code, str(error), vars(error))
         )
@@ -337,15 +341,37 @@ class ForwardReceiver:
     - Each write of a session is accepted at most once, however often it is sent.
     - A rejection is final: that write will never be in the log under this session.
     - Once a write is rejected because leadership moves, so are all later ones, which would overtake it.
+
+    After many rejections, it pauses until `resume` is called in the event loop's next round, so that
+    heartbeats get out. To the followers, that looks like a delay on the link.
     """
 
     def __init__(self, core: Core, send: _Send, accept: Callable[[ForwardedWrites], None]) -> None:
+        self.is_paused = False
         self.accept = accept
         self._core = core
         self._send = send
         self._sessions: dict[str, _Incoming] = {}  # the latest one of each peer
+        # The messages that a pause has delayed, with their senders and deadlines. The followers' windows
+        # bound those that are not overdue.
+        self._delayed: deque[tuple[str, Forward, float]] = deque()
 
     def on_forward(self, peer: str, message: Forward) -> None:
+        """A leader's message to itself is never delayed, because its own proposals would overtake it."""
+        if self.is_paused and peer != self._core.name:
+            self._delayed.append((peer, message, self._core.clock() + message.timeout_s))
+        else:
+            self._take(peer, message)
+
+    def resume(self) -> None:
+        """Takes the delayed messages, until the next pause. Their sender has given up on overdue ones."""
+        self.is_paused = False
+        while self._delayed and not self.is_paused:
+            peer, message, deadline = self._delayed.popleft()
+            if deadline > self._core.clock():
+                self._take(peer, message)
+
+    def _take(self, peer: str, message: Forward) -> None:
         """Skips the writes that were sent before, and admits the rest in runs that belong to one token."""
         if not self._core.is_leader or message.term != self._core.term:
             return  # A rejection could be false: this may repeat a message that was accepted in that term.
@@ -359,6 +385,9 @@ class ForwardReceiver:
             incoming.next_number = number + len(encoded)
             self._admit(incoming, number, encoded, owner, message.timeout_s)
             number += len(encoded)
+        if incoming.rejections >= REJECTIONS_PER_ROUND:
+            incoming.rejections = 0
+            self.is_paused = True
 
     def _admit(
         self, incoming: _Incoming, first: int, encoded: list[bytes], owner: str, timeout_s: float

@@ -304,7 +304,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(
                 forwarding.ForwardReceiver,
-                "on_forward",
+                "_take",
                 "max(message.first, incoming.next_number)",
                 "message.first",
             ),

@@ -40,6 +40,7 @@ SMALL: dict[str, tuple[float, ...]] = {
     "PROGRESS_S": (1,),
     "PART_LINES_MAX": (3,),  # Lines of a batch that are proposed together.
     "MESSAGE_WRITES_MAX": (1, 3),  # Writes that a follower forwards together.
+    "REJECTIONS_PER_ROUND": (0, 1),  # With 0, the leader pauses after each message of forwarded writes.
     "APPLY_COMMANDS_MAX": (1, 3),
     "BATCH_COMMANDS_MAX": (2,),
     "LONG_ENTRY_KEYS": (3,),  # An entry that touches more keys is applied in a thread.

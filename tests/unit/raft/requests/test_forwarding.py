@@ -21,6 +21,7 @@ from raftkv.raft import applier
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import Forward, ForwardRejected
 from raftkv.raft.protocol import PROTOCOL
+from raftkv.raft.requests import forwarding
 from raftkv.raft.requests.proposals import Done
 from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.raft.status import Leadership
@@ -263,6 +264,28 @@ def test_the_leader_applies_its_own_limits_and_tokens(cluster: Cluster) -> None:
     assert all(applied(future).result.created for future in (a, b, c))
     assert (type(forbidden), str(forbidden)) == (Forbidden, "t may not")
     assert (type(full), full.limit, full.flag) == (QuotaExceeded, 100, "--quota-bytes")
+
+
+@pytest.mark.parametrize(("owner", "taken_at_once"), [("team", 6), ("stranger", 2)])
+def test_only_rejections_make_the_leader_yield(cluster: Cluster, monkeypatch, owner, taken_at_once) -> None:
+    monkeypatch.setattr(forwarding, "MESSAGE_WRITES_MAX", 2)
+    monkeypatch.setattr(forwarding, "REJECTIONS_PER_ROUND", 1)
+    taken = []
+
+    def authorize(owner: str, command: Command) -> None:
+        taken.append(command)
+        if owner == "stranger":
+            raise Forbidden("no")
+
+    accept_forwarded(cluster.services[cluster.leader], authorize)
+    cluster.append(b"a")
+    outcomes = [cluster.write(Put(b"k", b""), owner=owner) for _ in range(4)]
+    cluster.append(b"b")
+    cluster.deliver(cluster.follower, cluster.leader)
+    assert len(taken) == taken_at_once
+    cluster.settle()
+    assert {isinstance(outcome, Forbidden) for (outcome,) in outcomes} == {owner == "stranger"}
+    assert cluster.log == b"ab"
 
 
 @pytest.mark.parametrize("known_locally", [False, True])
