@@ -101,6 +101,13 @@ async def test_one_body_renews_several_leases(node: Node) -> None:
     assert [(each["ID"], each.get("TTL")) for each in results(response.body)] == [("7", None), ("8", "100")]
 
 
+@pytest.mark.parametrize(("left_ms", "ttl"), [(100_000, "99"), (99_000, "99"), (98_999, "98")])
+async def test_a_lease_has_less_than_its_whole_ttl_left(node: Node, monkeypatch, left_ms, ttl) -> None:
+    monkeypatch.setattr(node.consensus, "lease_left_ms", lambda lease: left_ms)
+    await node.http("POST", "/v3/lease/grant", b'{"ID": 8, "TTL": 100}')
+    assert (await node.http("POST", "/v3/lease/timetolive", b'{"ID": 8}')).json["TTL"] == ttl
+
+
 @pytest.mark.parametrize("limits", [Limits(connections_max=10)])
 async def test_the_watches_of_a_body_count_as_connections(node: Node) -> None:
     response = await node.http("POST", "/v3/watch", b'{"create_request": {}}' * (32 * 10 + 1))

@@ -223,7 +223,7 @@ def _in_json(cluster: MixedCluster, method: str, request: Message, count: int | 
 def _steady(method: str, response: dict[str, Any]) -> dict[str, Any]:
     """Replaces what differs from run to run by what a client concludes from it."""
     own_id = response.get("header", {}).get("member_id")
-    if "grantedTTL" in response and 0 < int(response["grantedTTL"]) - int(response["TTL"]) < HANG_S:
+    if "grantedTTL" in response and 0 <= int(response["grantedTTL"]) - int(response["TTL"]) < HANG_S:
         response["TTL"] = "a little less"
     if method == "LeaseLeases":  # The others have random ids.
         ids = [lease["ID"] for lease in response["leases"]]
