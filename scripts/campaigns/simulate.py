@@ -292,6 +292,9 @@ def _find_mutants(options: argparse.Namespace) -> int:
         for result in _results(options, likely, nodes, mutant):
             if result.violation is not None:
                 where = f"seed {result.seed:4} ({result.violation}: {result.message})"
+                if "NameError" in result.message or "UnboundLocalError" in result.message:
+                    where = f"OUTDATED, since it uses a name that the code no longer has: {where}"
+                    escaped += 1
                 break
         else:
             where = f"NOT FOUND in {len(seeds)} seeds"

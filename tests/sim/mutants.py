@@ -434,7 +434,8 @@ MUTANTS: tuple[Mutant, ...] = (
             admission,
             "_admit_formed",
             "if accepts_disk(membership, peer, hello.instance):",
-            'if known == hello.instance or (known == "" and not hello.cluster):',
+            "if membership.instance(peer) == hello.instance "
+            "or (accepts_disk(membership, peer, hello.instance) and not hello.cluster):",
         ),
         members=True,
     ),
