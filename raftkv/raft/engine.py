@@ -303,7 +303,7 @@ class Engine:
         """
         core = self.core
         if core.is_leader and self.transfer.to is None:
-            return self.forwarder.holds_writes()
+            return self.forwarder.holds_writes() or self.receiver.own_delayed > 0
         return core.committed_membership.level >= WITH_FORWARDING and not self.why_behind()
 
     def forward(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:

@@ -343,11 +343,12 @@ class ForwardReceiver:
     - Once a write is rejected because leadership moves, so are all later ones, which would overtake it.
 
     After many rejections, it pauses until `resume` is called in the event loop's next round, so that
-    heartbeats get out. To the followers, that looks like a delay on the link.
+    heartbeats get out. Reads may overtake the delayed writes, none of which has been acknowledged.
     """
 
     def __init__(self, core: Core, send: _Send, accept: Callable[[ForwardedWrites], None]) -> None:
         self.is_paused = False
+        self.own_delayed = 0  # this node's delayed messages to itself, which its proposals must not overtake
         self.accept = accept
         self._core = core
         self._send = send
@@ -357,8 +358,8 @@ class ForwardReceiver:
         self._delayed: deque[tuple[str, Forward, float]] = deque()
 
     def on_forward(self, peer: str, message: Forward) -> None:
-        """A leader's message to itself is never delayed, because its own proposals would overtake it."""
-        if self.is_paused and peer != self._core.name:
+        if self.is_paused:
+            self.own_delayed += peer == self._core.name
             self._delayed.append((peer, message, self._core.clock() + message.timeout_s))
         else:
             self._take(peer, message)
@@ -370,6 +371,7 @@ class ForwardReceiver:
             peer, message, deadline = self._delayed.popleft()
             if deadline > self._core.clock():
                 self._take(peer, message)
+            self.own_delayed -= peer == self._core.name
 
     def _take(self, peer: str, message: Forward) -> None:
         """Skips the writes that were sent before, and admits the rest in runs that belong to one token."""

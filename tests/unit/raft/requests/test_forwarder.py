@@ -172,17 +172,16 @@ def test_the_leader_accepts_each_write_once_under_its_own_token_and_in_its_own_t
     assert (leader.accepted[0].sizes, leader.accepted[0].timeout_s) == ([len(PUT)] * 2, 3)
 
 
-def test_a_pause_delays_only_other_members_and_drops_what_is_overdue(monkeypatch) -> None:
+def test_a_pause_keeps_the_order_and_drops_what_is_overdue(monkeypatch) -> None:
     monkeypatch.setattr(forwarding, "REJECTIONS_PER_ROUND", 1)
     leader = Leader()
     leader.forward(1, "a", command=b"\xc1")
     leader.receiver.on_forward("n2", Forward(1, 5, 2, 0.0, [("overdue", PUT)]))
     leader.forward(3, "b")
     leader.forward(4, "c")
-    leader.receiver.on_forward(leader.core.name, Forward(1, 6, 1, 3.0, [("own", PUT)]))
-    assert [each.owner for each in leader.accepted] == ["own"]
+    assert (leader.accepted, leader.receiver.own_delayed) == ([], 0)
     leader.receiver.resume()
-    assert [each.owner for each in leader.accepted] == ["own", "b", "c"]
+    assert [each.owner for each in leader.accepted] == ["b", "c"]
 
 
 def test_only_a_move_of_leadership_closes_a_session() -> None:

@@ -183,6 +183,20 @@ def test_a_later_write_does_not_overtake_one_that_must_be_sent_again(cluster: Cl
     assert cluster.log == b"ab"
 
 
+def test_a_leader_does_not_overtake_its_own_delayed_writes(cluster: Cluster, monkeypatch) -> None:
+    monkeypatch.setattr(forwarding, "MESSAGE_WRITES_MAX", 1)
+    monkeypatch.setattr(forwarding, "REJECTIONS_PER_ROUND", 0)
+    engine = cluster.leader.engine
+    for value in (b"a", b"b"):  # as if it had held them since before its election
+        engine.forward(encode(Append(b"log", value, 1000)), "", [].append, 30)
+    engine.tick()
+    assert engine.receiver.own_delayed == 1
+    cluster.append(b"c", node=cluster.leader)
+    cluster.wait(0.2)
+    assert cluster.log == b"abc"
+    assert not engine.forwards_writes
+
+
 def test_a_deposed_leader_does_not_reject_what_it_may_have_accepted(cluster: Cluster) -> None:
     cluster.append(b"a")
     cluster.settle()
