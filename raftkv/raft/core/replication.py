@@ -169,10 +169,20 @@ class Replication:
         prev_term = raft.term_at(prev_index)
         if prev_term is None:
             self._offer_snapshot(peer, self.sequence)
-        elif self.progress[peer].window_open:
+        elif self._may_send_entries(peer):
             raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
         else:
             self.send_append(peer, prev_index, prev_term, [])
+
+    def _may_send_entries(self, peer: str) -> bool:
+        """A voter gets the entry that takes its vote away only once that is committed.
+
+        If it alone had that entry when the leader failed, it would not campaign, and its longer log would
+        deny the others a vote that they may still need. The thesis lets such a member campaign (§4.2.2), but
+        PySyncObj would count its own vote.
+        """
+        raft = self._raft
+        return self.progress[peer].window_open and peer not in raft.members.outgoing(raft.commit_index)
 
     def send_entries(self, peer: str, prev_term: int, entries: list[LogEntry]) -> None:
         """Sends `peer` entries that start at its `next_index` and are no longer in memory."""
@@ -235,7 +245,7 @@ class Replication:
         elif message.success:
             self._on_acknowledgement(peer, message.match_index)
             has_unsent_in_memory = raft.first_index < raft.next_index[peer] <= raft.last_index
-            if has_unsent_in_memory and self.progress[peer].window_open:
+            if has_unsent_in_memory and self._may_send_entries(peer):
                 raft.pysyncobj_send_entries(peer, self.progress[peer].window.bytes)
         elif message.sequence >= self.progress[peer].probe_sequence:  # Earlier rejections are obsolete.
             next_index = min(message.match_index + 1, raft.next_index[peer] - 1)
@@ -278,6 +288,9 @@ class Replication:
         raft.pysyncobj_tick(guards.last_synced_index(raft))
         if raft.commit_index > commit_index:
             self.commit_due = True
+            for peer in raft.members.outgoing(commit_index):  # `_may_send_entries` has withheld entries.
+                if raft.is_leader and peer in self.progress and peer in raft.connected:
+                    self._replicate(peer)
         if not raft.is_leader:
             raft.report_role()
 

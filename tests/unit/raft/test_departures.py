@@ -34,11 +34,12 @@ def test_a_member_is_told_of_its_removal_only_once_the_others_have_committed_it(
     cluster = Shrinking()
     cluster.second.held_lanes = {"journal"}
     cluster.remove_third()
-    assert cluster.third.engine.wal.durable_index == cluster.leader.engine.core.last_index
+    assert cluster.third.engine.wal.durable_index == cluster.leader.engine.core.last_index - 1
     assert cluster.notices == []
     cluster.second.held_lanes = set()
     cluster.settle()
     assert cluster.notices == [(cluster.third.name, cluster.leader.engine.membership)]
+    assert cluster.third.engine.core.committed_membership == cluster.leader.engine.membership
 
 
 def test_a_removed_member_can_read_for_a_limited_time(monkeypatch) -> None:

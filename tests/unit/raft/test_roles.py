@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from raftkv.errors import BadRequest, NoLeader, NoSuchMember, NotCaughtUp, QuorumAtRisk
 from raftkv.levels import WITH_DEMOTION
-from raftkv.raft.membership import Demote, Substitute, changed
+from raftkv.raft.membership import Demote, Remove, Substitute, changed
 from tests.unit.core_bench import membership_of
 from tests.unit.raft.core.test_failover import kill, leaders, others
 from tests.unit.raft.test_engine import Trio
@@ -79,3 +79,22 @@ def test_the_dead_vote_goes_first_and_the_next_leader_promotes_the_standby():
     [new] = leaders([cluster.follower])
     new.engine.maintain_members(lambda name: None)
     assert set(new.engine.membership.voters) == survivors | {cluster.standby.name}
+
+
+class Quartet(Trio):
+    names = ("n1", "n2", "n3", "n4")
+
+
+@pytest.mark.parametrize("change", [Remove, Demote])
+def test_three_of_four_elect_a_leader_if_it_dies_while_taking_a_vote_away(change) -> None:
+    cluster = Quartet()
+    leader = cluster.elect()
+    cluster.wait(0.2)
+    outgoing, *others = (name for name in cluster.names if name != leader.name)
+    cluster.cut = set(others)
+    leader.engine.change_membership(change(outgoing), [].append, 30)
+    cluster.wait(0.2)
+    cluster.reconnect()
+    cluster.cut = {leader.name}
+    cluster.wait(5)
+    assert any(cluster.nodes[name].engine.core.leading for name in (outgoing, *others))
