@@ -28,6 +28,8 @@ from tests.campaigns.linearizability import (
 from tests.sim.invariants import Violation
 from tests.sim.scheduler import Scheduler
 
+WAIT_S_MAX = 16.0  # A killed node never responds, and the retry must come well within `world.SETTLE_S`.
+
 
 @dataclass(frozen=True, slots=True)
 class Request:
@@ -150,7 +152,7 @@ class Client:
             self._scheduler.after(self._rng.uniform(0.0, 0.002), None, self._on_response, attempt, result)
 
         # Double the timeout after each expiry, or simultaneous retries would sustain the overload.
-        timeout_s = self._timeout_s * 2 ** min(self._timeouts, 5)
+        timeout_s = min(self._timeout_s * 2 ** min(self._timeouts, 5), WAIT_S_MAX)
         delay_s = self._rng.uniform(0.0, 0.002)
         self._scheduler.after(delay_s, server.owner, server.submit, request, respond, timeout_s)
         self._scheduler.after(timeout_s, None, self._on_response, attempt, Unknown())
