@@ -687,9 +687,10 @@ class MemberWorld(World):
         if membership.member(name) is None or not self._has_disk(membership, name):
             return True
         intact = [voter for voter in voters if self._has_disk(membership, voter)]
-        if name not in voters:
-            return len(intact) == len(voters) >= majority(len(voters) + 1)
-        return len(intact) == len(voters) and len(intact) - 1 >= majority(len(voters))
+        bound = [learner for learner in membership.learners if membership.instance(learner)]
+        lost = [learner for learner in bound if learner == name or not self._has_disk(membership, learner)]
+        left = len(intact) - (name in voters)
+        return len(intact) == len(voters) and left >= majority(len(voters) + bool(lost))
 
 
 def _member(name: str) -> Member:
