@@ -35,7 +35,7 @@ def test_no_seed_violates_an_invariant(nodes: int, seeds: int) -> None:
             assert re.search(rf"[1-9]\d* {event}", result.stdout), f"{event}: never in {result.stdout}"
 
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, 14), (5, 10)])
+@pytest.mark.parametrize(("nodes", "seeds"), [(3, 17), (5, 10)])
 def test_no_seed_violates_an_invariant_during_membership_changes(nodes: int, seeds: int) -> None:
     result = simulate("--members", "--nodes", str(nodes), "--seeds", str(seeds))
 
