@@ -34,7 +34,8 @@ class Host:
         file.write_text("\n" * ord(name) + source.replace("THIS_MODULE", module.__name__))
         exec(compile(file.read_text(), file, "exec"), vars(module))
         self._banks[name], self._stacks[name] = module.Bank(name), ExitStack()
-        self._replicas[name] = Replica(self._client, prefix, {"bank": self._banks[name]})
+        options = getattr(module, "REPLICA_OPTIONS", {})
+        self._replicas[name] = Replica(self._client, prefix, {"bank": self._banks[name]}, **options)
         self._stacks[name].enter_context(self._replicas[name])
 
     def call(self, name: str, method: str, *arguments: object) -> object:

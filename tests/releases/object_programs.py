@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 METHODS = 4
@@ -51,6 +51,12 @@ COMMON = [
     *_nested("self.credit(n)", "bonus(self, n)", "getattr(self, 'credit')(n)", "Policy().apply(self, n)"),
 ]
 
+# Replicas a and b register the same function. If one method has both idioms, they make equal calls.
+_SHARED_HOOK = (
+    Idiom("self.hook and self.hook(n)", "self.hook = name == 'a' and functools.partial(bonus, self)"),
+    Idiom("[hook(self, n) for hook in HOOKS]", "HOOKS.extend([bonus, bonus] if name == 'b' else [])"),
+)
+
 THEMES = {
     "wrong arguments": [],
     "indirect calls": [Idiom(call) for call in _INDIRECT],
@@ -67,8 +73,7 @@ THEMES = {
         Idiom("self.slots.release()", "self.slots = asyncio.Semaphore()"),
     ],
     "hooks": [
-        Idiom("self.hook and self.hook(n)", "self.hook = name == 'a' and functools.partial(bonus, self)"),
-        Idiom("[hook(self, n) for hook in HOOKS]", "HOOKS.extend([bonus, bonus] if name == 'b' else [])"),
+        *_SHARED_HOOK,
         Idiom("self.confirm()", "self.confirm = functools.partial(bonus, self, 1000 * ord(name))"),
     ],
     # Each replica has a hook of its own, and their calls are equal.
@@ -152,11 +157,18 @@ class Bank(SyncObjConsumer):
         return 2 * n
 """
 
+_DECLARATION = """
+import raftkv.objects
+declared_bonus = raftkv.objects.hook('bonus', each_process=True)(bonus)
+REPLICA_OPTIONS = dict(hooks='declared')
+"""
+
 
 @dataclass(frozen=True)
 class Program:
     source: str
     phases: list[list[tuple]]  # of calls: the name of a replica, a method, and its arguments
+    shares_a_hook: bool  # whether one method makes two replicas run the same hook with equal arguments
 
 
 def generate(theme: str, seed: int, replicas: str, phases: int) -> Program:
@@ -187,4 +199,14 @@ def generate(theme: str, seed: int, replicas: str, phases: int) -> Program:
             calls.append((random.choice(replicas), "rare", *random.choice([(), (1, 2)])))
         return calls
 
-    return Program(source, [phase() for _ in range(phases)])
+    shared = {idiom.statement for idiom in _SHARED_HOOK}
+    shares_a_hook = any(shared.issubset(statements[number::METHODS]) for number in range(METHODS))
+    return Program(source, [phase() for _ in range(phases)], shares_a_hook)
+
+
+def with_declared_hooks(program: Program) -> Program:
+    """Edits a program of the theme "hooks" as docs/older-releases.md advises for one of 0.3.0."""
+    source = program.source
+    for idiom in THEMES["hooks"]:
+        source = source.replace(idiom.early, idiom.early.replace("bonus", "declared_bonus"))
+    return replace(program, source=source + _DECLARATION)

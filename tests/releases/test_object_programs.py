@@ -17,7 +17,7 @@ import pytest
 
 from raftkv.embedded import Node
 from tests.releases.history import RELEASES, TODAY, Build, checkout
-from tests.releases.object_programs import Program, generate
+from tests.releases.object_programs import Program, generate, with_declared_hooks
 from tests.seeds import seeds
 
 pytestmark = pytest.mark.needs("git history")
@@ -45,6 +45,9 @@ THEMES = {
 }
 # Nothing else shows that such a program is one of 0.2.0. See "From 0.2.0" in docs/older-releases.md.
 NEEDS_COMPAT = ("results of indirect calls", "without stored objects")
+# A shared hook counts for each process in 0.3.0, and once in 0.4.0. One source can't have both results on a
+# new prefix, which has the rule of 0.4.0. See "Programs that declare no hooks" in docs/older-releases.md.
+SHARED_HOOK_NEEDS_DECLARATION = ("0.3.0", "without stored objects")
 
 
 @pytest.fixture(scope="module")
@@ -114,5 +117,21 @@ def test_an_upgrade_changes_no_result(node: Node, host_of, version: str, theme: 
         for upgrade, upgraded in UPGRADES.items():
             today = host_of(TODAY, release.compat) if (theme, upgrade) == NEEDS_COMPAT else new
             prefix, case = secrets.token_hex(), f"seed {seed}, {upgrade}"
-            assert run(program, prefix, old, today, upgraded) == expected, case
+            must_declare = program.shares_a_hook and (version, upgrade) == SHARED_HOOK_NEEDS_DECLARATION
+            deployed = with_declared_hooks(program) if must_declare else program
+            assert run(deployed, prefix, old, today, upgraded) == expected, case
             assert list(node.client.list(f"{prefix}/checkpoints/")), f"{case}: there is no checkpoint"
+
+
+def test_a_shared_hook_on_a_new_prefix_counts_as_in_0_4_0_unless_it_is_declared(host_of) -> None:
+    def results(program: Program, build: Build) -> list:
+        return run(program, secrets.token_hex(), host_of(build), host_of(build), NO_UPGRADE)
+
+    program = generate("hooks", 2, REPLICAS, len(NO_UPGRADE))
+    releases = {release.version: release for release in RELEASES}
+    for_each_process = results(program, checkout(releases["0.3.0"]))
+    once = results(program, checkout(releases["0.4.0"]))
+    assert program.shares_a_hook
+    assert for_each_process != once
+    assert results(program, TODAY) == once
+    assert results(with_declared_hooks(program), TODAY) == for_each_process
