@@ -185,7 +185,9 @@ class LogTrimmer:
         # A follower that is cut off for a moment resumes its transfer, and then needs the log after it.
         fetched = self._snapshots.being_fetched()
         fetched_indexes = [manifest.index for manifest in self._snapshots.kept if manifest.id in fetched]
-        return min(self._hooks.archived(), self._core.replication.matched_by_all, *fetched_indexes)
+        # One that has just returned may take an offer before it counts as reachable, or requests a part.
+        snapshot_indexes = (*fetched_indexes, *self._snapshots.offered_indexes())
+        return min(self._hooks.archived(), self._core.replication.matched_by_all, *snapshot_indexes)
 
     def _evict(self, needed_index: int, backlog_bytes_max: int) -> None:
         """Evicts the released entries. Those from `needed_index` on stay, as far as the backlog allows."""
@@ -212,6 +214,11 @@ class _Request(NamedTuple):
     received_at: float
 
 
+class _Offered(NamedTuple):
+    log_index: int
+    sent_at: float
+
+
 class LocalSnapshots:
     """What the event loop knows about `store`, whose files only executor threads may read."""
 
@@ -226,6 +233,7 @@ class LocalSnapshots:
         self.kept: tuple[Manifest, ...] = ()  # as of the last `retain`, oldest first
         self._was_listed = False  # Until the first `retain`, `kept` lacks the snapshots before `latest`.
         self._requests: dict[str, _Request] = {}  # the latest one of each follower
+        self._offered: dict[str, _Offered] = {}  # the latest offer to each follower
         self._core = core
         self._ports = ports
         self._hooks = hooks
@@ -237,12 +245,23 @@ class LocalSnapshots:
         self.latest, self.latest_encoded = manifest, encode_manifest(manifest)
         self._hooks.on_snapshot()
 
+    def note_offer(self, peer: str) -> None:
+        """Records that `peer` is being offered the latest snapshot."""
+        assert self.latest is not None
+        self._offered[peer] = _Offered(self.latest.index, self._core.clock())
+
     def note_fetch(self, peer: str, snapshot: str) -> None:
         """Records that `peer` has requested a part of the snapshot with this ID."""
         self._requests[peer] = _Request(snapshot, self._core.clock())
 
     def end_fetch(self, peer: str) -> None:
         self._requests.pop(peer, None)
+        self._offered.pop(peer, None)
+
+    def offered_indexes(self) -> list[int]:
+        """Returns where the snapshots end that were offered recently, and are not installed yet."""
+        since = self._core.clock() - SERVED_S
+        return [offer.log_index for offer in self._offered.values() if offer.sent_at >= since]
 
     def being_fetched(self) -> set[str]:
         """Returns the IDs of the snapshots that a follower may still be fetching."""

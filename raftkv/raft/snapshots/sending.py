@@ -130,6 +130,7 @@ class SnapshotSender:
         else:
             delay_s = OFFER_RETRY_S_MIN if last is None else min(2 * last.delay_s, OFFER_RETRY_S_MAX)
             self._offers[peer] = _Offer(sequence, self._clock(), delay_s)
+            self._snapshots.note_offer(peer)
             core.send(peer, SnapshotOffer(core.term, sequence, manifest), AT_ONCE)
 
     def _is_offer_due(self, peer: str) -> bool:

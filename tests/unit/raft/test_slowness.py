@@ -32,6 +32,8 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from raftkv.raft.snapshots import part_stream
+from raftkv.raft.snapshots.retention import DROP_INTERVAL_S, SERVED_S
+from raftkv.snapshot.codec import Manifest
 from tests.seeds import sample
 from tests.unit.core_bench import Clock, instance_of
 from tests.unit.raft.test_engine import Node, Trio, leader_with_lagging_follower
@@ -213,6 +215,33 @@ def test_a_follower_that_is_unheard_for_a_while_needs_only_one_snapshot(has_begu
     lagging.engine.peer_connected(leader.name)
     trio.wait(3)
     assert (lagging.engine.machine.keys, lagging.engine.catch_up.installed) == (70, 1)
+
+
+def overtake_an_offer(trio: Trio, leader: Node, lagging: Node) -> Manifest:
+    """The leader offers a snapshot, and takes a newer one before the follower's first response arrives."""
+    offered = leader.engine.compaction.manifest
+    trio.reaches = lambda sender, _: sender != lagging.name
+    trio.reconnect()
+    while leader.engine.compaction.manifest is offered:
+        leader.put(b"more")
+        trio.wait(0.02)
+    assert lagging.engine.catch_up.running
+    return offered
+
+
+def test_a_follower_needs_only_one_snapshot_if_the_next_is_taken_during_the_offer() -> None:
+    trio, leader, lagging = leader_with_lagging_follower()
+    overtake_an_offer(trio, leader, lagging)
+    del trio.reaches
+    trio.wait(10)
+    assert (lagging.engine.machine.keys, lagging.engine.catch_up.installed) == (41, 1)
+
+
+def test_the_log_is_not_kept_for_ever_for_an_offer_without_a_response() -> None:
+    trio, leader, lagging = leader_with_lagging_follower()
+    offered = overtake_an_offer(trio, leader, lagging)
+    trio.wait(SERVED_S + 2 * DROP_INTERVAL_S)
+    assert leader.engine.core.first_index > offered.index
 
 
 def test_an_offer_that_crosses_the_acknowledgement_starts_no_second_transfer() -> None:
