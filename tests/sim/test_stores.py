@@ -43,6 +43,7 @@ REGRESSION_SEEDS = {
     "the store is lost while the mirror has a bad sector in a value that only backups need": 6582,
     "the store is lost when the mirror has values, but no backup yet": 20859,
     "the only disk that is left has voted in an election that never ended": 50167,
+    "the mirror's newest snapshot has lost a value when the operator wants a pin": 1041,
 }
 
 

@@ -134,6 +134,11 @@ class Recoverability:
             self._lost[number] = stored.first_index
             self.promises = [each for each in self.promises if each.index < stored.first_index]
 
+    def needs_destroyed_value(self, place: Place, index: int) -> bool:
+        """Whether the store knows that the state at `index` needs an object given to `value_is_lost`."""
+        damage = self.store_at(place).catalogue(self._world.cluster).damaged_values
+        return any(each.number in self._lost and each.extent.overlaps(index, index) for each in damage)
+
     def damaged_values(self, place: Place) -> set[int]:
         return {each.number for each in self.store_at(place).catalogue(self._world.cluster).damaged_values}
 

@@ -216,6 +216,8 @@ class StoreOperator(User):
         place = self.rng.choice((world.flags.store, world.flags.mirror))
         if self.rng.random() < 0.6:
             for upload in world.oracle.store_at(place).catalogue(world.cluster).intact[-1:]:
+                if world.oracle.needs_destroyed_value(place, upload.index):
+                    return  # A pin can't bring it back. After any other loss, the pin must fail the run.
                 self.command(
                     f"pin {upload.snapshot} --reason {len(world.oracle.promises)} --from {place.url} "
                     f"--cluster {world.cluster}"
