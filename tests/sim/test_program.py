@@ -145,6 +145,13 @@ def test_a_seed_that_found_a_bug_passes(seed: int) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.soak  # Like those seeds, this one depends on the program's timing.
+def test_the_administrator_slows_no_link_after_the_faults_have_healed() -> None:
+    result = simulate("--program", "--nodes", "5", "--seed", "2014")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_same_seed_gives_the_same_run() -> None:
     seed = first_seed(lambda shape: shape.busy and shape.scenario == "faults")
     first, second = (simulate("--program", "--seed", str(seed), "--hashes").stdout for _ in range(2))

@@ -214,6 +214,8 @@ class Administrator:
             await self._remove_node(world.nodes[name])
         for name in two:
             await self._add_node(world.nodes[name], wait=False)
+        if world.stopping:
+            return  # The faults have been healed already, so the links would stay slow for good.
         world.network.slow_down(itertools.product(self._members(), two), 1.0, rng.choice((1e3, 1e4, 1e5)))
         while not world.stopping and not all(world.nodes[name].formed for name in two):
             await asyncio.sleep(0.01)
