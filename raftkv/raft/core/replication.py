@@ -175,7 +175,7 @@ class Replication:
             self.send_append(peer, prev_index, prev_term, [])
 
     def _may_send_entries(self, peer: str) -> bool:
-        """A voter gets the entry that takes its vote away only once that is committed.
+        """A voter gets no entries while the one that takes its vote away is uncommitted.
 
         If it alone had that entry when the leader failed, it would not campaign, and its longer log would
         deny the others a vote that they may still need. The thesis lets such a member campaign (§4.2.2), but
