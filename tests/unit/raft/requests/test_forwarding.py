@@ -298,7 +298,10 @@ def test_only_rejections_make_the_leader_yield(cluster: Cluster, monkeypatch, ow
     cluster.deliver(cluster.follower, cluster.leader)
     assert len(taken) == taken_at_once
     cluster.settle()
-    assert {isinstance(outcome, Forbidden) for (outcome,) in outcomes} == {owner == "stranger"}
+    if owner == "stranger":
+        assert {type(error) for (error,) in outcomes} == {Forbidden}
+    else:
+        assert {type(applied(outcome).result) for outcome in outcomes} == {Written}
     assert cluster.log == b"ab"
 
 
