@@ -69,7 +69,7 @@ async def time_to_live(request: Request, message: pb.LeaseTimeToLiveRequest) -> 
     return pb.LeaseTimeToLiveResponse(
         header=header(request.service),
         ID=message.ID,
-        TTL=min(remaining_ms, entry.ttl_ms - 1) // 1000,  # etcd counts nanoseconds, so it never has all left.
+        TTL=min(remaining_ms, entry.ttl_ms - 1) // 1000,  # etcd never reports the whole TTL.
         grantedTTL=entry.ttl_ms // 1000,
         keys=await leases.visible_keys(request, lease) if message.keys else (),
     )
