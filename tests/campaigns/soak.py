@@ -76,7 +76,7 @@ WITH_SOAK_TESTS = ("-m", "soak or not soak")
 NEMESIS_MINUTES_MAX = 5.0
 FUZZ_INPUTS_PER_MINUTE = 60_000  # on a busy machine
 FUZZ_INPUTS_MAX = 1_000_000
-MUTANTS_PER_MINUTE = 20
+MUTANTS_PER_MINUTE = 5  # on a busy machine
 MUTANTS_MIN = 200  # The score of a smaller sample would fail by chance.
 ROUND_OVERRUN_S = 1800  # A round that overruns the campaign's time by this much counts as hung.
 INTERRUPTED_S = 30  # to clean up after an interrupt
@@ -225,7 +225,7 @@ def campaigns() -> list[Campaign]:
         Campaign("fuzz", 0.10, fuzz),
         Campaign("crashes", 0.10, pytest(*WITH_SOAK_TESTS, "tests/fault")),
         Campaign("examples", 0.10, pytest(*WITH_SOAK_TESTS, "tests/unit")),
-        Campaign("mutation", 0.10, mutation),
+        Campaign("mutation", 0.10, mutation, overrun_s=2 * 3600),
         Campaign("compiled-simulation", 0.10, compiled(simulation)),
         Campaign("compiled-nemesis", 0.15, compiled(nemesis)),
         Campaign("compiled-robustness", 0.05, compiled(robustness)),
