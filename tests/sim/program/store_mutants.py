@@ -69,7 +69,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(offload.Mover, "_pack", "self._store.stores.mirror is not None", "False"),
         ),
         episode="lose_the_store_while_the_mirror_is_down",
-        seed=25,
+        seed=26,
     ),
     Mutant(
         "upload-skips-the-mirror",
@@ -87,7 +87,7 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         ),
         episode="forget_the_mirror",
-        seed=258,
+        seed=435,
     ),
     Mutant(
         "one-node-moves-the-cluster",
