@@ -353,9 +353,9 @@ class NodeProcess:
 
     def _begin_job(self, lane: str) -> None:
         factor = self._host.job_factor * self._world.disk_delay_factor[self.name]
-        if lane == "snapshot" and self._world.settling and not self._host.limits.backlog_bytes_max:
+        if self._world.settling and not self._host.limits.backlog_bytes_max:
             # Without a backlog, a member may need two snapshots in a row, of over a hundred tiny chunks each.
-            # A disk that stayed slow could not even write those in the time that the cluster has to settle.
+            # A disk that stayed slow could not even copy those in the time that the cluster has to settle.
             factor = 1.0
         delay_s = min(self._rng.uniform(*JOB_MS[lane]) * factor / 1000, JOB_S_MAX)
         self._world.scheduler.after(delay_s, self.owner, self._end_job, lane)
