@@ -168,6 +168,12 @@ def test_snapshot_has_the_state_at_its_start(commands):
     assert (loaded.revision, loaded.scan(b"", None, 1000)) == expected
 
 
+def test_a_key_that_the_last_revision_creates_again_is_in_the_snapshot():
+    machine = machine_of([Put(b"a", b"old"), Delete(b"a"), Put(b"a", b"new")])
+    loaded = snapshot_file.load(saved(machine)).machine
+    assert [item.value for item in loaded.scan(b"", None, 10)] == [b"new"]
+
+
 def test_damage_anywhere_is_rejected():
     data = saved(machine_of(Put(b"%d" % number, b"x" * 500) for number in range(30)))
     for at in range(0, len(data), 97):

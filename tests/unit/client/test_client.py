@@ -329,6 +329,16 @@ async def test_all_leases_are_listed_however_many_pages_they_fill() -> None:
         assert [lease["id"] for lease in await client.leases()] == ["a", "b"]
 
 
+async def test_all_locks_are_listed_however_many_pages_they_fill() -> None:
+    def page(request: Request) -> Reply:
+        first = {"locks": [{"name": "a"}], "next_cursor": "a"}
+        last = {"locks": [{"name": "b"}], "next_cursor": None}
+        return Reply(200, json.dumps(last if "cursor=a" in request.target else first).encode())
+
+    async with FakeNode(page) as node, Client(node.url) as client:
+        assert [lock["name"] async for lock in client.locks()] == ["a", "b"]
+
+
 @pytest.mark.slow
 async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
     monkeypatch: pytest.MonkeyPatch,

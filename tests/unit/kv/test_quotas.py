@@ -250,3 +250,11 @@ def test_the_breakdown_equals_a_count_of_each_folder(
     assert all(usage.bytes == sizes[folder] for folder, usage in largest)
     assert breakdown.folders == len(sizes)
     assert breakdown.total == Usage(len(ordered), sum(len(key) + 2 for key in ordered))
+
+
+@pytest.mark.parametrize(("by", "largest"), [("bytes", b"large/"), ("keys", b"many/")])
+def test_the_breakdown_ranks_folders_by_the_chosen_measure(by: str, largest: bytes) -> None:
+    values = {b"large/a": bytes(100), b"many/a": b"", b"many/b": b""}
+    breakdown = Breakdown(b"", depth=1, limit=1, by=by)
+    breakdown.add({key: record.pack(1, 1, 1, "text/plain", value) for key, value in values.items()})
+    assert [folder for folder, _ in breakdown.finish()] == [largest]

@@ -345,3 +345,17 @@ def test_a_range_that_is_only_inaccessible_is_not_beyond_recovery(own, backups, 
     monkeypatch.setattr(own.store.guarded, "read", Mock(side_effect=ObjectUnreadable("no", reason="refused")))
 
     assert backups._is_beyond_recovery(2) is False
+
+
+@pytest.mark.parametrize(("copied_to", "is_replaced"), [(15, False), (16, True)])
+def test_only_a_whole_copy_replaces_an_inaccessible_range(own, other, backups, copied_to, is_replaced):
+    own.archive(9, 16, 31)
+    other.archive(9, copied_to)
+    spoil(own.memory.objects, name := object_name(CLUSTER, 10), "altered")
+    backups.verify_state(31)
+    backups._is_beyond_recovery = Mock(return_value=False)
+    before = own.memory.objects[name]
+
+    backups.supply_log(Extent(10, 16), [other.store])
+
+    assert (own.memory.objects[name] != before) == is_replaced
