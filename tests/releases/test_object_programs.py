@@ -11,7 +11,7 @@ import secrets
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import cache
+from functools import cache, partial
 
 import pytest
 
@@ -45,9 +45,6 @@ THEMES = {
 }
 # Nothing else shows that such a program is one of 0.2.0. See "From 0.2.0" in docs/older-releases.md.
 NEEDS_COMPAT = ("results of indirect calls", "without stored objects")
-# A shared hook counts for each process in 0.3.0, and once in 0.4.0. One source can't have both results on a
-# new prefix, which has the rule of 0.4.0. See "Programs that declare no hooks" in docs/older-releases.md.
-SHARED_HOOK_NEEDS_DECLARATION = ("0.3.0", "without stored objects")
 
 
 @pytest.fixture(scope="module")
@@ -81,19 +78,41 @@ def host_of(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ca
         yield start
 
 
-def run(program: Program, prefix: str, old: Host, new: Host, upgraded: tuple[str, ...]) -> list:
-    """Returns everything that the program's user can observe."""
-    observed, hosts = [], {}
+def has_checkpoint(node: Node, prefix: str) -> bool:
+    return bool(list(node.client.list(f"{prefix}/checkpoints/")))
+
+
+def needs_declaration(node: Node, version: str, program: Program, prefix: str) -> bool:
+    """A shared hook counts for each process in 0.3.0, and once in 0.4.0. Until their first checkpoint, both
+    may have stored the same log, and one source can't have both results. See "Programs that declare no hooks"
+    in docs/older-releases.md."""
+    return version == "0.3.0" and program.shares_a_hook and not has_checkpoint(node, prefix)
+
+
+def run(
+    program: Program,
+    prefix: str,
+    old: Host,
+    new: Host,
+    upgraded: tuple[str, ...],
+    *,
+    must_declare: Callable[[], bool] = lambda: False,
+) -> list:
+    """Returns everything that the program's user can observe. If `must_declare` holds when the upgrade
+    begins, the user follows the manual, and upgrades all replicas at once, with declared hooks."""
+    observed, hosts, source = [], {}, program.source
 
     def observe(command: str, name: str, *arguments: object) -> None:
         observed.append((command, name, hosts[name](command, name, *arguments)))
 
     for calls, names in zip(program.phases, upgraded, strict=True):
+        if names and new not in hosts.values() and must_declare():
+            source, old = with_declared_hooks(program).source, new
         for name in REPLICAS:
             if name in hosts:
                 observe("stop", name)
             hosts[name] = new if name in names else old
-            observe("start", name, prefix, program.source)
+            observe("start", name, prefix, source)
             observe("show", name)
         for call in calls:
             observe("call", *call)
@@ -117,10 +136,9 @@ def test_an_upgrade_changes_no_result(node: Node, host_of, version: str, theme: 
         for upgrade, upgraded in UPGRADES.items():
             today = host_of(TODAY, release.compat) if (theme, upgrade) == NEEDS_COMPAT else new
             prefix, case = secrets.token_hex(), f"seed {seed}, {upgrade}"
-            must_declare = program.shares_a_hook and (version, upgrade) == SHARED_HOOK_NEEDS_DECLARATION
-            deployed = with_declared_hooks(program) if must_declare else program
-            assert run(deployed, prefix, old, today, upgraded) == expected, case
-            assert list(node.client.list(f"{prefix}/checkpoints/")), f"{case}: there is no checkpoint"
+            must_declare = partial(needs_declaration, node, version, program, prefix)
+            assert run(program, prefix, old, today, upgraded, must_declare=must_declare) == expected, case
+            assert has_checkpoint(node, prefix), f"{case}: there is no checkpoint"
 
 
 def test_a_shared_hook_on_a_new_prefix_counts_as_in_0_4_0_unless_it_is_declared(host_of) -> None:
@@ -135,3 +153,17 @@ def test_a_shared_hook_on_a_new_prefix_counts_as_in_0_4_0_unless_it_is_declared(
     assert for_each_process != once
     assert results(program, TODAY) == once
     assert results(with_declared_hooks(program), TODAY) == for_each_process
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("seed", "upgraded"),
+    [(143223552, UPGRADES["rolling"]), (143223537, ("", "", "a", "ab", "abc"))],
+    ids=["by the hook's calls", "by a checkpoint"],
+)
+def test_a_shared_hook_survives_a_rolling_upgrade_if_the_log_shows_0_3_0(host_of, seed, upgraded) -> None:
+    old = host_of(checkout(next(release for release in RELEASES if release.version == "0.3.0")))
+    program = generate("hooks", seed, REPLICAS, len(NO_UPGRADE))
+    expected = run(program, secrets.token_hex(), old, old, NO_UPGRADE)
+    assert program.shares_a_hook
+    assert run(program, secrets.token_hex(), old, host_of(TODAY), upgraded) == expected
