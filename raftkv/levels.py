@@ -15,7 +15,15 @@ from typing import Final
 FIRST_LEVEL: Final = 1
 
 # The release that brought each level, for messages. The lower levels are from builds of 0.1.0.
-RELEASE_OF_LEVEL: Final = {5: "0.2.0", 6: "0.3.0", 7: "0.4.0", 8: "0.5.0", 9: "0.6.0", 10: "0.7.0"}
+RELEASE_OF_LEVEL: Final = {
+    5: "0.2.0",
+    6: "0.3.0",
+    7: "0.4.0",
+    8: "0.5.0",
+    9: "0.6.0",
+    10: "0.7.0",
+    11: "0.8.0",
+}
 
 WITH_HISTORY: Final = 2  # the history of changes (`kv.history`), and the watches that read it
 WITH_LEASES: Final = 2  # leases, and writes that are fenced by one (`kv.leases`)
@@ -69,3 +77,5 @@ WITH_BOUNDED_HANDOVER: Final = 10  # a handover of tokens keeps their effective 
 WITH_EXPORTED_EXPIRY: Final = 10  # a batch accepts the `expires_in_ms` that `kv get -o json` prints
 WITH_FENCED_KEYS: Final = 10  # a lost lock or lease does not use up an idempotency key (`kv.idempotency`)
 WITH_TRANSFER_CANDIDATES: Final = 10  # a transfer can restrict its successors (`raft.health.transfer`)
+
+WITH_QUEUES: Final = 11  # one command adds, claims or finishes a job
