@@ -20,7 +20,7 @@ from raftkv.errors import BadRequest
 from raftkv.metrics import Derive, Metrics
 from raftkv.wire.headers import Routing
 from raftkv.wire.http2.grpc_calls import Grpc
-from raftkv.wire.parsing import UnknownParameter, parse_query, query_names, quoted
+from raftkv.wire.parsing import UnknownParameter, parameter_name, parse_query, query_names, quoted
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
 from raftkv.wire.responses import JSON, Response
 
@@ -258,7 +258,7 @@ def _is_probe(route: Route) -> bool:
 
 
 def _keep_parameters(names: Collection[str], query: bytes) -> bytes:
-    return b"&".join(pair for pair in query.split(b"&") if pair.partition(b"=")[0].decode("latin-1") in names)
+    return b"&".join(pair for pair in query.split(b"&") if parameter_name(pair).decode("latin-1") in names)
 
 
 def _choose(method: str, routes: Mapping[str, Route], template: str) -> Route:

@@ -77,8 +77,15 @@ def origin_form(target: bytes) -> str:
 
 
 def query_names(query: bytes | None) -> list[bytes]:
-    """Returns the parameter names, still encoded, which is enough to select the operation."""
-    return [pair.partition(b"=")[0] for pair in query.split(b"&") if pair] if query else []
+    """Returns the decoded parameter names, which are enough to select the operation."""
+    return [parameter_name(pair) for pair in query.split(b"&") if pair] if query else []
+
+
+def parameter_name(pair: bytes) -> bytes:
+    """Returns the name in `NAME=VALUE` as `parse_query` will read it, without validating it. A step that
+    compared the encoded name would disagree with later steps about what the request means."""
+    name = pair.partition(b"=")[0]
+    return unquote_to_bytes(name) if b"%" in name else name
 
 
 def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: Limits) -> dict[str, Any]:
@@ -159,9 +166,8 @@ def parse_timeout(query: bytes | None, limits: Limits) -> float:
     """Returns the request's timeout in seconds, or the default if it is missing or invalid. This never
     raises, so it is safe to call before the request is validated."""
     for pair in query.split(b"&") if query else ():
-        name, _, text = pair.partition(b"=")
-        if name == b"timeout":
-            seconds = _timeout_s(text.decode("latin-1"), limits)
+        if parameter_name(pair) == b"timeout":
+            seconds = _timeout_s(unquote_to_bytes(pair.partition(b"=")[2]).decode("latin-1"), limits)
             return limits.timeout_seconds if seconds is None else seconds
     return limits.timeout_seconds
 

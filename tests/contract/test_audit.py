@@ -83,7 +83,15 @@ async def test_each_kind_of_key_access_is_recorded_once(node: Node) -> None:
         ("HEAD", "/v1/watch?prefix=w/", None, "HEAD /v1/watch", [], ["w/"], 200),
         ("POST", "/v1/txn", json.dumps(txn).encode(), "POST /v1/txn", ["t"], ["c", "g"], 200),
         ("DELETE", "/v1/kv?prefix=a", None, "DELETE /v1/kv", ["a"], [], 200),
-        ("POST", "/v1/locks/l", b'{"ttl": 60, "lease": "beef"}', "POST /v1/locks/{name}", ["l/"], [], 200),
+        (
+            "POST",
+            "/v1/locks/l",
+            b'{"ttl": 60, "lease": "beef"}',
+            "POST /v1/locks/{name}",
+            ["l/beef"],
+            [],
+            200,
+        ),
         ("POST", "/v1/leases/beef/keepalive", b""),  # no key is used
         ("DELETE", "/v1/leases/beef", None, "DELETE /v1/leases/{id}", ["l/beef"], [], 200),
         ("POST", "/v1/batch", batch, "POST /v1/batch", ["b1"], [], 200),

@@ -27,7 +27,7 @@ from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, LockHeld, ValueNotInline
 from raftkv.kv import record
-from raftkv.kv.operations import Command, Condition, Delete, EndLease, Put, ReleaseLock
+from raftkv.kv.operations import Command, Condition, Delete, EndLease, Fenced, Put, ReleaseLock
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded
 from raftkv.kv.operations.locks import has_own_lease
@@ -63,19 +63,20 @@ class LockBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def take_lock(request: Request) -> Response:
     prefix = _lock_prefix(request)
-    permit(request, Put(prefix, b""))  # Taking a lock needs the permission to write its keys.
+    _check_contender(request, prefix)
     body = await read_body(request, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
     lease, comeback = _assign_lease(request, body, prefix)
+    key = prefix + b"%x" % lease
+    permit(request, Fenced(prefix, 0, Put(key, value)))
     await _check_connected(request)
     deadline = request.deadline  # without the wait, which `LockRequest` takes separately
     request.extend_deadline(wait_s)  # The client has asked to wait that long, beyond its timeout.
     permit_renewal(request, (lease,))
     check_kept(request.service.machine)
     await lock_turn(request, prefix)
-    key = prefix + b"%x" % lease
     if body.lease is UNSET:
         _recognize_replay(request, key, value)
     lock_request = LockRequest(
@@ -92,6 +93,11 @@ async def take_lock(request: Request) -> Response:
         forwards=request.may_forward,
     )
     return await _acquire(request, lock_request)
+
+
+def _check_contender(request: Request, prefix: bytes) -> None:
+    """The response depends on all claims of the lock, as that to a fenced write does."""
+    Fenced(prefix, 0, Put(prefix, b"")).permit(request.caller)
 
 
 async def _acquire(request: Request, wanted: LockRequest) -> Response:
@@ -212,7 +218,7 @@ async def release_lock(request: Request) -> Response:
     if token is None:
         raise BadRequest("query parameter token: missing; expected the token that was returned with the lock")
     # Authorize first, since the response reveals whether the claim exists, and its lease.
-    request.caller.check_key("write", prefix)
+    _check_contender(request, prefix)
     await no_body(request)
     request.check_writable()
     await linearizable_read(request)
@@ -247,7 +253,7 @@ def _described(item: Item) -> schemas.Claim:
 
 
 def _lock_prefix(request: Request) -> bytes:
-    name = request.query["key"] if "key" in request.query else path_parameter(request, "name").encode()
+    name = request.query["key"] if request.path_argument is None else path_parameter(request, "name").encode()
     if name.endswith(b"/"):
         raise BadRequest(f"path: name: {quoted(name)} must not end with a slash")
     prefix = lock_prefix(check_key(name, "path: name", request.limits))

@@ -1,0 +1,74 @@
+"""Requests are authorized and audited for the keys that they really use. `tests/isolation` searches for
+further cases with random requests."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftkv.config.limits import Limits
+from raftkv.wire.parsing import parse_timeout
+from tests.contract.conftest import Node
+from tests.contract.plain import Http, Reply
+from tests.contract.test_audit import start, stop_and_read_log
+from tests.contract.tokens import install_token, make_token
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Node]:
+    node = await start(tmp_path / "audit")
+    yield node
+    await stop_and_read_log(node)
+
+
+def http_with(node: Node, *grants: tuple[str, bytes]) -> Http:
+    return replace(node.http, headers=tuple(install_token(make_token(*grants), node).headers.items()))
+
+
+@pytest.fixture
+def admin(node: Node) -> Http:
+    return http_with(node, ("admin", b""))
+
+
+@pytest.fixture
+def shop(node: Node) -> Http:
+    return http_with(node, ("read", b"shop/"), ("write", b"shop/"))
+
+
+async def post(http: Http, path: str, **body: object) -> Reply:
+    return await http(
+        "POST", path, json.dumps(body, default=lambda raw: base64.b64encode(raw).decode()).encode()
+    )
+
+
+@pytest.mark.parametrize("kind", ["locks", "elections"])
+@pytest.mark.parametrize("name", ["key=hr", "%6Bey=hr", "key%5Fbase64=aHI="])
+async def test_a_lock_name_in_the_query_is_authorized_and_audited(node, admin, shop, kind, name) -> None:
+    await post(admin, "/v1/locks/hr", ttl=600, value="private")
+    assert (await shop("GET", f"/v1/{kind}/shop%2Fx?{name}")).status == 403
+    assert (await admin("GET", f"/v1/{kind}/shop%2Fx?{name}")).json["value"] == "private"
+    assert (await stop_and_read_log(node))[-1][1:] == ([], ["hr/"], 200)
+
+
+async def test_an_encoded_parameter_name_means_the_same_everywhere(shop: Http) -> None:
+    assert (await shop("PUT", "/v1/kv?%6Bey=shop/a", b"1")).status == 201
+    assert (await post(shop, "/v3/kv/range?%74imeout=never", key=b"shop/a")).status == 400
+    assert parse_timeout(b"%74imeout=%32", Limits()) == 2
+
+
+async def test_a_role_for_one_key_cannot_use_the_lock_of_that_name(node: Node, admin: Http) -> None:
+    await post(admin, "/v3/auth/role/add", name="one")
+    await post(admin, "/v3/auth/role/grant", name="one", perm={"permType": "READWRITE", "key": b"hr/"})
+    narrow, writer = http_with(node, ("one", b"")), http_with(node, ("write", b"hr/"))
+    reader = http_with(node, ("one", b""), ("read", b"hr/"))
+    assert [(await post(http, "/v1/locks/hr")).status for http in (narrow, reader)] == [403, 403]
+    assert node.service.machine.keys == 0
+    token = (await post(writer, "/v1/locks/hr", ttl=600)).json["token"]
+    right, wrong = [await narrow("DELETE", f"/v1/locks/hr?token={each}") for each in (token, token + 1)]
+    assert (right.status, wrong.status, right.json["detail"]) == (403, 403, wrong.json["detail"])
+    assert (await writer("DELETE", f"/v1/locks/hr?token={token}")).json["released"]
