@@ -62,6 +62,15 @@ def permit_another(request: Request, operation: Command | Get | GetRange) -> Non
         request.touched = touched
 
 
+def is_forbidden(request: Request, command: Command) -> bool:
+    """Whether `permit` is going to reject the command."""
+    try:
+        command.permit(request.caller)
+    except Forbidden:
+        return True
+    return False
+
+
 class RouteRights:
     """Does the job of `Request.recheck_rights` for a response that outlives its request, as a watch does. The
     route and the query must name all of its keys."""

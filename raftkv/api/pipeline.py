@@ -52,6 +52,7 @@ from raftkv.api.authorization import (
     audit_request,
     authorize_route,
     forwarded_check,
+    is_forbidden,
     permit,
     permit_renewal,
 )
@@ -297,7 +298,8 @@ class Pipeline(RequestPipeline):
                 return True
             # A transaction that only reads bypasses the log, and one over many keys waits for its turn.
             is_short = plan.is_short or not (command.only_reads or turns.many_range_keys(request, command))
-            return is_short and not _awaits_history(consensus)
+            # Multiplex reveals which path a request takes, so that must not depend on forbidden keys.
+            return (is_short or is_forbidden(request, command)) and not _awaits_history(consensus)
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision  # It may have to wait until this is applied here.
             return revision is None or revision <= self.service.machine.revision

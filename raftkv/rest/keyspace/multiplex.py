@@ -172,7 +172,8 @@ class _InnerConnection:
             pipeline, self, endpoint, head, target, parsed, request_id, now, timeout_s, now + timeout_s,
             inner.body, key,
         )  # fmt: skip
-        if method == b"GET" or "prev" in parsed.values:
+        outer.recheck_rights()
+        if (method == b"GET" or parsed.values.get("prev")) and outer.caller.may("read", key_of(request)):
             stored = pipeline.service.machine.lookup(key_of(request))
             size = 0 if stored is None else record.value_length(stored)
             if size > LONG_BYTES or self._value_bytes + size > BYTES_MAX:
