@@ -54,6 +54,7 @@ RELEASES = (
     Release("0.4.0", "3a30fc97", level=7),
     Release("0.5.0", "b12c6996", level=8),
     Release("0.6.0", "697d8fb9", level=9),
+    Release("0.7.0", "cc65b700", level=10),
 )
 
 

@@ -78,6 +78,7 @@ DELIBERATE = {
     "3a30fc97": [TEST_POD, JSON_VALUES],
     "b12c6996": [TEST_POD],
     "697d8fb9": [TEST_POD],
+    "cc65b700": [],
 }
 
 
