@@ -19,8 +19,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.releases import deployments
-from tests.releases.history import RELEASES, Build, MixedCluster, Release, checkout
+from tests.releases import deployments, stored_logs
+from tests.releases.history import RELEASES, Build, MixedCluster, Release, checkout, extracting
 from tests.releases.stored_data import record_data
 from tests.releases.stored_values import record_values
 
@@ -99,10 +99,18 @@ def record_surfaces() -> None:
             record_surface(release, Path(directory))
 
 
+def record_logs(release: Release, directory: Path) -> None:
+    with extracting(release.commit, ("raftkv", "cluster", "tests"), directory / "source") as tree:
+        if (tree / "tests/unit/kv/logs.py").exists():  # `test_same_state.py` covers releases before 0.7.0.
+            command = Build(tree, release.level).python(stored_logs.__file__, str(release.golden))
+            subprocess.run(command, check=True)
+
+
 def record_release(release: Release) -> None:
     release.golden.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
         record_surface(release, Path(directory))
+        record_logs(release, Path(directory))
     for kind in release.data_kinds:
         with tempfile.TemporaryDirectory() as directory:
             archive = release.golden / f"{kind}.tar.xz"

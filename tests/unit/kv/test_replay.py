@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
+from pathlib import Path
 from typing import get_args
 
-import msgspec
 import pytest
 
+from raftkv.kv.command import decode
 from raftkv.kv.idempotency import KEEP_MS, IdempotencyTable, Known, Qualified
 from raftkv.kv.image import Layout
 from raftkv.kv.machine import Machine
@@ -15,37 +15,28 @@ from raftkv.kv.operations import Command, Forwarded
 from raftkv.kv.usage import Usage
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch
 from raftkv.values.resolver import has_cold_value
+from tests.releases.history import RELEASES
+from tests.releases.stored_logs import FILE_NAME, describe, read_logs
 from tests.unit.kv.logs import TOPICS, log_of, shrink_steps
 from tests.unit.kv.rebuilding import assert_rebuilds
 from tests.unit.snapshot_samples import reloaded
 
-# The state hash, and a digest of the outcomes. If a change to the state machine alters one, members of
-# different releases would diverge. Record them again only after a change to the commands of `logs.py`.
-RECORDED = {
-    "first_release": ("9d9d9c0353f6", "10d82085647f"),
-    "before_level_5": ("5924cb2b0e97", "7733af7506bb"),
-    "keys": ("9fe5be25d691", "8eb701bb545a"),
-    "history": ("d15c471cfca8", "4227f8ffbe08"),
-    "locks": ("095762711915", "53f2349a0911"),
-    "quotas": ("5afc03e0df41", "aa79df6b6f4d"),
-    "tokens": ("211189c5ce07", "61bec9252976"),
-    "users": ("ea96fd8b2ee1", "ac9c6ef37716"),
-    "cold_values": ("ce130eac21d6", "09ac07c9fa02"),
-    "objects": ("8e507931d9ba", "f47743d34a74"),
-}
+FROZEN = sorted(Path(__file__).parents[2].glob(f"golden/releases/*/{FILE_NAME}"))
 
 
-def digests_of(topic: str) -> tuple[str, str]:
-    log, state_hash = log_of(topic)
-    outcomes = [(type(each.result).__name__, each.result, each.replayed) for *_, each in log]
-    return state_hash.hex()[:12], hashlib.sha256(msgspec.msgpack.encode(outcomes, enc_hook=list)).hexdigest()[
-        :12
-    ]
+def test_the_latest_release_has_frozen_logs() -> None:
+    assert RELEASES[-1].golden / FILE_NAME in FROZEN
 
 
-@pytest.mark.parametrize("topic", TOPICS)
-def test_a_log_has_the_same_results_in_every_release(topic: str) -> None:
-    assert digests_of(topic) == RECORDED[topic]
+@pytest.mark.parametrize("file", FROZEN, ids=lambda file: file.parent.name)
+def test_a_log_has_the_same_results_in_every_release(file: Path) -> None:
+    """Never record these logs again: a difference means that members of different releases would diverge."""
+    for topic, log in read_logs(file).items():
+        machine = Machine()
+        for (index, time_ms, encoded), expected in zip(log.commands, log.outcomes, strict=True):
+            command = decode(encoded)
+            assert describe(machine.apply(index, time_ms, command)) == expected, (topic, index, command)
+        assert machine.state_hash == log.state_hash, topic
 
 
 def test_every_command_succeeds_in_some_log() -> None:
