@@ -73,6 +73,16 @@ kv cas c/n 6 --expected 0
 kv cas c/new 1 --absent -o json
 kv diff c/n 5
 kv diff c/n 6
+kv ttl c/a
+kv ttl c/none
+kv cp c/a copies/a -o json
+kv cp c/n copies/a
+kv mv copies/a copies/b
+kv cp --prefix c/ copies/all/ --dry-run
+kv cp --prefix c/ copies/all/
+kv mv --prefix copies/all/ copies/moved/ -o json
+kv revert --prefix copies/ --to-revision 1 --dry-run
+kv del --prefix copies/ -o json
 kv txn txn.json
 kv txn bad.json
 kv list

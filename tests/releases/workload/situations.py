@@ -60,6 +60,10 @@ POST /v1/tokens | {"name": "job", "grants": [{"role": "read", "prefix": "h/"}]} 
 POST /v1/tokens/$ID/handover | {"to": "$SUCCESSOR"} | no body
 POST /v1/kv/once?op=incr&idempotency_ttl=1d&ttl=1d | Idempotency-Key: daily
 POST /v1/kv/once?op=incr&idempotency_ttl=1d&ttl=1d | Idempotency-Key: daily | at n2
+PUT /v1/kv/numbered | 1 | Idempotency-Key: worker/1
+PUT /v1/kv/numbered | 2 | Idempotency-Key: worker/2 | Raftkv-Acknowledged: 1
+POST /v1/multiplex | {"requests": [{"method": "PUT", "target": "/v1/kv/inner", "body": "MQ=="}]} | no body
+GET /v1/kv/inner
 GET /v1/locks?prefix=none
 GET /v1/elections?prefix=none
 
