@@ -15,7 +15,7 @@ import os
 import secrets
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
@@ -60,6 +60,7 @@ KEEPALIVES_PER_TTL: Final = 3
 RETRY_S: Final = 0.1  # between two attempts to renew a lock's lease
 CANCELLED_S: Final = 2.0  # to revoke a lease after a cancellation; longer than an election takes
 OVERDUE_S: Final = 0.1  # to revoke a lease after the caller's time has run out
+LEASE_GONE: Final = "its lease expired or was revoked"
 
 
 class Coordination(Mixin):
@@ -157,7 +158,7 @@ class Coordination(Mixin):
 
         If the lock is lost inside the `with` block, `Client` cancels the block and raises LockLost.
         `SyncClient` cannot interrupt the block and raises LockLost only on exit, so check `lock.held` during
-        long operations.
+        long operations. Both clients log a `lock_lost` warning with the cause.
 
         Lock names are hierarchical: a lock is also blocked by any expiring key under its name. For example,
         `shop` cannot be acquired while `shop/1` is held.
@@ -241,16 +242,82 @@ async def _at_lock(kind: str, name: str, send: Callable[[str, Query], Awaitable[
     return (await send(f"/v1/{kind}/{quote(name, safe='')}", {})).json()
 
 
-async def release_lease(client: Coordination, lease: str, ttl_s: float, *, is_late: bool = False) -> None:
-    """Revokes a lease, so that others need not wait for it to expire.
+def new_lease_id() -> str:
+    """A client that chooses the ID can revoke the lease even if no response to its grant ever arrives."""
+    return f"{secrets.randbits(62) + 1:x}"
+
+
+class Keepalive:
+    """Renews a lease, and tracks until when it certainly exists. Any thread may read the properties.
+
+    `renew` takes a timeout in seconds, and raises NotFound if the lease is gone.
+    """
+
+    def __init__(self, renew: Callable[[float], Awaitable[object]], ttl_s: float) -> None:
+        self._renew = renew
+        self._ttl_s = ttl_s
+        self._held_until = -math.inf
+        self._error: Exception | None = None
+
+    @property
+    def held(self) -> bool:
+        return not isinstance(self._error, NotFound) and now_s() < self._held_until
+
+    @property
+    def age_s(self) -> float:
+        return now_s() - (self._held_until - self._ttl_s)
+
+    @property
+    def cause(self) -> str:
+        """Explains why the lease is no longer `held`."""
+        if isinstance(self._error, NotFound):
+            return LEASE_GONE
+        reason = self._error or "no node responded, or this process was paused or blocked"
+        return f"its lease was not renewed within the TTL of {self._ttl_s:g} s ({reason})"
+
+    def confirm(self, sent_at: float) -> None:
+        """Records a grant or a renewal. The TTL counts from when the request was sent, by `now_s`, because a
+        slow response has used up part of it."""
+        self._held_until, self._error = sent_at + self._ttl_s, None
+
+    async def confirm_with(self, request: Awaitable[object]) -> None:
+        """Awaits a request that grants or renews the lease, and records it if it succeeds."""
+        sent_at = now_s()
+        await request
+        self.confirm(sent_at)
+
+    async def until_lost(self) -> None:
+        """Renews the lease, and returns once it is gone or may have expired."""
+        while self.held:
+            remaining_s = self._held_until - now_s()
+            due_in_s = remaining_s - self._ttl_s * (1 - 1 / KEEPALIVES_PER_TTL)
+            retry_in_s = min(RETRY_S, remaining_s / 2) if self._error else 0  # This leaves time to renew.
+            await asyncio.sleep(max(due_in_s, retry_in_s))
+            if not self.held:
+                return
+            timeout_s = max(TIMEOUT_SECONDS_MIN, min(self._held_until - now_s(), TIMEOUT_SECONDS_MAX))
+            try:
+                await self.confirm_with(self._renew(timeout_s))
+            except NotFound as error:
+                self._error = error
+            except Exception as error:  # noqa: BLE001 (after any error, the holder must be stopped in time)
+                self._error = self._error or error  # The last attempts are too short to reveal the cause.
+
+
+async def release_lease(client: Coordination, lease: str, ttl_s: float, *, is_late: bool = False) -> bool:
+    """Revokes a lease, so that others need not wait for it to expire. Returns True if it was already gone.
 
     The wait for the response is limited to CANCELLED_S if this task is or gets cancelled. `is_late`
     means that the caller has already run out of time, and limits it to OVERDUE_S.
     """
+    was_gone = False
 
     async def end() -> None:
-        with suppress(Exception):  # the lease, if it exists, will expire anyway
+        nonlocal was_gone
+        try:
             await client.end_lease(lease, timeout_s=min(ttl_s, TIMEOUT_SECONDS_MAX))
+        except Exception as error:  # noqa: BLE001 (the lease, if it exists, will expire anyway)
+            was_gone = isinstance(error, NotFound)
 
     ending_task = asyncio.create_task(end())
     task = asyncio.current_task()
@@ -266,6 +333,7 @@ async def release_lease(client: Coordination, lease: str, ttl_s: float, *, is_la
     except asyncio.CancelledError:
         await asyncio.wait((ending_task,), timeout=CANCELLED_S)
         raise
+    return was_gone
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,20 +404,21 @@ class Lock:
         self.lease = ""  # its id; each block gets a new lease
         self.lost = False  # the lease could not be renewed, so the block has been cancelled
         self._state = _State.IDLE
-        self._held_until = 0.0  # the lock is certainly held until then, by `now_s`
+        self._keepalive = Keepalive(
+            lambda timeout_s: client.keep_lease(self.lease, timeout_s=timeout_s), self._ttl_s
+        )
         self._block: _Block | None = None  # the latest one
 
     @property
     def held(self) -> bool:
         """Whether the lock is still held, according to the local clock."""
-        return self._state is _State.GRANTED and not self.lost and now_s() < self._held_until
+        return self._state is _State.GRANTED and not self.lost and self._keepalive.held
 
     async def __aenter__(self) -> Self:
         if self._state is not _State.IDLE:
             raise RuntimeError("this Lock is in use; call `client.lock` for each block that needs one")
         self._state = _State.WAITING
-        # The client chooses the id, so that it can revoke the lease even if no response ever arrives.
-        self.lease = f"{secrets.randbits(62) + 1:x}"
+        self.lease = new_lease_id()
         self.token, self.lost = 0, False
         try:
             with self._counted_as_waiter():
@@ -393,7 +462,7 @@ class Lock:
                     continue
             else:
                 self._note_grant(response, sent_at)
-                if now_s() < self._held_until:
+                if self._keepalive.held:
                     return
             # One late grant may be due to a pause or an election, but on a slow cluster every one is late.
             granted_at = now_s()
@@ -406,7 +475,7 @@ class Lock:
 
     def _note_grant(self, response: Json, sent_at: float) -> None:
         self.token = int(response["token"])
-        self._held_until = sent_at + self._ttl_s
+        self._keepalive.confirm(sent_at)
 
     async def _wait_in_crowd(self, deadline: float) -> bool:
         """Waits for the lock with long requests, as long as the client has too many waiters for short ones.
@@ -471,7 +540,8 @@ class Lock:
         was_held = self.held
         block.keepalive_task.cancel()
         if was_held:
-            await self._release()
+            if await self._release():
+                self._log_loss(LEASE_GONE)
             return
         self._state = _State.IDLE
         # As in `asyncio.timeout`, the lock takes back its own cancellation. Any that remains is another's.
@@ -479,40 +549,26 @@ class Lock:
         if self.lost:
             cancelled_by_others = block.task.uncancel() > block.cancellations_before
             is_own_cancellation = isinstance(error, asyncio.CancelledError) and not cancelled_by_others
+        else:
+            self._log_loss(self._keepalive.cause)  # The keepalive task has not noticed it yet.
         if error is None or isinstance(error, Exception) or is_own_cancellation:
-            detail = f"the lock {self.name} was lost while it was in use"
+            detail = f"the lock {self.name} was lost while it was in use: {self._keepalive.cause}"
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "unknown", retryable=False)) from error
         # Any other exception ends the task or the program. As LockLost it could be swallowed.
 
-    async def _release(self, *, is_late: bool = False) -> None:
-        """Releases the lock, or leaves the queue of waiters."""
+    async def _release(self, *, is_late: bool = False) -> bool:
+        """Releases the lock, or leaves the queue of waiters. Returns True if the lease was already gone."""
         self._state = _State.RELEASING
         try:
-            await release_lease(self._client, self.lease, self._ttl_s, is_late=is_late)
+            return await release_lease(self._client, self.lease, self._ttl_s, is_late=is_late)
         finally:
             self._state = _State.IDLE
 
     async def _cancel_when_lost(self, task: asyncio.Task[Any]) -> None:
-        await self._renew_until_lost()
+        await self._keepalive.until_lost()
         self.lost = True
         task.cancel()
+        self._log_loss(self._keepalive.cause)
 
-    async def _renew_until_lost(self) -> None:
-        """Returns once the lease is gone or may have expired. The interval counts from when the last renewal
-        was sent, because a slow response has used up part of the TTL."""
-        pause_s = 0.0  # RETRY_S after a renewal that failed
-        while (remaining_s := self._held_until - now_s()) > 0:
-            due_in_s = remaining_s - self._ttl_s * (1 - 1 / KEEPALIVES_PER_TTL)
-            retry_in_s = min(pause_s, remaining_s / 2)  # leaves time for the renewal itself
-            await asyncio.sleep(max(due_in_s, retry_in_s))
-            sent_at = now_s()
-            pause_s = RETRY_S
-            timeout_s = max(TIMEOUT_SECONDS_MIN, min(self._held_until - sent_at, TIMEOUT_SECONDS_MAX))
-            try:
-                await self._client.keep_lease(self.lease, timeout_s=timeout_s)
-                self._held_until = sent_at + self._ttl_s
-                pause_s = 0.0
-            except NotFound:
-                return
-            except Exception as error:  # noqa: BLE001 (after any error, the block must be cancelled in time)
-                log.debug("lock_not_kept name=%s reason=%s", self.name, error)
+    def _log_loss(self, cause: str) -> None:
+        log.warning("lock_lost name=%r reason=%s", self.name, cause)

@@ -66,8 +66,8 @@ async def hold_a_lock_beside(client: Client, *, watches: int, waiters: int, ttl_
         async with asyncio.timeout(HANG_S):
             while len((await client.lock_holder("jobs"))["waiting"]) < waiters:
                 pass
-        renewed_until = lock._held_until + ttl_s
-        await until(lambda: lock._held_until > renewed_until)  # It has now outlived a whole TTL.
+        renewed_until = lock._keepalive._held_until + ttl_s
+        await until(lambda: lock._keepalive._held_until > renewed_until)  # It has now outlived a whole TTL.
         await client.put("news", "new", lock=lock)
         await wait_until_heard(b"new")
         assert [item.value async for item in client.export("news")] == [b"new"]
