@@ -104,7 +104,8 @@ class Mirror:
     """A local copy of the keys under a prefix, returned by `Client.mirror`.
 
     If the cluster is unreachable or rejects the watch, the mirror retains its last snapshot and retries.
-    `error` contains the cause of the failure, and is None during normal operation.
+    `error` contains the cause of the failure, and is None during normal operation. After the mirror or its
+    client is closed, `current` retains the last snapshot, but `ready` is false and `error` is set.
 
     A mirror is not updated in a forked child process. In the child, `current` remains as it was at the time
     of the fork, `error` is set, and methods that wait raise RuntimeError.
@@ -129,17 +130,21 @@ class Mirror:
 
     @property
     def error(self) -> Exception | None:
+        """The reason why the copy is not being updated, or None during normal operation."""
+        if self._task is not None and self._task.cancelled():
+            return RuntimeError("this mirror is closed")
         return self._fork_error() or self._error
 
     @property
     def ready(self) -> bool:
-        """Whether the copy has been loaded."""
-        return self._current is not None and self._fork_error() is None
+        """Whether the copy has been loaded and the mirror is running. It remains true during an outage."""
+        is_running = self._task is not None and not self._task.done() and self._fork_error() is None
+        return is_running and self._current is not None
 
     @property
     def current(self) -> Snapshot:
         """The most recent snapshot. For a consistent view, read related keys from the same snapshot. Raises
-        Unavailable if the mirror is not ready."""
+        Unavailable if the copy has not been loaded."""
         if self._current is None:
             self._check_not_forked()
             raise self._unavailable("has not been loaded yet")
@@ -161,7 +166,7 @@ class Mirror:
         self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(lambda _: self._notify())
         try:
-            while self._wait and not self.ready:
+            while self._wait and self._current is None:
                 if self.error is not None:
                     raise self.error
                 await self._wait_for_update()
@@ -224,6 +229,7 @@ class Mirror:
                 self._notify()
                 await asyncio.sleep(RETRY_S)
             except Exception as error:  # noqa: BLE001 (such as a closed client; readers find it in `error`)
+                log.warning("mirror_stopped prefix=%r reason=%s", self.prefix, error)
                 self._error = error
                 return
 

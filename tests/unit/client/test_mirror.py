@@ -82,7 +82,7 @@ async def test_any_other_error_ends_a_mirror_and_its_waiters(watch: Watch) -> No
     async with watch.mirror(LISTING, 1, error) as copy:
         with pytest.raises(RuntimeError, match="is not running"):
             await copy.wait(2)
-        assert (copy.error, watch.opened_at) == (error, [0])
+        assert (copy.ready, copy.error, watch.opened_at) == (False, error, [0])
 
 
 @in_virtual_time
@@ -100,7 +100,8 @@ async def test_a_mirror_works_only_inside_its_one_block(watch: Watch) -> None:
     with pytest.raises(RuntimeError, match="is not running"):
         await copy.wait()
     async with copy:
-        pass
+        assert (copy.ready, copy.error) == (True, None)
+    assert (copy.ready, str(copy.error), copy.current) == (False, "this mirror is closed", {"a": b""})
     with pytest.raises(RuntimeError, match="has been used"):
         await copy.__aenter__()
 
@@ -129,7 +130,7 @@ async def test_a_forked_child_reads_the_old_copy_with_one_warning_and_cannot_wai
                     await call()
     with pytest.MonkeyPatch.context() as patch:
         fork(patch)
-        assert copy.error is None  # A mirror that has ended is no staler in a child.
+        assert "closed" in str(copy.error)  # A mirror that has ended is no staler in a child.
 
 
 @in_virtual_time
