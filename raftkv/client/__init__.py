@@ -20,6 +20,7 @@ error's `outcome` says whether the write may have been applied.
       watching.py        watches; `iterators.py` lets them, and listings, outlast a timeout
       mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
+      registration.py    a key that is restored for as long as a service runs
       queues.py          job queues; `queue_backlog.py` finds their free jobs, `queue_spare.py` keeps room
       administration.py  nodes, members, tokens and snapshots
       quotas.py          who uses what, and quotas
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from raftkv.client.mirror import Mirror, Snapshot
     from raftkv.client.queues import Job, JobStatus, Queue
     from raftkv.client.reads import PastChange
+    from raftkv.client.registration import Registration
     from raftkv.client.synchronous import SyncClient
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
     from raftkv.client.transport.downloads import ValueReader
@@ -118,6 +120,7 @@ __all__ = [
     "Put",
     "Queue",
     "QueueEmpty",
+    "Registration",
     "Snapshot",
     "StreamCut",
     "SyncClient",
@@ -140,6 +143,7 @@ _LAZY_IMPORTS = {
     **dict.fromkeys(("HeldLock", "Lock"), "coordination"),
     **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
     **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),
+    "Registration": "registration",
     "SyncClient": "synchronous",
     "ValueFile": "wrappers",
     "ValueReader": "transport.downloads",

@@ -25,6 +25,7 @@ from raftkv.client.environment import (
 from raftkv.client.mirror import Mirrors
 from raftkv.client.queues import Queues
 from raftkv.client.quotas import Quotas
+from raftkv.client.registration import Registrations
 from raftkv.client.transport.cache import Cache
 from raftkv.client.transport.connections import Connections
 from raftkv.client.transport.failover import Nodes
@@ -34,7 +35,7 @@ from raftkv.system.clock import now_s
 DEFAULT_TIMEOUT_SECONDS: Final = 15.0
 
 
-class Client(Queues, Copying, Mirrors, Batches, Administration, Quotas, DeprecatedCalls):
+class Client(Queues, Copying, Registrations, Mirrors, Batches, Administration, Quotas, DeprecatedCalls):
     """A client for asyncio, on one event loop at a time. `SyncClient` has its methods for blocking code.
 
         async with Client("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:

@@ -12,6 +12,7 @@ from raftkv.client.asynchronous import Client
 from raftkv.client.loop_thread import LoopThread
 from raftkv.client.mirror import Mirror, Snapshot
 from raftkv.client.queues import Queue
+from raftkv.client.registration import Registration
 from raftkv.client.wrappers import (
     Synchronous,
     calling_back,
@@ -36,10 +37,10 @@ class SyncQueue(Synchronous):
     delete = writing(Queue.delete)
 
 
-class SyncMirror(Synchronous):
-    """A `Mirror` for code without an event loop. The client's thread keeps it up to date."""
+class _Maintained(Synchronous):
+    """A mirror or a registration, which the client's thread maintains during a `with` block."""
 
-    _asynchronous: Mirror
+    _asynchronous: Mirror | Registration
 
     def __enter__(self) -> Self:
         self._thread.run_within(self._asynchronous.__aenter__())
@@ -53,10 +54,6 @@ class SyncMirror(Synchronous):
         return self._asynchronous.ready
 
     @property
-    def current(self) -> Snapshot:
-        return self._asynchronous.current
-
-    @property
     def age_s(self) -> float:
         return self._asynchronous.age_s
 
@@ -64,8 +61,30 @@ class SyncMirror(Synchronous):
     def error(self) -> Exception | None:
         return self._asynchronous.error
 
+
+class SyncMirror(_Maintained):
+    """A `Mirror` for code without an event loop. The client's thread keeps it up to date."""
+
+    _asynchronous: Mirror
+
+    @property
+    def current(self) -> Snapshot:
+        return self._asynchronous.current
+
     wait = reading(Mirror.wait)
     updates = watching(Mirror.updates)
+
+
+class SyncRegistration(_Maintained):
+    """A `Registration` for code without an event loop. The client's thread renews and restores it."""
+
+    _asynchronous: Registration
+
+    @property
+    def key(self) -> str:
+        return self._asynchronous.key
+
+    wait = reading(Registration.wait)
 
 
 class SyncClient(Synchronous):
@@ -149,6 +168,7 @@ class SyncClient(Synchronous):
     locks = listing(Client.locks)
     election = entering(Client.election)
     leader_of = reading(Client.leader_of)
+    register = converting(Client.register, SyncRegistration)
 
     queue = converting(Client.queue, SyncQueue)
 

@@ -11,10 +11,15 @@ from typing import Any
 
 from raftkv import client
 from raftkv.client import Client, SyncClient
-from raftkv.client.synchronous import SyncMirror, SyncQueue
+from raftkv.client.synchronous import SyncMirror, SyncQueue, SyncRegistration
 
 WIDTH = 88
-_BLOCKING: dict[type, type] = {Client: SyncClient, client.Queue: SyncQueue, client.Mirror: SyncMirror}
+_BLOCKING: dict[type, type] = {
+    Client: SyncClient,
+    client.Queue: SyncQueue,
+    client.Mirror: SyncMirror,
+    client.Registration: SyncRegistration,
+}
 _CONTEXT_MANAGERS = ("open", "take")  # Their annotations are those of the generators that implement them.
 _PLAIN = (str, bytes, bool, int, float, tuple, type(None))
 
@@ -55,7 +60,9 @@ def client_reference() -> Iterator[str]:
 
 def _members(kind: type, *, heading: str) -> Iterator[str]:
     """Describes the blocking form of each member, if the class has one."""
-    for name, member in vars(_BLOCKING.get(kind, kind)).items():
+    described = _BLOCKING.get(kind, kind)
+    owners = [*(base for base in described.__bases__ if base.__name__.startswith("_")), described]
+    for name, member in (item for owner in owners for item in vars(owner).items()):
         if name.startswith("_"):
             continue
         if inspect.isfunction(member):

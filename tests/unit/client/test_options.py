@@ -131,7 +131,7 @@ REQUESTS: dict[str, tuple[str, Fields]] = {
     "snapshot_manifest": (f"GET {SNAPSHOT}/manifest", AS_STORED),
     "snapshot_chunk": (f"GET {SNAPSHOT}/chunks/3", AS_STORED),
 }
-COMPOSITE_METHODS = {"batch", "close", "copy", "mirror", "move", "queue"}
+COMPOSITE_METHODS = {"register", "batch", "close", "copy", "mirror", "move", "queue"}
 
 # Values for each option, and what each changes in the request. "method.option" overrides "option".
 OPTIONS: dict[str, list[tuple[Any, Fields]]] = {
