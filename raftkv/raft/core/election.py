@@ -65,7 +65,7 @@ class Election:
 
     def peer_connected(self, peer: str) -> None:
         """Repeats the open requests, which the peer may have missed without a connection."""
-        if self._candidacy is not None and peer in self._raft.members.voters:
+        if self._candidacy is not None and peer in self._raft.members.peers:
             self._request_vote(peer, self._candidacy)
         if self._pre_votes is not None:
             self._request_pre_vote(peer)
@@ -179,9 +179,10 @@ class Election:
         if raft.term > previous_term and not raft.is_leader:
             raft.timer.voted(raft.clock())
             self._candidacy = _Candidacy(RequestVote(raft.term, raft.last_index, raft.last_term, handed_over))
+            # A learner's vote is not counted. It gets the request so that it knows of the election, and keeps
+            # its clients waiting for as long as the voters do (`expects_leader`).
             for peer in raft.members.peers:
-                if peer in raft.members.voters:
-                    self._request_vote(peer, self._candidacy)
+                self._request_vote(peer, self._candidacy)
         raft.report_role()
 
     def _request_vote(self, peer: str, candidacy: _Candidacy) -> None:

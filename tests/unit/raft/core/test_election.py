@@ -121,7 +121,7 @@ def test_a_reconnect_repeats_only_the_requests_that_are_still_open() -> None:
 
     assert (repeated(PreVote), repeated(RequestVote)) == (["n1", "n4"], [])
     bench.receive("n1", PreVoteReply(1, True, 0))
-    assert (repeated(PreVote), repeated(RequestVote)) == ([], ["n1"])
+    assert (repeated(PreVote), repeated(RequestVote)) == ([], ["n1", "n4"])
     bench.receive("n3", Heartbeat(1, 1))
     assert repeated(RequestVote) == []
 
@@ -234,3 +234,21 @@ def test_a_vote_ends_the_voters_own_poll_even_in_the_same_term() -> None:
     assert bench.receive("n1", RequestVote(1, *LOG_END)) == [VoteReply(1, True)]
     bench.receive("n3", PreVoteReply(2, True, 1))
     assert bench.core.term == 1
+
+
+@pytest.mark.parametrize("has_majority", [False, True])
+def test_a_learner_waits_longer_only_once_an_election_has_begun(has_majority: bool) -> None:
+    candidate, learner = polling("n2", learners=("n4",)), Bench("n4", learners=("n4",))
+    for bench in (candidate, learner):
+        bench.wait(1.1)
+    candidate.receive("n3", PreVoteReply(1, has_majority, 0))
+    for peer, message, _ in candidate.sent:
+        if peer == "n4":
+            learner.receive("n2", message)
+    for _, reply, _ in learner.sent:
+        candidate.receive("n4", reply)
+
+    learner.wait(3.9)
+    assert (learner.core.expects_leader, candidate.core.is_leader) == (has_majority, False)
+    learner.wait(0.2)
+    assert not learner.core.expects_leader
