@@ -139,10 +139,8 @@ class LogReader:
     def _load_register(self) -> Loaded[Range | None]:
         return self._store.load_as(self._register, decode_range)
 
-    def contiguous_from(self) -> int:
-        """Returns the first index of the log's last contiguous chain, or 0 if there never was a log."""
-        log = self._store.catalogue(self.cluster).log
-        return log[-1].first if log else 0
+    def catalogue(self) -> Catalogue:
+        return self._store.catalogue(self.cluster)
 
     def _last_sealed(self, catalogue: Catalogue) -> Range | None:
         """Returns the last readable sealed range. Each chain is searched from its last section on."""

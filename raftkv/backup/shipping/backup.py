@@ -199,11 +199,15 @@ class Backup:
     def shortfall(self) -> str:
         """Describes what this node has yet to upload for the newest state to be restorable, or returns ""."""
         if count := self._log_shipper.unsent_entries:
+            if self._log_shipper.catalogue is None:
+                return "an unknown number of log entries, because this node could not read where it ends"
             return f"the last {count} log entries"
-        status = self.log_status()
-        if status is not None and status.state != "standby" and status.open_gap:
-            return "a base snapshot for the newest log entries"
-        return ""
+        return "a base snapshot for the newest log entries" if self._has_open_gap else ""
+
+    @property
+    def _has_open_gap(self) -> bool:
+        """Only a leader that has read the store knows. A former one would never see the gap close."""
+        return self._log_shipper.catalogue is not None and self._snapshot_schedule.open_gap
 
     def stop(self) -> None:
         self._snapshot_shipper.stop()
@@ -241,6 +245,7 @@ class Backup:
             gap=self._log_shipper.gap,
             retired_index=retired_index,
             released_index=self.released_index,
+            catalogue=self._log_shipper.catalogue,
         )
         return self._snapshot_shipper.advance(shipper_input)
 
@@ -260,10 +265,11 @@ class Backup:
     def log_status(self) -> LogArchiveStatus | None:
         if isinstance(self._log_shipper, WithoutLog):
             return None
-        return replace(
-            self._log_shipper.status(),
-            open_gap=self._snapshot_schedule.open_gap and self._snapshot_schedule.has_checked,
-        )
+        status, found = self._log_shipper.status(), self._log_shipper.catalogue
+        # A restored cluster, or one with a new store, begins its backups with a snapshot. That is no fault.
+        had_backups = status.gaps or (found is not None and (found.log or found.snapshots))
+        is_first_upload = not had_backups and not self._snapshot_schedule.has_checked
+        return replace(status, open_gap=self._has_open_gap and not is_first_upload)
 
 
 class WithoutLog:
@@ -276,6 +282,7 @@ class WithoutLog:
 
     archived: Final = NO_END
     gap: Final = 0
+    catalogue: Final = None
     unsent_entries: Final = 0
     rollbacks: Final = 0
     running: Final = False

@@ -41,6 +41,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.ranges import COMMANDS
 from raftkv.backup.layout.stored_log import Addition, NewestRange, StoredLog, other_history
 from raftkv.backup.layout.uploads import Upload
@@ -95,6 +96,7 @@ class _Leader:
     term: int
     stage: _Stage = _Stage.UNREAD
     newest: NewestRange | None = None  # the end of the stored log when it was last seen, if there was one
+    catalogue: Catalogue | None = None  # It is read together with the end of the log.
 
 
 @dataclass(slots=True)
@@ -165,6 +167,11 @@ class LogShipper:
     def awaits_comparison(self) -> bool:
         """Whether it will soon be known whose history the store has. While jobs fail, it won't."""
         return not self.is_confirmed and not self.failures.in_row
+
+    @property
+    def catalogue(self) -> Catalogue | None:
+        """The store's catalogue, if this node leads and has read it in this term."""
+        return self._role.catalogue if isinstance(self._role, _Leader) else None
 
     @property
     def running(self) -> bool:
@@ -273,7 +280,7 @@ class LogShipper:
             return
         if leader.stage is _Stage.UNREAD:
             self._worker.start(
-                lambda: (self._stored_log.newest(), self._stored_log.contiguous_from()),
+                lambda: (self._stored_log.newest(), self._stored_log.catalogue()),
                 lambda end: self._on_read(leader, *end),
                 self._on_error,
             )
@@ -288,7 +295,11 @@ class LogShipper:
         is_sending = leader.stage is _Stage.MATCHED and leader.newest is not None
         return is_sending and self.archived < min(now.urgent_index, now.applied)
 
-    def _on_read(self, leader: _Leader, newest: NewestRange | None, contiguous_from: int) -> None:
+    def _on_read(self, leader: _Leader, newest: NewestRange | None, catalogue: Catalogue) -> None:
+        leader.catalogue = catalogue
+        self._record_end(leader, newest, contiguous_from=catalogue.log[-1].first if catalogue.log else 0)
+
+    def _record_end(self, leader: _Leader, newest: NewestRange | None, contiguous_from: int) -> None:
         if leader is not self._role:
             return  # Another leader may have written since.
         is_complete = contiguous_from <= FOUNDED_INDEX + 1  # The founding entry is never stored.
@@ -315,7 +326,7 @@ class LogShipper:
                 self._report_gap(archived, index)
             log.info("log_archive_begins node=%s after_index=%d", self._node, index)
             self.failures.clear()
-            self._on_read(leader, first_range, contiguous_from=index + 1)
+            self._record_end(leader, first_range, contiguous_from=index + 1)
 
         term, log_time_ms = now.entry(index).term, now.log_time_at_start()
         begin = partial(self._stored_log.begin, leader.newest, index, term, log_time_ms)

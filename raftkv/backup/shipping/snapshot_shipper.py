@@ -80,6 +80,7 @@ class ShipperInput(msgspec.Struct, frozen=True):
     # after a later snapshot is in the store, so even an idle cluster needs one.
     retired_index: int = 0
     released_index: int = 0  # The moments before it have lost values that expired while the store was full.
+    catalogue: Catalogue | None = None  # The log shipper has read it in this term.
 
 
 class _Request(NamedTuple):
@@ -217,7 +218,7 @@ class SnapshotShipper:
     def _on_error(self, term: int, error: BaseException) -> None:
         """Takes the error that ended a job of `term`. Only the last case counts as a failure."""
         match error:
-            case SnapshotMissing() if self.schedule.now.term == term:
+            case SnapshotMissing():
                 # A newer local snapshot has replaced this one before the upload began. That one is next.
                 self._pause(SUPERSEDED_S)
             case StoreFenced() if self._is_interrupted(term):
@@ -318,7 +319,7 @@ class SnapshotShipper:
             age_s=schedule.age_s,
             restorable_since=restorable_since_s(schedule.catalogue),
             lost=schedule.catalogue.losses,
-            damage=schedule.describe_damage(url) if schedule.has_checked else "",
+            damage=schedule.describe_damage(url),
         )
 
     @property
@@ -385,7 +386,18 @@ class SnapshotSchedule:
     @property
     def open_gap(self) -> bool:
         """Whether no stored snapshot covers the log's last gap yet, so the newest data is not backed up."""
-        return self.now.gap > (0 if self.published is None else self.published.index)
+        _, snapshot_index = self._last_seen()
+        return self.now.gap > snapshot_index
+
+    def _last_seen(self) -> tuple[Catalogue, int]:
+        """Returns the catalogue for the alarms, and the index of its newest intact snapshot, or 0.
+
+        The first job after a gap or an election reports only when its upload ends, which is too late for an
+        alarm about that very snapshot. Until then, the log shipper's catalogue is the more recent one."""
+        catalogue, newest = self.catalogue, self.published
+        if self.now.catalogue is not None and not (self.has_checked and self._checked_term == self.now.term):
+            catalogue, newest = self.now.catalogue, self.now.catalogue.newest_intact
+        return catalogue, 0 if newest is None else newest.index
 
     @property
     def _needed_index(self) -> int:
@@ -463,9 +475,10 @@ class SnapshotSchedule:
 
     def describe_damage(self, url: str) -> str:
         """Returns the text of the alarm about damage that no later snapshot makes up for, or ""."""
-        if self._needed_index > self.now.gap:  # A gap has an alarm of its own.
-            return f"{url} has lost {', '.join(self.catalogue.losses)}, and has no later snapshot yet"
-        return describe_lost_pin(self.catalogue.lost_snapshots, url)
+        catalogue, snapshot_index = self._last_seen()
+        if catalogue.damaged_index > max(snapshot_index, self.now.gap):  # A gap has an alarm of its own.
+            return f"{url} has lost {', '.join(catalogue.losses)}, and has no later snapshot yet"
+        return describe_lost_pin(catalogue.lost_snapshots, url)
 
 
 @dataclass(frozen=True, slots=True)

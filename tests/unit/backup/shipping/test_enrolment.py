@@ -135,17 +135,6 @@ def test_the_backups_are_idle_only_while_neither_shipper_works(tmp_path: Path) -
     assert backup.is_idle
 
 
-def test_a_gap_is_not_reported_as_open_before_the_snapshots_are_known(tmp_path: Path) -> None:
-    backup = Member(tmp_path, tmp_path / "local").backup
-    backup._snapshot_schedule.now = Mock(gap=5)
-    assert not backup.log_status().open_gap
-
-    backup._snapshot_schedule.on_checked(TERM, Mock(published=None))
-    assert backup.log_status().open_gap
-    backup._snapshot_schedule.now = Mock(gap=0)
-    assert not backup.log_status().open_gap
-
-
 def test_without_a_log_another_history_is_reported_once() -> None:
     shipper = WithoutLog("file:///store", snapshots := Mock())
 

@@ -195,7 +195,7 @@ def test_a_few_conflicts_are_no_failure_but_lasting_ones_are() -> None:
 def test_what_was_read_in_an_earlier_term_is_not_used() -> None:
     shipper, deposed = LogNode().archive, _Leader(1)
 
-    shipper._on_read(deposed, None, contiguous_from=9)
+    shipper._record_end(deposed, None, contiguous_from=9)
 
     assert (shipper.gap, deposed.stage) == (0, _Stage.UNREAD)
 
