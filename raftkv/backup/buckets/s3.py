@@ -16,6 +16,7 @@ This module replaces two features of boto3:
 - Retries. After a write without a response, boto3 would send it again, fail the condition because of its own
   first attempt, and report a conflict. Here the object is read to see whose write it has.
 - Messages. boto3's own can contain the endpoint's URL with a password, or what a credential program printed.
+  Only the server's explanation is passed on.
 """
 
 from __future__ import annotations
@@ -52,6 +53,9 @@ PAUSE_S: Final = 0.1  # before the second attempt; doubles each time
 # A server that restarts refuses connections for a moment. Reads wait only this long for it, counted from its
 # first refusal, because they may turn to the mirror.
 RESTART_S: Final = 3.0
+EXPLANATION_LENGTH_MAX: Final = (
+    600  # A denial by AWS names the role, the action, the resource and the policy.
+)
 
 
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
@@ -340,9 +344,11 @@ class _Connection:
                 may_retry = remedy in (Remedy.RETRY, Remedy.RETRY_IN_DOUBT)
                 if not may_retry or time.monotonic() + pause_s > until:
                     advice = advice.format(status=_status(error), bucket=self._bucket)
-                    raise StoreUnavailable(
-                        f"{self._url}: {advice} [{_code(error)}]", reason=reason
-                    ) from error
+                    message = f"{self._url}: {advice} [{_code(error)}]"
+                    # A server that rejects credentials may quote them.
+                    if reason != "wrong_key" and (explanation := _explanation(error)):
+                        message += f". The server's reason: {explanation}"
+                    raise StoreUnavailable(message, reason=reason) from error
             else:
                 self._refused_at = None
                 return result
@@ -384,6 +390,15 @@ def _code(error: BotoCoreError | ClientError) -> str:
     if isinstance(error, ClientError):
         return str(error.response.get("Error", {}).get("Code", "no code"))
     return type(error).__name__
+
+
+def _explanation(error: BotoCoreError | ClientError) -> str:
+    """Returns the server's own message as one printable line, or "" if it adds nothing to the code."""
+    if not isinstance(error, ClientError):
+        return ""
+    message = str(error.response.get("Error", {}).get("Message") or "")[:EXPLANATION_LENGTH_MAX]
+    words = "".join(each if each.isprintable() else " " for each in message).split()
+    return "" if "".join(words) == _code(error) else " ".join(words)
 
 
 def _status(error: BotoCoreError | ClientError) -> int:
@@ -455,7 +470,7 @@ _TABLE: Final = {
         "refused",
         Remedy.RECONNECT,
         "these credentials need s3:ListBucket for the bucket, and s3:GetObject, s3:PutObject and "
-        "s3:DeleteObject for its objects",
+        "s3:DeleteObject for its objects. With SSE-KMS, they also need kms:GenerateDataKey and kms:Decrypt",
     ),
     "AuthorizationHeaderMalformed 301": Handling(
         "wrong_region", Remedy.RECONNECT, "the bucket is in another region: correct AWS_DEFAULT_REGION"

@@ -232,3 +232,26 @@ def test_conditions_are_probed_again_once_the_bucket_has_versions(client: Client
         bucket.create("a", b"second")
 
     assert (raised.value.reason, client.objects) == ("no_conditions", {"prod/a": b"first"})
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "message", "ending"),
+    [
+        (403, "AccessDenied", "denied by a {VPC} policy", "reason: denied by a {VPC} policy"),
+        (400, "KMS.DisabledException", "the key\n\x1bis disabled", "reason: the key is disabled"),
+        (403, "AccessDenied", "x" * 5000, "reason: " + "x" * s3.EXPLANATION_LENGTH_MAX),
+        (403, "AccessDenied", "Access Denied", "[AccessDenied]"),
+        (403, "AccessDenied", None, "[AccessDenied]"),
+        (400, "InvalidToken", "the token hunter2 is malformed", "[InvalidToken]"),
+    ],
+    ids=["denied", "control characters", "long", "redundant", "empty", "credentials"],
+)
+def test_an_error_ends_with_the_servers_reason(client, bucket, status, code, message, ending) -> None:
+    error = refusal(status, code)
+    error.response["Error"]["Message"] = message
+    client.put_object = Mock(side_effect=error)
+
+    with pytest.raises(StoreUnavailable) as raised:
+        bucket.create("a", b"")
+
+    assert str(raised.value).endswith(ending)
