@@ -17,10 +17,12 @@ from yarl import URL
 
 from raftkv.client.durations import Duration, seconds, whole_seconds
 from raftkv.client.encoding import Json
-from raftkv.client.responses import Unavailable, integer_of, transient
+from raftkv.client.responses import NotFound, Unavailable, integer_of, transient
 from raftkv.client.transport.requests import Mixin, Request, json_request
 
 OPERATION_POLL_SECONDS: Final = 0.1
+OPERATION_ATTEMPTS_MAX: Final = 4  # A rolling restart can move the leadership several times.
+_LEADERSHIP_LOST: Final = ("store_fenced", "not_ready", "draining")  # Codes of a failed operation.
 _AS_STORED: Final = {"Raftkv-Snapshot-Format": "8"}  # the newest format of this release
 _VALUES: Final = "/v1/cluster/values"
 _MEMBERS: Final = "/v1/cluster/members"
@@ -324,7 +326,7 @@ class Administration(Mixin):
         local: bool = False,
     ) -> Json:
         """Creates a snapshot and waits until it has been written to disk and uploaded to the backup store, if
-        one is configured.
+        one is configured. If the leader changes during the upload, the new leader takes another snapshot.
 
         If `on_progress` is set, it is called periodically with the fraction completed, and the timeout
         applies to each request rather than to the whole operation. The callback can raise an exception to
@@ -426,19 +428,34 @@ class Administration(Mixin):
         *,
         local: bool = False,
     ) -> Json:
-        """Starts a long-running operation and polls for its result."""
+        """Starts a long-running operation and polls for its result.
+
+        An operation exists only on the node that runs it. One that needs the leader is requested again if
+        that node steps down, restarts or stops responding. If it is still running, the request joins it."""
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
-        response = await requests.send(Request("POST", path, _local_query(local)), deadline, only=endpoint)
-        location = URL(response.headers.get("location", ""))
-        # Operations are local to a node: the one in Location, or else the one that responded.
-        node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
-        document = response.json()
-        while document.get("state") == "running":
-            await asyncio.sleep(OPERATION_POLL_SECONDS)
-            if on_progress is not None:
-                on_progress(float(document.get("progress", 0)))
-                deadline = requests.deadline(timeout_s)
-            document = (await requests.send(Request("GET", location.path), deadline, only=node)).json()
+        start, clock = Request("POST", path, _local_query(local)), asyncio.get_running_loop().time
+        for retries_left in reversed(range(OPERATION_ATTEMPTS_MAX)):
+            response = await requests.send(start, deadline, only=endpoint)
+            location = URL(response.headers.get("location", ""))  # It is absolute if it names the leader.
+            node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
+            may_retry = location.absolute and retries_left > 0
+            document = response.json()
+            while document.get("state") == "running":
+                await asyncio.sleep(OPERATION_POLL_SECONDS)
+                if on_progress is not None:
+                    on_progress(float(document.get("progress", 0)))
+                    deadline = requests.deadline(timeout_s)
+                # A leader that has stopped must not use up the time that its successor needs.
+                until = (clock() + deadline) / 2 if may_retry else deadline
+                try:
+                    document = (await requests.send(Request("GET", location.path), until, only=node)).json()
+                except (NotFound, Unavailable):
+                    if not may_retry:
+                        raise
+                    break
+            is_interrupted = document.get("state") == "running" or document.get("code") in _LEADERSHIP_LOST
+            if not (is_interrupted and may_retry):
+                break
         if document.get("state") == "failed":
             detail = str(document.get("detail", ""))
             raise Unavailable(transient("snapshot_failed", detail))

@@ -67,6 +67,7 @@ async def test_verification_is_an_operation(node: Node) -> None:
     started = await node.http("POST", f"/v1/snapshots/{name}/verify")
     operation = await wait_for_operation(node.http, started.headers["location"])
     assert (operation["state"], operation["detail"]) == ("failed", "chunk 2 is rotten")
+    assert operation["code"] == "snapshot_damaged"
 
 
 async def test_with_a_shared_store_a_follower_forwards_snapshot_requests(node: Node) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 from raftkv.api.request import Request, Streamed, no_body, path_parameter
 from raftkv.api.routes.snapshots import LOCAL
 from raftkv.backup.layout.catalogue import LOST_VALUES
-from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.errors import BadRequest, Draining, InternalError, Overloaded, RaftkvError
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.rest.schemas import snapshots as schemas
 from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
@@ -171,13 +171,13 @@ class Operations:
         try:
             operation.update({"result": await work(), "state": "done", "progress": 1.0})
         except RaftkvError as error:
-            operation.update({"state": "failed", "detail": str(error)})
+            operation.update({"state": "failed", "detail": str(error), "code": error.code})
         except asyncio.CancelledError:
-            operation.update({"state": "failed", "detail": "the node shut down"})
+            operation.update({"state": "failed", "detail": "the node shut down", "code": Draining.code})
             raise
         finally:
             if operation["state"] == "running":  # An unexpected exception is on its way.
-                operation.update({"state": "failed", "detail": "internal error"})
+                operation.update({"state": "failed", "detail": "internal error", "code": InternalError.code})
             self._tasks.pop(operation["id"], None)
 
 

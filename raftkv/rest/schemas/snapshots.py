@@ -107,6 +107,15 @@ class Operation(TypedDict):
     progress: Annotated[float, Meta(ge=0, le=1), example(0.0)]
     result: Annotated[Any, doc("Null until the operation completes.", None)]
     detail: Annotated[str, doc("Error message, if the operation failed.", "")]
+    code: NotRequired[
+        Annotated[
+            str,
+            doc(
+                "Error code, if the operation failed. After `store_fenced`, `not_ready` or `draining`, "
+                "request the snapshot again. Added in 0.8.0."
+            ),
+        ]
+    ]
 
 
 def describe_snapshot(manifest: Manifest, damage: str = "") -> Snapshot:
