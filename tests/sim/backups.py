@@ -27,7 +27,7 @@ from raftkv.backup.layout import publishing, snapshots, store, stored_log
 from raftkv.backup.layout.ranges import Clock
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
-from raftkv.backup.restore.moments import NotRestorable, Span
+from raftkv.backup.restore.moments import AmbiguousTime, NotRestorable, Span
 from raftkv.backup.restore.recovery import History, Recovered, Target, recover
 from raftkv.backup.restore.replay import apply_entry
 from raftkv.backup.shipping import log_additions, log_shipper, snapshot_shipper
@@ -571,6 +571,7 @@ class BackupWorld(World):
             self.counts["ambiguous times that name a restore point"] += 1
             return
         pruned = self._pruned_before_clock_went_back(history, last, time_ms)
+        equivalent = self._last_with_same_keys(history, last, time_ms)
         latest_ms = 0
         for index, entry in enumerate(self.invariants.committed, 1):
             created_ms = self.created_ms.get((index, entry.term))
@@ -584,6 +585,8 @@ class BackupWorld(World):
                     min(dates_ms) <= time_ms + TOLERANCE_MS or index <= pruned,
                     f"{time_ms}: entry {index} of {created_ms} is later",
                 )
+            elif index <= equivalent:
+                self.counts["entries of an ambiguous time that change no key"] += 1
             elif index <= self.claimed or not set_back:  # The store can't know that the clock was set back.
                 by_then = max(*dates_ms, self.acknowledged_ms[index]) <= time_ms - TOLERANCE_MS
                 self._require(
@@ -591,6 +594,17 @@ class BackupWorld(World):
                 )
                 if max(created_ms, self.acknowledged_ms[index]) <= time_ms - TOLERANCE_MS:
                     self.counts["entries dated by an earlier clock"] += 1
+
+    def _last_with_same_keys(self, history: History, last: int, time_ms: int) -> int:
+        """Returns the last position that an ambiguous time may mean, after checking that it has the restored
+        revision, as docs/guarantees.md requires. Returns `last` for any other time."""
+        try:
+            history.index_at(time_ms)
+        except AmbiguousTime as error:
+            revisions = {self.state_at(index, None).revision for index in (last, error.candidates.last)}
+            self._require(len(revisions) == 1, f"{time_ms}: it may mean the revisions {revisions}")
+            return error.candidates.last
+        return last
 
     def _dates_ms(self) -> dict[int, int]:
         """Returns, by index, the time on the leader's clock at which it created each committed entry."""

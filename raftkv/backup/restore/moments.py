@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from raftkv.backup.layout.damage import Extent
 from raftkv.backup.layout.ranges import TimeBounds
@@ -41,6 +42,14 @@ class NotRestorable(BadRequest):
         super().__init__(
             f"{reason}. " + (f"Restorable: {alternatives}" if alternatives else "Nothing can be restored")
         )
+
+
+class AmbiguousTime(NotRestorable):
+    """The state at the requested time ends with one of the `candidates`, but it is not known with which."""
+
+    def __init__(self, reason: str, nearest: Sequence[Moment], candidates: Extent) -> None:
+        super().__init__(reason, nearest)
+        self.candidates = candidates
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,20 +158,44 @@ def index_at(
             )
         return _index_in_gap(time_ms, before=None, following=following, snapshots=snapshots)
     block = blocks[begun - 1]
-    last = _last_entry_by(time_ms, block, blocks[: begun - 1], times)
-    if last < block.last:
-        return last
-    # The time is after the block's last entry, so something has to show that no other entry came before it.
-    end = Moment(last, block.revision, block.latest_ms)
+    certain, last, is_set_back = _entries_by(time_ms, block, blocks[: begun - 1], times)
+    if certain == last:
+        return last if last < block.last else _index_after(time_ms, block, following, as_of_ms, snapshots)
+
+    nearest = (Moment(certain), Moment(last))
+    reason = f"{text_of(time_ms)} matches more than one position in the log: " + (
+        "a leader's clock was set back"
+        if is_set_back
+        else f"it is not known exactly when entries {certain + 1} to {last} were written"
+    )
+    # The two positions bound the state only if the time can't be in a part of the log that the store lacks.
+    is_stored = any(each.first <= certain <= each.last for each in blocks)
+    has_lower_bound = is_stored or (certain in snapshots and snapshots[certain] <= time_ms)
+    is_log_complete = time_ms <= as_of_ms if following is None else not following.follows_gap
+    if has_lower_bound and (last < block.last or is_log_complete):
+        raise AmbiguousTime(reason, nearest, Extent(certain, last))
+    if not has_lower_bound and not is_set_back and certain < blocks[0].first:
+        reason = (
+            f"{text_of(time_ms)} is before the earliest time that can be restored: the entries up to {last} "
+            "were written before backups began, so their times are unknown"
+        )
+    raise NotRestorable(reason, nearest)
+
+
+def _index_after(
+    time_ms: int, block: Block, following: Block | None, as_of_ms: int, snapshots: Mapping[int, int]
+) -> int:
+    """The time is after the block's last entry, so something must show that no other entry came before it."""
+    end = Moment(block.last, block.revision, block.latest_ms)
     if following is not None:
-        return _index_in_gap(time_ms, end, following, snapshots) if following.follows_gap else last
+        return _index_in_gap(time_ms, end, following, snapshots) if following.follows_gap else block.last
     known_ms = max(as_of_ms, block.latest_ms)
     if time_ms > known_ms:
         raise NotRestorable(
             f"the backup store has writes up to {text_of(known_ms)}, and nothing for {text_of(time_ms)}",
             [end],
         )
-    return last
+    return block.last
 
 
 def _count_begun(time_ms: int, blocks: Sequence[Block], times: Times) -> int:
@@ -180,38 +213,29 @@ def _index_in_gap(time_ms: int, before: Moment | None, following: Block, snapsho
     if end in snapshots and snapshots[end] <= time_ms:
         return end
     first = 1 if before is None else before.index + 1
-    raise NotRestorable(
-        f"{text_of(time_ms)} falls into a gap in the archived log: entries {first} to {end} are missing",
-        [] if before is None else [before],
-    )
+    reason = f"{text_of(time_ms)} falls into a gap in the archived log: entries {first} to {end} are missing"
+    if before is None:
+        raise NotRestorable(reason, [])
+    raise AmbiguousTime(reason, [before], Extent(before.index, end))
 
 
-def _last_entry_by(time_ms: int, block: Block, earlier: Sequence[Block], times: Times) -> int:
-    """Returns the last entry written by `time_ms`, which is in `block`. Raises NotRestorable if an earlier
-    entry may have been written after that time.
-    """
-    # Entry `last` may have been written by then. All entries up to `certain` definitely were.
-    last = certain = block.first - 1
-    for index, (earliest_ms, latest_ms) in times(block):
-        if earliest_ms <= time_ms:
-            last = index
-        if latest_ms <= time_ms and certain == index - 1:
-            certain = index
-    reaches_later = next((each for each in earlier if each.latest_ms > time_ms), None)
-    if reaches_later is not None:
-        certain = _last_before(time_ms, reaches_later, times)
-    if certain < last:
-        raise NotRestorable(
-            f"{text_of(time_ms)} matches more than one position in the log: a leader's clock was set back, "
-            "or it is not known exactly when the entries were written",
-            (Moment(certain), Moment(last)),
-        )
-    return last
+class _Written(NamedTuple):
+    """Which entries were written by a given time."""
+
+    certain: int  # All entries up to this index were.
+    possible: int  # This is the last one that may have been.
+    is_set_back: bool  # The entry after `certain` is dated later, rather than only approximately.
 
 
-def _last_before(time_ms: int, block: Block, times: Times) -> int:
-    """Returns the index before the first entry that may have been written after `time_ms`."""
-    return next((index - 1 for index, (_, latest_ms) in times(block) if latest_ms > time_ms), block.last)
+def _entries_by(time_ms: int, block: Block, earlier: Sequence[Block], times: Times) -> _Written:
+    """`block` has the last entry that may have been written by `time_ms`."""
+    begun = (index for index, (earliest_ms, _) in times(block) if earliest_ms <= time_ms)
+    possible = max(begun, default=block.first - 1)
+    reaches_later = next((each for each in earlier if each.latest_ms > time_ms), block)
+    for index, (earliest_ms, latest_ms) in times(reaches_later):
+        if latest_ms > time_ms:
+            return _Written(index - 1, possible, is_set_back=earliest_ms > time_ms)
+    return _Written(min(reaches_later.last, possible), possible, is_set_back=False)
 
 
 def text_of(time_ms: int) -> str:

@@ -21,7 +21,7 @@ from raftkv.backup.layout.lineage import original_of, without_copies
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.changes import Changes
-from raftkv.backup.restore.moments import Moment, NotRestorable, text_of
+from raftkv.backup.restore.moments import AmbiguousTime, Moment, NotRestorable, text_of
 from raftkv.backup.restore.replay import Base, Progress, Replay, Replayer, Reporter
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import staleness_of, tokens_at
@@ -153,7 +153,7 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
         )
         listing = ", ".join(
             (f"{cluster_id} (until {text_of(time_ms)})" if time_ms else f"{cluster_id} (empty)")
-            + (" (a copy)" if original_of(store, cluster_id) else "")
+            + (" (a copy)" if any(original_of(store, each) for each in _lineage(store, cluster_id)) else "")
             for time_ms, cluster_id in newest_first
         )
         raise BadRequest(
@@ -183,8 +183,26 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter) -> No
                     report(f"note: cluster {cluster} is a copy of {original}")
             elif original == cluster:
                 report(f"note: reading cluster {cluster}. For its copy, pass --cluster {other}")
-            elif cluster in Timeline(store, other).predecessors():
-                report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
+    for other in successors_of(store, cluster):
+        report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
+
+
+def successors_of(store: BackupStore, cluster: str) -> list[str]:
+    """Returns the clusters in the store that have replaced this one, directly or in turn."""
+    successors = []
+    for other in store.clusters():
+        with suppress(RaftkvError):  # Damage to another cluster's backups must not stop this command.
+            if other != cluster and cluster in _lineage(store, other):
+                successors.append(other)
+    return successors
+
+
+def _lineage(store: BackupStore, cluster: str) -> Iterator[str]:
+    """Yields the cluster, and then those that it has replaced. It ends at a copy, which has replaced none."""
+    for each in (cluster, *Timeline(store, cluster).predecessors()):
+        yield each
+        if original_of(store, each):
+            return
 
 
 class History(Timeline):
@@ -275,17 +293,25 @@ class History(Timeline):
 
     def _name_other_cluster(self, target: Target) -> str:
         """Returns a sentence on where else to find a revision or a time, or "". A restore splits the data's
-        history between two clusters, and users rarely know which side of it they are asking for."""
-        if target.to_revision is None and target.to_time_ms is None:
+        history between two clusters, and users rarely know which side of it they are asking for.
+
+        Only a successor continues this history, and only a predecessor precedes it. A copy or an unrelated
+        cluster may have the same time or revision, but with other data."""
+        if target.to_revision is not None:
+            is_later = target.to_revision > self.last_revision
+        elif target.to_time_ms is not None:
+            is_later = target.to_time_ms > self.last_time_ms
+        else:
             return ""
-        predecessors, stored = self.predecessors(), self.store.clusters()
-        for cluster in sorted(stored, key=lambda each: each not in predecessors):
+        stored = self.store.clusters()
+        related = successors_of(self.store, self.cluster) if is_later else self.predecessors()
+        for cluster in related:
             with suppress(RaftkvError):
-                if cluster != self.cluster:
+                if cluster in stored:
                     History(self.store, cluster)._check_restorable(target)
-                    which = "Its predecessor" if cluster in predecessors else "Another cluster in this store"
-                    return f". {which} has that state: pass --cluster {cluster}"
-        if elsewhere := [cluster for cluster in predecessors if cluster not in stored]:
+                    relation = "successor" if is_later else "predecessor"
+                    return f". Its {relation} has that state: pass --cluster {cluster}"
+        if elsewhere := [cluster for cluster in related if cluster not in stored]:
             return f". For a state of its predecessor {elsewhere[0]}, use that cluster's backup store"
         return ""
 
@@ -323,10 +349,31 @@ class History(Timeline):
         if target.to_revision is not None:
             return self._at_revision(target.to_revision, replayer)
         if target.to_time_ms is not None:
-            return replayer.at_index(self.index_at(target.to_time_ms))
+            return self._at_time(target.to_time_ms, replayer)
         if target.to_index is not None:
             return replayer.at_index(target.to_index)
         return self._latest(replayer)
+
+    def _at_time(self, time_ms: int, replayer: Replayer) -> Replay:
+        """If every position that a time may mean has the same revision, they all have the same keys. The
+        first one is chosen, because it has nothing that was written later."""
+        try:
+            return replayer.at_index(self.index_at(time_ms))
+        except AmbiguousTime as error:
+            first, last = error.candidates
+            with suppress(NotRestorable):
+                if self.is_restorable(first) and self._revision_at(first) == self._revision_at(last):
+                    return replayer.at_index(first)
+            raise
+
+    def _revision_at(self, index: int) -> int:
+        """Returns the revision after an entry. If that state is lost, the next snapshot gives an upper bound.
+        Raises NotRestorable."""
+        for snapshot in self.snapshot_moments():
+            if snapshot.index == index or (snapshot.index > index and not self.is_restorable(index)):
+                return snapshot.revision
+        replayer = Replayer(self, lambda _: None, self._progress, on_damage=lambda _: None)
+        return replayer.at_index(index).machine.revision
 
     def _at_revision(self, revision: int, replayer: Replayer) -> Replay:
         """Values move without a new revision. So the first state with this one may need an object that is

@@ -24,6 +24,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import LogReader
 from raftkv.backup.restore.moments import (
+    AmbiguousTime,
     Block,
     Moment,
     NotRestorable,
@@ -212,6 +213,13 @@ class Timeline:
             last = index_at(time_ms, blocks, self.as_of_ms if has_end else 0, self._times, snapshot_times)
             self._check_gaps(time_ms, blocks, last)
             return last
+        except AmbiguousTime as error:
+            nearest = (*error.nearest, *self._snapshots_around(time_ms))
+            try:
+                self._check_gaps(time_ms, blocks, error.candidates.last)
+            except (NotRestorable, SnapshotDamaged):  # There may be later candidates.
+                raise NotRestorable(error.reason, nearest) from None
+            raise AmbiguousTime(error.reason, nearest, error.candidates) from None
         except NotRestorable as error:
             raise NotRestorable(error.reason, (*error.nearest, *self._snapshots_around(time_ms))) from None
         except SnapshotDamaged as error:

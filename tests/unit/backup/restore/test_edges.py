@@ -363,6 +363,32 @@ def test_a_reader_learns_of_a_successor_or_a_copy(source: Source, is_copy: bool)
     assert [CLUSTER in line for line in reports[other]] == [True] * is_copy
 
 
+def add_cluster(source: Source, cluster: str, index: int, *predecessors: str) -> None:
+    """Stores one snapshot of another cluster, taken `index` seconds after `TIME_MS`."""
+    membership = Membership(
+        cluster, (), (), predecessors=tuple(Predecessor(each, False) for each in predecessors)
+    )
+    source.local._clock = lambda: TIME_MS / 1000 + index
+    manifest = write_snapshot(source.local, source.machine(index), TERM, membership)
+    PublishedSnapshots(source.store, cluster).copy(source.local, manifest.id)
+
+
+@pytest.mark.parametrize("relation", ["successor", "predecessor", "copy", "successor of a copy", "unrelated"])
+@pytest.mark.parametrize("index", [3, 8])
+def test_a_failed_restore_suggests_only_its_own_history(source: Source, relation: str, index: int) -> None:
+    other, copy = "c" * 32, "d" * 32
+    add_cluster(source, CLUSTER, 6, *[other] * (relation == "predecessor"))
+    predecessors = {"successor": [CLUSTER], "successor of a copy": [copy, CLUSTER]}.get(relation, [])
+    add_cluster(source, other, index, *predecessors)
+    mark_copy(source.store, other if relation == "copy" else copy, CLUSTER)
+
+    for point in ({"to_revision": source.machine(index).revision}, {"to_time_ms": TIME_MS + index * 1000}):
+        assert source.recover(Target(cluster=other, **point)).machine.applied_index == index
+        with pytest.raises(NotRestorable) as raised:
+            source.recover(Target(cluster=CLUSTER, **point))
+        assert (other in str(raised.value)) == ((relation, index) in (("predecessor", 3), ("successor", 8)))
+
+
 def test_a_restore_names_what_an_older_client_could_not_download(source: Source) -> None:
     conversion = Conversion(source.local, publish(source.local, source.machine(4)))
     download = Mock(manifest=lambda _: conversion.manifest, read_chunk=lambda *_: conversion.chunk(0)[1])

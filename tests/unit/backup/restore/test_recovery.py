@@ -14,13 +14,15 @@ import msgspec
 import pytest
 
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.expiry.pruning import prune_log
 from raftkv.backup.layout import stored_log
-from raftkv.backup.layout.ranges import COMMANDS, object_name
+from raftkv.backup.layout.ranges import COMMANDS, Clock, object_name
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.changes import Changes
 from raftkv.backup.restore.moments import NotRestorable, text_of
 from raftkv.backup.restore.recovery import History, Target, recover
 from raftkv.backup.restore.replay import apply_entry
+from raftkv.backup.shipping.log_additions import UNKNOWN_MS
 from raftkv.errors import BadRequest, SnapshotMissing
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import CreateToken, Delete, RevokeToken, users
@@ -402,6 +404,72 @@ def test_an_ambiguous_time_that_is_exactly_a_snapshots_selects_that_snapshot(sou
     source.add(source.archive(12), 25, clock_ms=TIME_MS - 6_000, as_of_ms=TIME_MS + 19_000)
     assert same_state(source.recover(to_time_ms=time_ms).machine, source.machine(4))
     assert "set back" in str(expect_not_restorable(source, to_time_ms=time_ms + 1))
+
+
+def test_an_ambiguous_time_that_is_exactly_the_start_of_a_span_selects_it(source: Source) -> None:
+    source.add(source.archive(12), 25, clock_ms=TIME_MS - 11_000, as_of_ms=TIME_MS + 19_000)
+    (span,) = History(source.store, CLUSTER).offered
+    assert source.recover(to_time_ms=span.begin.time_ms).machine.applied_index == span.begin.index
+    assert "set back" in str(expect_not_restorable(source, to_time_ms=span.begin.time_ms + 1))
+
+
+def test_an_ambiguous_time_that_is_exactly_the_end_of_a_span_selects_it(source: Source) -> None:
+    source.add(source.archive(12), 15, clock_ms=TIME_MS - 6_000)
+    time_ms = TIME_MS + log_time_ms(9)
+    assert same_state(source.recover(to_time_ms=time_ms).machine, source.machine(15))
+    assert "set back" in str(expect_not_restorable(source, to_time_ms=time_ms - 1))
+
+
+def test_pruned_entries_do_not_make_a_time_ambiguous(source: Source) -> None:
+    source.add(source.archive(12), 25, clock_ms=TIME_MS - 6_000, as_of_ms=TIME_MS + 19_000)
+    source.publish(12)
+    time_ms = TIME_MS + log_time_ms(9)
+    assert "set back" in str(expect_not_restorable(source, to_time_ms=time_ms))
+
+    prune_log(source.store, CLUSTER, 12)
+
+    assert same_state(source.recover(to_time_ms=time_ms).machine, source.machine(15))
+
+
+def change_no_key(source: Source, *indexes: int) -> None:
+    for index in indexes:
+        source.log[index] = (TERM, COMMANDS + encode_entry(log_time_ms(index), [encode(Delete(b"absent"))]))
+
+
+def archive_undated(source: Source, newest, last: int, earliest_ms: int = TIME_MS):
+    """Archives the entries of a leader that never recorded its clock."""
+    entries = [source.log[index] for index in range(newest.last + 1, last + 1)]
+    clocks = (Clock(newest.last + 1, earliest_ms, TIME_MS + 60_000),)
+    return source.archived.add(newest, stored_log.Addition(entries, clocks, (), revision=0, as_of_ms=0))
+
+
+@pytest.mark.parametrize("has_one_revision", [False, True])
+@pytest.mark.parametrize("is_gap", [False, True])
+def test_a_time_among_undated_entries_needs_a_single_revision(source, is_gap, has_one_revision) -> None:
+    change_no_key(source, *((9, 10) if has_one_revision else (9,)))
+    newest = source.archive(8)
+    if is_gap:
+        source.publish(10, store_time_s=TIME_MS / 1000 + 70)
+    newest = source.begin(10, newest) if is_gap else archive_undated(source, newest, 10)
+    source.add(newest, 14, clock_ms=TIME_MS + 60_000)
+
+    if has_one_revision:
+        assert same_state(source.recover(to_time_ms=TIME_MS + 30_000).machine, source.machine(8))
+    else:
+        reason = expect_not_restorable(source, to_time_ms=TIME_MS + 30_000).reason
+        assert ("entries 9 to 10" in reason, "clock" in reason) == (True, False)
+
+
+def test_a_single_revision_is_not_enough_if_later_entries_may_be_missing(source: Source) -> None:
+    change_no_key(source, 9, 10)
+    archive_undated(source, source.archive(8), 10)
+    assert expect_not_restorable(source, to_time_ms=TIME_MS + 30_000).nearest
+
+
+def test_a_time_before_the_backups_began_never_restores_an_empty_cluster(source: Source) -> None:
+    change_no_key(source, 2, 3)
+    source.add(archive_undated(source, source.begin(1), 3, UNKNOWN_MS), 8, clock_ms=TIME_MS + 60_000)
+    assert "before backups began" in str(expect_not_restorable(source, to_time_ms=TIME_MS - 3_600_000))
 
 
 def test_a_snapshot_with_a_wrong_timestamp_is_not_mistaken_for_an_earlier_one(source: Source) -> None:
