@@ -38,12 +38,14 @@ error's `outcome` says whether the write may have been applied.
     releases.py        says which release a feature needs                       PURE
     pickles.py         loads results that an earlier release has pickled        PURE
     environment.py     finds the endpoints, the token and the certificates
+    credentials.py     reloads the token and the certificates when their files change
     compat.py          lists the earlier behaviours that `RAFTKV_COMPAT` brings back
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from raftkv.client.credentials import tls_context
 from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
 from raftkv.client.responses import (
     Appended,
@@ -68,7 +70,6 @@ from raftkv.client.responses import (
     Value,
     Written,
 )
-from raftkv.net.tls.contexts import client_context as tls_context
 
 if TYPE_CHECKING:
     from raftkv.client.asynchronous import Client

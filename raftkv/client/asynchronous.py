@@ -14,14 +14,7 @@ from raftkv.client.batch import Batches
 from raftkv.client.copying import Copying
 from raftkv.client.deprecated import DeprecatedCalls
 from raftkv.client.durations import Duration, seconds
-from raftkv.client.environment import (
-    TokenFile,
-    checked_token,
-    endpoints_of,
-    parse_endpoints,
-    tls_of,
-    token_of,
-)
+from raftkv.client.environment import endpoints_of, parse_endpoints, tls_of, token_of
 from raftkv.client.mirror import Mirrors
 from raftkv.client.queues import Queues
 from raftkv.client.quotas import Quotas
@@ -65,9 +58,9 @@ class Client(Queues, Copying, Registrations, Mirrors, Batches, Administration, Q
         these URLs and does not follow redirects. If the leader is not listed, another node forwards writes to
         it.
 
-        `token` is a token or the path to a token file. The file can be replaced while the client is running.
-        `tls` is the SSL context for HTTPS endpoints, which you can create with `tls_context`. By default, the
-        client trusts the system CAs and does not present a certificate.
+        `token` is a token or the path to a token file. `tls` is the SSL context for HTTPS endpoints, which
+        you can create with `tls_context`. By default, the client trusts the system CAs and does not present a
+        certificate. The token file and the files passed to `tls_context` are reloaded when they change.
 
         If `endpoints` is omitted, the endpoints, token and TLS settings are read from the same environment
         variables that the `raftkv` command uses, such as `RAFTKV_ENDPOINTS` and `RAFTKV_TOKEN`. The default
@@ -91,7 +84,7 @@ class Client(Queues, Copying, Registrations, Mirrors, Batches, Administration, Q
             endpoints = endpoints_of(os.environ, "http" if tls is None else "https")
         self._requests = Requests(
             Nodes(parse_endpoints(endpoints)),
-            Connections({"Raftkv-Route": "forward", **(headers or {})}, tls, _token_source(token)),
+            Connections({"Raftkv-Route": "forward", **(headers or {})}, tls, token),
             timeout_s=seconds(timeout_s),
             idempotent=idempotent,
             patient=patient,
@@ -128,9 +121,3 @@ class Client(Queues, Copying, Registrations, Mirrors, Batches, Administration, Q
     def node(self) -> str:
         """The URL of the node that served the last read. The next read is sent to the same node."""
         return self._requests.nodes.current
-
-
-def _token_source(token: str | Path | None) -> str | TokenFile | None:
-    if isinstance(token, Path):
-        return TokenFile(token)
-    return checked_token(token) if token else token

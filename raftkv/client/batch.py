@@ -28,6 +28,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from raftkv.client.credentials import Credentials
 from raftkv.client.encoding import Json, from_json, key_of, to_json
 from raftkv.client.releases import awaits_upgrade
 from raftkv.client.responses import ClientError, Response, not_a_raftkv
@@ -117,6 +118,7 @@ class _BatchSender:
     def __init__(self, requests: Requests, on_result: Callable[[LineResult], None]) -> None:
         self._requests = requests
         self._on_result = on_result
+        self._credentials: Credentials | None = None  # what the current stream was opened with
         # A batch numbers its own idempotency keys, so it doesn't use up those of the client's other writes.
         self._client_id = secrets.token_hex(8)
         self._window = _Window()
@@ -172,6 +174,7 @@ class _BatchSender:
             done_before = self._window.finished_count
             timeout_s = min(attempt_timeout_s, self._open_timeout_s())
             body = _Body(self._window, is_buffered=clock() < self._buffered_until)
+            self._credentials = self._requests.connections.credentials.current()
             opened = await self._requests.open_once(
                 attempts, request, body.chunks(), origin, timeout_s=timeout_s
             )
@@ -245,8 +248,9 @@ class _BatchSender:
         except (msgspec.MsgspecError, KeyError, TypeError):
             raise not_a_raftkv("a line of the batch's response has no status") from None
         self._has_responded = True
-        step = line.attempts.responded(Response(status, _PROBLEM_HEADERS, text))
-        if isinstance(step, Again) and self._is_lasting(line, document):
+        is_outdated = self._requests.connections.credentials.are_outdated(self._credentials, status)
+        step = line.attempts.responded(Response(status, _PROBLEM_HEADERS, text, None, is_outdated))
+        if isinstance(step, Again) and not is_outdated and self._is_lasting(line, document):
             step = Fail(line.attempts.out_of_time())  # retries would stall the other lines until its deadline
         match step:
             case Accept():

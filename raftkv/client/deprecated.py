@@ -50,7 +50,7 @@ class DeprecatedCalls(Mixin):
         _warn("session", "create your own aiohttp.ClientSession")
         connections = self._requests.connections
         session = connections.session(fresh=fresh)
-        session.headers.update(connections.with_token({}))
+        session.headers.update(connections.credentials.current().authorize({}))
         restore_original_errors(session)
         return session
 

@@ -15,9 +15,7 @@ from __future__ import annotations
 
 import os
 import ssl
-import time
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -25,15 +23,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from raftkv.client.credentials import checked_token, read_token, tls_context
 from raftkv.client.retry import origin_of
-from raftkv.net.tls.contexts import client_context
-from raftkv.system.text_files import NotText, read_text, strip_comments, strip_json_comments
+from raftkv.system.text_files import NotText, read_text, strip_json_comments
 
 DEFAULT_ENDPOINTS: Final = ("http://127.0.0.1:8400", "http://127.0.0.1:8410", "http://127.0.0.1:8420")
 # These have no scheme, because it depends on whether certificates are configured.
 DEFAULT_HOSTS: Final = ",".join(url.removeprefix("http://") for url in DEFAULT_ENDPOINTS)
-
-TOKEN_READ_SECONDS: Final = 5.0  # how often a token file is reread
 
 CONTEXT_VARIABLES: Final = (
     "RAFTKV_ENDPOINTS",
@@ -92,7 +88,7 @@ def tls_of(variables: Mapping[str, str]) -> ssl.SSLContext | None:
     variables = in_context(variables)
     names = ("RAFTKV_CA_FILE", "RAFTKV_CERT_FILE", "RAFTKV_KEY_FILE")
     files = [Path(variables[name]) if variables.get(name) else None for name in names]
-    return client_context(*files) if any(files) else None
+    return tls_context(*files) if any(files) else None
 
 
 def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Path | None:
@@ -103,46 +99,8 @@ def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Pa
     if file is None:
         text = variables.get("RAFTKV_TOKEN")
         return checked_token(text, "RAFTKV_TOKEN") if text else None
-    read_token(file)  # This only validates it. A `TokenFile` reads it again, because it may be rotated.
+    read_token(file)  # This only validates it. The client reads it again, because it may be rotated.
     return file
-
-
-def read_token(file: Path) -> str:
-    """Raises ValueError if the file is unreadable or holds no valid token."""
-    try:
-        return checked_token(strip_comments(read_text(file)), f"token file {file}")
-    except NotText as error:
-        raise ValueError(f"token file {file}: {error}") from None
-    except OSError as error:
-        raise ValueError(f"token file {file}: cannot be read: {error.strerror}") from None
-
-
-class TokenFile:
-    """A token file that may be rotated, as Kubernetes does long before a pod's token expires. If the new
-    token can't be read, the old one stays in use."""
-
-    def __init__(self, file: Path) -> None:
-        """Raises ValueError like `read_token`."""
-        self._file = file
-        self._token = read_token(file)
-        self._read_at = time.monotonic()
-
-    def __call__(self) -> str:
-        now = time.monotonic()
-        if now - self._read_at >= TOKEN_READ_SECONDS:
-            self._read_at = now
-            with suppress(ValueError):
-                self._token = read_token(self._file)
-        return self._token
-
-
-def checked_token(text: str, source: str = "token") -> str:
-    """Returns the token without surrounding whitespace. The ValueError doesn't reveal the token."""
-    token = text.strip()
-    if not token or not token.isascii() or not token.isprintable() or " " in token:
-        expected = "expected printable ASCII without spaces"
-        raise ValueError(f"{source}: these {len(token)} characters are not a token; {expected}")
-    return token
 
 
 def endpoints_of(variables: Mapping[str, str], scheme: str) -> tuple[str, ...]:

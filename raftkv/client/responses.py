@@ -256,6 +256,7 @@ class Response:
     headers: Mapping[str, str]
     body: bytes
     stream: ClientResponse | None = None
+    has_outdated_credentials: bool = False  # The status is 401, but the client now has other credentials.
 
     def json(self) -> dict[str, Any]:
         """Parses the body. Raises NotARaftkv unless it is a JSON object."""

@@ -94,7 +94,11 @@ class Attempts:
         """Returns the next step after a redirect or an error response."""
         if response.status < HTTPStatus.BAD_REQUEST:
             return Fail(_redirected(response))
-        return self.refused(problem_of(response, write=self._write), response.headers)
+        problem = problem_of(response, write=self._write)
+        if response.has_outdated_credentials:
+            step = self._retry(replace(problem, retryable=True))
+            return Again(0) if problem.outcome == "not_applied" else step  # even if it is not `patient`
+        return self.refused(problem, response.headers)
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Again | Fail:
         """Returns the next step after a rejection."""

@@ -21,11 +21,13 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from enum import Enum, auto
 from functools import cache
 from http import HTTPStatus
+from pathlib import Path
 from typing import Final
 
 import aiohttp
 from yarl import URL
 
+from raftkv.client.credentials import CredentialSource
 from raftkv.client.responses import Response, Unavailable, transient
 from raftkv.client.retry import CLIENT_LIMIT, CUT_OFF
 from raftkv.client.transport.sessions import (
@@ -83,12 +85,10 @@ class Connections:
         self,
         headers: Mapping[str, str],
         tls: ssl.SSLContext | None,
-        token: str | Callable[[], str] | None = None,
+        token: str | Path | None = None,
     ) -> None:
-        """If `token` is a function, it is called for each request."""
         self._headers = headers
-        self._token = token
-        self._tls = tls
+        self.credentials = CredentialSource(token, tls)
         self.has_credentials = token is not None or tls is not None or "Authorization" in headers
         self._resolver = Resolver()
         self.overdue = 0  # the number of attempts that `Race` keeps open
@@ -136,7 +136,7 @@ class Connections:
                 # These headers mark a large value, whose body the caller reads at its own pace.
                 if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
                     return Response(response.status, _headers_of(response), body=b"", stream=response)
-                return await _read_response(response)
+                return await self._read_response(response, link)
         except TRANSPORT_ERRORS as error:
             raise _no_response(method, url, link, error) from error
         finally:
@@ -191,7 +191,7 @@ class Connections:
         try:
             async with asyncio.timeout(min(timeout_s, STREAM_OPEN_SECONDS)):
                 response = await self._start(method, url, body, headers, link, Pool(fresh=True, waits=waits))
-                return response if response.status < 300 else await _read_response(response)
+                return response if response.status < 300 else await self._read_response(response, link)
         except TRANSPORT_ERRORS as error:
             raise _no_response(method, url, link, error) from error
 
@@ -241,19 +241,23 @@ class Connections:
         connect_s = self._connect_s.get(url.raw_authority, CONNECT_SECONDS)
         if self.predecessors:
             headers = {PREDECESSORS: self.predecessors, **headers}
+        link.credentials = credentials = self.credentials.current()
         current_link.set(link)
         try:
             response = await self.session(fresh=pool.fresh, waits=pool.waits).request(
                 method,
                 url,
                 data=data,
-                headers=self.with_token(headers),
+                headers=credentials.authorize(headers),
                 allow_redirects=False,
-                ssl=(self._tls or system_context()) if url.scheme == "https" else True,
+                ssl=(credentials.tls or system_context()) if url.scheme == "https" else True,
                 timeout=_timeout(connect_s),
             )
         except aiohttp.ServerTimeoutError:
             self._connect_s[url.raw_authority] = min(2 * connect_s, CONNECT_SECONDS_MAX)
+            raise
+        except aiohttp.ClientConnectionError:
+            self.credentials.reload()  # A node rejects a client certificate by closing the connection.
             raise
         finally:
             current_link.set(None)
@@ -263,6 +267,12 @@ class Connections:
             ids = dict.fromkeys(_CLUSTER_ID.findall(f"{named} {self.predecessors}"))
             self.predecessors = " ".join(list(ids)[:PREDECESSORS_MAX])
         return response
+
+    async def _read_response(self, response: aiohttp.ClientResponse, link: Link) -> Response:
+        async with response:
+            body = await response.read()
+        is_outdated = self.credentials.are_outdated(link.credentials, response.status)
+        return Response(response.status, _headers_of(response), body, None, is_outdated)
 
     def reserve_overdue(self) -> bool:
         """Counts one more attempt that stays open after its timeout. Returns False if there are too many."""
@@ -280,19 +290,13 @@ class Connections:
         with suppress(ValueError):  # A request to a malformed URL reports that.
             await self._resolver.learn(URL(origin).raw_host or "", timeout_s)
 
-    def with_token(self, headers: Mapping[str, str]) -> Mapping[str, str]:
-        """Returns the headers with the Authorization header added."""
-        if self._token is None:
-            return headers
-        token = self._token if isinstance(self._token, str) else self._token()
-        return {"Authorization": f"Bearer {token}", **headers}
-
     def session(self, *, fresh: bool = False, waits: bool = False) -> aiohttp.ClientSession:
         """Returns the session of that `Pool`."""
         self.adopt_loop()
         pool = Pool(fresh, waits)
         if pool not in self._sessions:
-            self._sessions[pool] = open_session(self._headers, self._tls, self._resolver, pool)
+            tls = self.credentials.current().tls
+            self._sessions[pool] = open_session(self._headers, tls, self._resolver, pool)
         return self._sessions[pool]
 
     def adopt_loop(self) -> asyncio.AbstractEventLoop:
@@ -504,11 +508,6 @@ async def read_groups_of_lines(
         yield lines
         if len(rest) > bytes_max:
             raise aiohttp.ClientPayloadError(f"the response has a line of more than {bytes_max} bytes")
-
-
-async def _read_response(response: aiohttp.ClientResponse) -> Response:
-    async with response:
-        return Response(response.status, _headers_of(response), await response.read())
 
 
 def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:

@@ -223,7 +223,9 @@ class _Flight:
                 name, _, value = field.partition(": ")
                 headers[name.lower()] = value
             del self._calls[attempt]
-            attempt.end(Response(line.status, headers, line.body))
+            credentials = self._pipeline.connections.credentials
+            is_outdated = credentials.are_outdated(self._link.credentials, line.status)
+            attempt.end(Response(line.status, headers, line.body, None, is_outdated))
         return bool(self._calls)
 
 

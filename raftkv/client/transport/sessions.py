@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import resource
 import socket
 import ssl
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
@@ -25,6 +25,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import aiohttp
 from aiohttp.abc import AbstractResolver
 
+from raftkv.client.credentials import Credentials
 from raftkv.net.resolver import Resolver
 
 # asyncio allocates 256 KiB for each read, for which glibc maps and unmaps memory every time.
@@ -103,6 +104,7 @@ class Link:
 
     is_queued = False  # whether it is waiting for other requests of its client to end
     established = False
+    credentials: Credentials | None = None  # what the request was sent with
     body: aiohttp.StreamReader | None = None  # once the response has begun
 
     @property
@@ -116,7 +118,12 @@ current_link: Final[ContextVar[Link | None]] = ContextVar("raftkv_link", default
 
 def open_files_max() -> int:
     """Returns the limit of this process, which `ulimit -n` sets."""
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    try:
+        import resource
+    except ImportError:  # Windows has no such limit on sockets.
+        return sys.maxsize
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 
 
 def _socket_for_long_wait(address: tuple[Any, ...]) -> socket.socket:
@@ -129,7 +136,7 @@ def _socket_for_long_wait(address: tuple[Any, ...]) -> socket.socket:
     created = socket.socket(family, kind, protocol)
     limit = open_files_max()
     spare = min(SPARE_FILES_MAX, limit // SPARE_FILES_DIVISOR)
-    if limit != resource.RLIM_INFINITY and created.fileno() >= limit - spare:
+    if created.fileno() >= limit - spare:
         created.close()
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
     return created
@@ -209,4 +216,5 @@ def _after_fork() -> None:
         _connectors.pop().leave_to_parent()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+if hasattr(os, "register_at_fork"):  # Windows can't fork.
+    os.register_at_fork(after_in_child=_after_fork)

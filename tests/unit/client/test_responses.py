@@ -5,16 +5,14 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
 import raftkv.client
-from raftkv.client import BadRequest, Client, NotARaftkv, Unavailable, asynchronous, environment
+from raftkv.client import BadRequest, Client, NotARaftkv, Unavailable, asynchronous
+from raftkv.client.credentials import checked_token
 from raftkv.client.encoding import from_json, item_of, to_json
 from raftkv.client.environment import (
-    TokenFile,
-    checked_token,
     contexts_file,
     parse_endpoints,
     tls_of,
@@ -124,18 +122,6 @@ def test_a_token_file_is_checked_at_once_and_overrides_the_environment(tmp_path:
         token_of(variables, file)
     file.write_text("secret")
     assert token_of(variables, file) == file
-
-
-def test_a_token_file_is_read_again_now_and_then_unless_it_is_broken(tmp_path: Path, monkeypatch) -> None:
-    clock = SimpleNamespace(monotonic=lambda: now_s)
-    monkeypatch.setattr(environment, "time", clock)
-    now_s, tokens = 0, []
-    (file := tmp_path / "token").write_text("a")
-    token = TokenFile(file)
-    for now_s, text in ((4, "b"), (5, "b"), (9, "c"), (10, "")):  # noqa: B007  # the clock reads it
-        file.write_text(text)
-        tokens.append(token())
-    assert tokens == ["a", "b", "b", "b"]
 
 
 def test_a_context_that_cannot_be_used_is_never_replaced_by_other_settings(tmp_path: Path) -> None:

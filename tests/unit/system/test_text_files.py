@@ -6,7 +6,8 @@ import json
 import pytest
 
 from raftkv.access.secret import new_token
-from raftkv.client.environment import contexts_file, read_token, stored_contexts
+from raftkv.client.credentials import read_token
+from raftkv.client.environment import contexts_file, stored_contexts
 from raftkv.config.limits import Limits
 from raftkv.config.load import load
 from raftkv.net.tls.contexts import client_context
