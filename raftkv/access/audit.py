@@ -163,7 +163,7 @@ class Audit:
 
 class Touched:
     """Collects the keys and prefixes that a request reads and writes. The request checks its permission for
-    each of them, so this poses as a caller that may do everything."""
+    each of them, so this poses as a caller that passes every check."""
 
     def __init__(self) -> None:
         # Sets that keep the order of the request.
@@ -173,7 +173,9 @@ class Touched:
     def may(self, role: KeyRole, key: bytes) -> bool:
         return True
 
-    may_all = may
+    def may_all(self, role: KeyRole, prefix: bytes) -> bool:
+        """An operation asks this to skip a check, and the keys of that check must be recorded too."""
+        return False
 
     def check_key(self, role: KeyRole, key: bytes) -> None:
         (self.reads if role == "read" else self.writes)[key] = None

@@ -7,7 +7,8 @@
 | a range | that role on a prefix of the range's own prefix, or on ranges that cover it |
 | several operations | all that each of them requires, in both branches |
 | a lease: attaching a key, renewing, revoking | `write` on every attached key |
-| a fenced write | that write, and `read` or `write` on the lock's keys |
+| a lease: looking up its keys or their number | `read` or `write` on one of them, or being its owner |
+| a fenced write, or a lock's claim | that write, and `read` or `write` on the lock's keys |
 | tokens: create, list, revoke | `admin`; only tokens within its own prefixes, lifetime and rate |
 | operations: members, leadership, taking and verifying snapshots | `operator`, or `admin` of every key |
 | other cluster administration: roles, quotas, and the contents of snapshots | `admin` of every key |
@@ -191,6 +192,12 @@ class Caller:
             prefix = min(filter(key.startswith, self.writes), key=len, default=None)
             start = self.ranges.end_of("write", key) if prefix is None else prefix_end(prefix)
         return True
+
+    def spans(self, role: KeyRole) -> set[tuple[bytes, bytes | None]]:
+        """Returns the permitted keys as ranges `start <= key < end`, which may overlap but are not empty."""
+        prefixes = self.reads if role == "read" else self.writes
+        ranges = (span for span in self.ranges.spans[role] if span.end is None or span.start < span.end)
+        return {*((prefix, prefix_end(prefix)) for prefix in prefixes), *ranges}
 
     def _has_prefix(self, role: KeyRole, prefix: bytes) -> bool:
         return prefix.startswith(self.reads if role == "read" else self.writes)

@@ -15,9 +15,10 @@ here. Consistency and the outcome of writes are the job of `service/`.
     ledger.py          what the node holds for each token: connections, watches, waiters and buffers
     turns.py           estimates which requests are expensive, and makes them wait for their turn
     scheduler.py       orders those turns, so that expensive requests don't delay cheap ones
+    reader.py          reads keys, history, locks and leases, and authorizes exactly what it reads
     reads.py           freshness parameters and long polls
     writes.py          prepares a write: fencing, authorization and the idempotency key
-    leases.py          grants, revokes and lists leases
+    leases.py          grants and revokes leases, and acquires locks
     token_slots.py     frees the slots of expired tokens
     relay/             relays whole requests that need the leader, such as membership changes
     telemetry/         metrics, the request log, traces and alarms

@@ -6,9 +6,9 @@
     admit             checks the route's `access`, before the body is read          403
     current_rights    checks the token again after a wait, in case it was revoked   401
 
-`access/caller.py` defines the required permissions. A route without an `access` is denied. Checks that depend
-on stored data are made where that is read: see `authorization.py` for leases, and `rest/admin/access.py` for
-tokens.
+`access/caller.py` defines the required permissions. A route without an `access` is denied. Data is authorized
+where it is accessed: see `reader.py` for reads, `authorization.py` for commands, and `rest/admin/access.py`
+for tokens.
 
 With `--auth off`, no request needs a token until etcd's `auth enable`. `check_site` still applies, and
 administrative actions are still audited.
@@ -25,9 +25,8 @@ from raftkv.access.certificates import Certificate, Notes
 from raftkv.access.guard import Guard, Unverified
 from raftkv.api.routes import POSTED, Route
 from raftkv.errors import Forbidden, NotReady, RaftkvError, RateLimited, Unauthenticated
-from raftkv.kv.operations.operation import KeyRole, Rights
+from raftkv.kv.operations.operation import Rights
 from raftkv.service.kv_service import KVService
-from raftkv.service.lock_queue import lock_prefix
 from raftkv.system.clock import Deadline
 from raftkv.wire.origins import AllowedSites
 from raftkv.wire.request_head import Head
@@ -157,15 +156,12 @@ class Admission:
         self._guard.check_rate(caller)
 
     def admit(self, caller: Rights, route: Route, key: bytes | None, query: Mapping[str, Any]) -> None:
-        """Raises Forbidden unless the caller may use the route. `key` is set on single-key routes."""
+        """Raises Forbidden unless the caller may use the route. `key` is set for a single-key write."""
         if self.guard is None:
             return
         match route.access:
-            case "open" | "token" | "operations":
+            case "open" | "token" | "operations" | "read_key" | "read_range" | "read_lock":
                 return
-            case "read_key":
-                assert key is not None
-                caller.check_key("read", key)
             case "write_key":
                 assert key is not None
                 caller.check_key("write", key)
@@ -173,13 +169,11 @@ class Admission:
                 # A write whose response shows the value is a read as well.
                 if query.get("prev", False) or (kind is not None and kind.reveals_value):
                     caller.check_key("read", key)
-            case "read_range":
-                _check_query(caller, "read", query)
             case "write_range":
-                _check_query(caller, "write", query)
-            case "read_lock":
-                assert key is not None
-                caller.check_range("read", lock_prefix(key))
+                if "prefix" in query:
+                    caller.check_range("write", query["prefix"])
+                else:
+                    caller.check_between("write", query.get("start", b""), query.get("end") or None)
             case "tokens":
                 caller.check_admin()
             case "operator":
@@ -213,15 +207,3 @@ class Admission:
         """Records the error in the audit log if it is a denial. Call this with every error."""
         if isinstance(error, DENIALS):
             self.audit.denied(NOBODY if caller is ANYONE else caller.who, what, error, request_id)
-
-
-def _check_query(caller: Rights, role: KeyRole, query: Mapping[str, Any]) -> None:
-    """Checks the keys of a request, whether it names a key, a prefix or a range."""
-    if "key" in query:
-        caller.check_key(role, query["key"])
-    elif "glob" in query:  # Every match has both prefixes, so the longer one is enough.
-        caller.check_range(role, max(query["glob"].prefix, query.get("prefix", b""), key=len))
-    elif "prefix" in query:
-        caller.check_range(role, query["prefix"])
-    else:
-        caller.check_between(role, query.get("start", b""), query.get("end") or None)

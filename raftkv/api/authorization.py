@@ -3,7 +3,7 @@
 The two belong together, because authorization finds the keys that the audit log names:
 
     authorize_route   checks the route and the query, and sets `Request.touched` if keys are audited
-    permit            checks one operation from the body, and adds its keys to `Request.touched`
+    permit            checks a command or a read (`reader.py`), and adds its keys to `Request.touched`
     audit_keys        records those keys once the status is known, and clears `Request.touched`
 
 After a wait, `Request.recheck_rights` repeats the checks of the route and of the latest operation, if the
@@ -26,36 +26,36 @@ from raftkv.access.audit import Touched
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
 from raftkv.api.authentication import Admission
-from raftkv.api.request import Request, guarded_key
+from raftkv.api.request import KeyAccess, Request, guarded_key
 from raftkv.errors import Forbidden
-from raftkv.kv.operations import Command, EndLease, Get, GetRange, Put
+from raftkv.kv.operations import Command, EndLease, Get, Put
 from raftkv.service.kv_service import KVService
 
 DENIED: Final = frozenset({401, 403, 429})  # These statuses have an audit event of their own.
 
 
 def authorize_route(request: Request) -> None:
-    """Authorizes the route and the query. `permit` authorizes the operations in the body."""
+    """Authorizes the route and the query. `permit` authorizes what is actually read or written."""
     admission, route = request.pipeline.admission, request.route
     key = None if admission.guard is None else guarded_key(request)
     admission.admit(request.caller, route, key, request.query)
     request.touched = admission.begin_audit(route, key, request.query)
 
 
-def permit(request: Request, operation: Command | Get | GetRange) -> None:
+def permit(request: Request, operation: KeyAccess) -> None:
     """Authorizes the operation that the request is about to run, and notes its keys for the audit log. Raises
     Forbidden, Unauthenticated or NotAudited."""
     request.permitted = operation
     permit_another(request, operation)
 
 
-def permit_another(request: Request, operation: Command | Get | GetRange) -> None:
+def permit_another(request: Request, operation: KeyAccess) -> None:
     """Like `permit`, but `Request.permitted` stays what is checked again after a wait."""
     admission, touched = request.pipeline.admission, request.touched
     if admission.guard is not None:
         request.recheck_rights()
         operation.permit(request.caller)
-    if touched is not None and request.route.access == "operations":  # Other routes name their own keys.
+    if touched is not None:
         request.touched = None  # Nothing is recorded if the audit log refuses these keys.
         operation.permit(touched)
         admission.audit.check_touched(touched)
@@ -69,25 +69,6 @@ def is_forbidden(request: Request, command: Command) -> bool:
     except Forbidden:
         return True
     return False
-
-
-class RouteRights:
-    """Does the job of `Request.recheck_rights` for a response that outlives its request, as a watch does. The
-    route and the query must name all of its keys."""
-
-    __slots__ = ("_admission", "_caller", "_query", "_route")
-
-    def __init__(self, request: Request) -> None:
-        self._admission = request.admission
-        self._caller = request.caller
-        self._route = request.route
-        self._query = request.query
-
-    def recheck(self) -> None:
-        caller = self._admission.current_rights(self._caller)
-        if caller is not self._caller:
-            self._admission.admit(caller, self._route, None, self._query)
-            self._caller = caller
 
 
 def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:

@@ -246,8 +246,7 @@ class Pipeline(RequestPipeline):
             return plan.encode(request, plan.lease, ttl_ms)
         if not isinstance(plan, Lookup):
             return await plan()
-        if plan.operation is not None:
-            permit(request, plan.operation)
+        permit(request, plan)
         await request.read_barrier(plan.freshness)
         response = await _lookup_in_turn(request, plan)
         return response if isinstance(response, Response) else await response()
@@ -310,8 +309,8 @@ class Pipeline(RequestPipeline):
             request.connection.identified(request)
         self.admission.check_rate(request.caller)
         authorize_route(request)
-        if type(plan) is Lookup and plan.operation is not None:
-            permit(request, plan.operation)
+        if type(plan) is Lookup:
+            permit(request, plan)
 
     def _write(self, request: Request, plan: Write, *, is_checked: bool) -> None:
         self.service.writes.write_soon(

@@ -5,11 +5,13 @@ from __future__ import annotations
 from time import monotonic
 
 from raftkv.api import turns
+from raftkv.api.reader import RangeView
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import Machine
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.reads.past import check_after
+from raftkv.service.watch_feeds import Range
 from raftkv.wire.responses import Response
 
 LONG_POLL_GRACE_S = 0.25  # to respond with a change that arrives just before the deadline
@@ -48,24 +50,16 @@ async def leader_read(request: Request) -> Machine:
     return await linearizable_read(request)
 
 
-async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool:
-    """Waits for a change in `start <= key < end` if the request is a long poll (`after`). An `end` of None is
-    unbounded. Returns False if the wait times out, and True at once for any other request."""
+async def has_changed(request: Request, keys: RangeView, within: Range) -> bool:
+    """Waits for a change of those `keys` that are `within` a range, if the request is a long poll (`after`).
+    Returns False if the wait times out, and True immediately for any other request."""
     after = request.query.get("after")
     if after is None:
         return True
-    service = request.service
-    after = check_after(
-        service.machine,
-        after,
-        start,
-        end,
-        linearizable=request.parsed.freshness.consistency == "linearizable",
-    )
+    linearizable = request.parsed.freshness.consistency == "linearizable"
+    after = check_after(keys.machine, after, *within, linearizable=linearizable)
     began = monotonic()
-    glob = request.query.get("glob")
-    change = service.watches.changed(((start, end),), after, deadline=request.deadline, glob=glob)
-    changed = await request.wait(change)
+    changed = await request.wait(keys.changed(after, request.deadline, within, request.query.get("glob")))
     request.exclude_from_latency(monotonic() - began)
     if changed:  # the change may have woken many requests
         request.extend_deadline(LONG_POLL_GRACE_S)

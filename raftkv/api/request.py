@@ -41,7 +41,8 @@ from raftkv.api.telemetry.trace import TraceContext
 from raftkv.budget import Holder
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.kv.operations import Command, Get
+from raftkv.kv.operations import Command
+from raftkv.kv.operations.operation import Rights
 from raftkv.kv.record import Record
 from raftkv.levels import WITH_OWNED_KEYS
 from raftkv.metrics import RequestTimes
@@ -57,7 +58,6 @@ from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import JSON, Response
 
 PERCENT: Final = ord("%")
-ONE_KEY: Final = frozenset({"read_key", "write_key", "read_lock"})  # values of `Route.access`
 _Body = TypeVar("_Body")
 _Result = TypeVar("_Result")
 
@@ -116,26 +116,26 @@ class Prefetch(NamedTuple):
 class Lookup:
     """The plan of a request that reads one key. `encode` gets the key, and its record or None.
 
-    `operation` is authorized before the read. It is None if the route's access rule covers the key. Without
-    `needs_value`, a cold value is not fetched from the store, so the record may hold only a reference.
+    Without `needs_value`, an offloaded value is not fetched, so the record may hold only a reference.
     """
 
-    __slots__ = ("encode", "freshness", "key", "needs_value", "operation", "prefetch")
+    __slots__ = ("encode", "freshness", "key", "needs_value", "prefetch")
 
     def __init__(
         self,
         key: bytes,
         encode: Callable[[Request, bytes, Record | None], Response | Steps],
         freshness: Freshness,
-        operation: Get | None = None,
         needs_value: bool = True,
     ) -> None:
         self.key = key
         self.encode = encode
         self.freshness = freshness
-        self.operation = operation
         self.needs_value = needs_value
         self.prefetch: Prefetch | None = None  # The fast path sets this if the value is cold.
+
+    def permit(self, caller: Rights) -> None:
+        caller.check_key("read", self.key)
 
 
 class Renewal:
@@ -251,6 +251,12 @@ class Permitted(Protocol):
     def permit(self, caller: Caller) -> None:
         """Raises unless the caller has them."""
         ...
+
+
+class KeyAccess(Protocol):
+    """A `Permitted` that names its keys through `Rights`, so that the audit log can collect them too."""
+
+    def permit(self, caller: Rights) -> None: ...
 
 
 class Request:
@@ -548,7 +554,7 @@ def key_of(request: Request) -> bytes:
 
 def guarded_key(request: Request) -> bytes | None:
     """Returns the key that the route's access rule is about, or None if the rule is about no single key."""
-    return key_of(request) if request.route.access in ONE_KEY else None
+    return key_of(request) if request.route.access == "write_key" else None
 
 
 def path_parameter(request: Request, name: str) -> str:

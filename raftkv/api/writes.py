@@ -7,7 +7,7 @@ handler in a task, while the fast path and batches propose commands themselves.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -15,7 +15,7 @@ from raftkv.api import turns
 from raftkv.api.authorization import leases_used_by, permit, permit_lease
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotReady
-from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
+from raftkv.kv.operations import Command, Condition, Fenced, Idempotency, KeyWrites, Put
 from raftkv.kv.operations.values import PutReference
 from raftkv.kv.record import Key
 from raftkv.levels import (
@@ -155,6 +155,24 @@ def _under_key(
         acknowledged=acknowledged if level >= WITH_ACKNOWLEDGEMENTS else 0,
         is_fenced=is_fenced and level >= WITH_FENCED_KEYS,
     )
+
+
+class StoredOutcome(NamedTuple):
+    """What the state machine has stored for an earlier request with the same idempotency key."""
+
+    idempotency: Idempotency
+    outcome: Applied
+
+
+def stored_outcome(request: Request, prepared: Idempotency) -> StoredOutcome | None:
+    """Looks up the key that `prepare` has given a command, whatever the earlier request's fingerprint was."""
+    machine = request.service.machine
+    fingerprint = machine.idempotency.fingerprint(prepared.key)
+    if fingerprint is None:
+        return None
+    stored = Idempotency(prepared.key, fingerprint)
+    outcome = machine.outcome(stored)
+    return None if outcome is None else StoredOutcome(stored, outcome)
 
 
 def result_of(request: Request, applied: Applied, *, first: bool = True) -> Result:

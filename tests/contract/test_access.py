@@ -713,7 +713,7 @@ async def test_a_token_that_is_revoked_during_a_read_of_the_past_is_rejected(
         revoke(token, guarded)
         return guarded.service.machine.lookup(b"a")
 
-    monkeypatch.setattr("raftkv.rest.keyspace.keys.record_at", revoke_while_reading)
+    monkeypatch.setattr("raftkv.service.reads.past.record_at", revoke_while_reading)
     assert (await guarded.http("GET", f"/v1/kv/a?revision={revision}", headers=token.headers)).status == 401
 
 

@@ -89,7 +89,7 @@ async def test_each_kind_of_key_access_is_recorded_once(node: Node) -> None:
             b'{"ttl": 60, "lease": "beef"}',
             "POST /v1/locks/{name}",
             ["l/beef"],
-            [],
+            ["l/"],
             200,
         ),
         ("POST", "/v1/leases/beef/keepalive", b""),  # no key is used

@@ -12,10 +12,12 @@ from pathlib import Path
 import pytest
 
 from raftkv.config.limits import Limits
+from raftkv.etcd.api import etcd_api
 from raftkv.wire.parsing import parse_timeout
 from tests.contract.conftest import Node
+from tests.contract.large_values import LARGE, FaultyBucket, large_node
 from tests.contract.plain import Http, Reply
-from tests.contract.test_audit import start, stop_and_read_log
+from tests.contract.test_audit import TOKENS_ON, start, stop_and_read_log
 from tests.contract.tokens import install_token, make_token
 
 
@@ -72,3 +74,51 @@ async def test_a_role_for_one_key_cannot_use_the_lock_of_that_name(node: Node, a
     right, wrong = [await narrow("DELETE", f"/v1/locks/hr?token={each}") for each in (token, token + 1)]
     assert (right.status, wrong.status, right.json["detail"]) == (403, 403, wrong.json["detail"])
     assert (await writer("DELETE", f"/v1/locks/hr?token={token}")).json["released"]
+
+
+async def test_a_put_that_keeps_a_forbidden_value_does_not_reveal_its_size() -> None:
+    async with large_node(FaultyBucket(), Limits(), security=TOKENS_ON, other=etcd_api()) as node:
+        assert (await http_with(node, ("write", b"hr/"))("PUT", "/v1/kv/hr/large", LARGE)).status == 201
+        shop, put = http_with(node, ("admin", b"shop/")), {"key": b"hr/large", "ignore_value": True}
+        assert (await post(shop, "/v3/kv/put", **put)).status == 403
+        assert (await post(shop, "/v3/kv/txn", failure=[{"request_put": put}])).status == 403
+
+
+@pytest.mark.parametrize(
+    ("grant", "keys", "shown"),
+    [
+        (("admin", b"shop/"), ["hr/a", "shop0"], None),
+        (("operator", b""), ["hr/a"], None),
+        (("read", b"shop/"), ["hr/a", "shop/a"], ["shop/a"]),
+        (("write", b"shop/"), ["shop/a"], []),
+        (("write", b"shop/"), [], []),
+    ],
+)
+async def test_a_lease_lookup_needs_access_to_one_of_its_keys(node, admin, grant, keys, shown) -> None:
+    owner, other = http_with(node, ("write", b"elsewhere/")), http_with(node, grant)
+    await post(owner, "/v1/leases", ttl=600, id="7")
+    for key in keys:
+        await admin("PUT", f"/v1/kv/{key}?lease=7", b"")
+    native, etcd = (
+        await other("GET", "/v1/leases/7"),
+        await post(other, "/v3/lease/timetolive", ID=7, keys=True),
+    )
+    assert native.status == etcd.status == (403 if shown is None else 200)
+    assert native.json.get("keys") == shown
+    assert (await post(other, "/v3/lease/timetolive", ID=7)).json["grantedTTL"] == "600"
+    assert (await owner("GET", "/v1/leases/7")).json["keys_total"] == len(keys)
+    assert [key for _, _, reads, _ in await stop_and_read_log(node) for key in reads] == 2 * (shown or [])
+
+
+async def test_a_fenced_write_is_audited_with_its_lock(node: Node, shop: Http) -> None:
+    await shop("PUT", "/v1/kv/shop/a?lock=shop/l&token=1", b"")
+    assert await stop_and_read_log(node) == [("PUT /v1/kv/{key}", ["shop/a"], ["shop/l/"], 412)]
+
+
+async def test_a_handler_that_asks_for_too_much_gets_only_what_it_has_opened(
+    admin, shop, monkeypatch
+) -> None:
+    for key in ("hr/a", "shop/a", "web/a"):
+        await admin("PUT", f"/v1/kv/{key}", b"")
+    monkeypatch.setattr("raftkv.rest.keyspace.ranges.ListedRange.bounds", lambda *_: (b"", None))
+    assert [item["key"] for item in (await shop("GET", "/v1/kv?prefix=shop/")).json["items"]] == ["shop/a"]

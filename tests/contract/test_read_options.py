@@ -5,7 +5,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from raftkv.api import leases
+from raftkv.api import reader
 from raftkv.kv.operations import GrantLease, LeasedPut, Put
 from raftkv.rest.keyspace import ranges, watch
 from tests.contract.test_http_watch import watching
@@ -146,7 +146,7 @@ async def test_small_steps_lose_no_lease_and_no_key(node, http, monkeypatch):
         await write(node, GrantLease(600_000, lease))
         await write(node, LeasedPut(b"k%d" % lease, b"", lease=14))
     export = (await http("GET", "/v1/export?prefix=k")).lines
-    monkeypatch.setattr(leases, "PER_STEP", 2)
+    monkeypatch.setattr(reader, "PER_STEP", 2)
     monkeypatch.setattr(ranges, "EXPORT_ITEMS", 2)
     assert (await http("GET", "/v1/export?prefix=k")).lines == export
     assert (await http("GET", "/v1/leases/e")).json["keys"] == [item["key"] for item in export[:-1]]

@@ -6,6 +6,7 @@ The paths come from the method table. The permissions that each request needs ar
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import pytest
@@ -41,7 +42,7 @@ from tests.contract.test_access import (
 )
 from tests.contract.tokens import install_token, make_token, revoke
 from tests.etcd.peers import Caller
-from tests.etcd.test_watches import watch_charge
+from tests.etcd.test_watches import any_range, watch_charge
 
 PUT = etcd.RequestOp(request_put=etcd.PutRequest(key=b"app/k"))
 GET = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"other/k"))
@@ -277,7 +278,7 @@ async def test_opening_a_watch_with_a_revoked_token_is_unauthenticated() -> None
 
 async def test_unread_responses_are_bounded() -> None:
     node = await start_node(Limits(), other=etcd_api())
-    watching = WatchStream(node.service, lambda _: None, lambda: None, charge=watch_charge(node))
+    watching = WatchStream(node.service, partial(any_range, node), lambda: None, charge=watch_charge(node))
     for _ in range(QUEUED_RESPONSES_MAX):
         await asyncio.wait_for(watching.queue.wait_for_room(), 20)
         watching.handle(watched(b"a"))

@@ -12,12 +12,12 @@ from tempfile import TemporaryDirectory
 import pytest
 from google.protobuf.message import Message
 
-from raftkv.api import leases, turns
+from raftkv.api import reader, turns
 from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import WATCH
-from raftkv.etcd.services import keys, ranges, transactions
+from raftkv.etcd.services import keys, leases, ranges, transactions
 from raftkv.etcd.transport import grpc
 from raftkv.service.reads import scans
 from tests.contract.conftest import start_node
@@ -226,6 +226,7 @@ async def test_a_node_responds_as_etcd_did(monkeypatch, is_large: bool) -> None:
             monkeypatch.setattr(module, "KEYS_PER_STEP", 1)
         monkeypatch.setattr(ranges, "PART_BYTES", 1)
         monkeypatch.setattr(ranges, "BUFFERED_PARTS_MAX", 2)
+        monkeypatch.setattr(reader, "PER_STEP", 1)
         monkeypatch.setattr(leases, "PER_STEP", 1)
         monkeypatch.setattr(turns, "RANGE_KEYS_LONG", 1)
         monkeypatch.setattr(grpc, "LONG_BYTES", 0)

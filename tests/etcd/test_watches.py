@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.access.caller import ANYONE
 from raftkv.api.ledger import WatchCharge
+from raftkv.api.reader import WatchedRange
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
 from raftkv.etcd import encoding
@@ -23,7 +26,7 @@ from raftkv.etcd.services import watch
 from raftkv.kv import record
 from raftkv.kv.history.changes import DELETED
 from raftkv.kv.history.history import Change
-from raftkv.kv.operations import Adopt, Compact, DeletePrefix, Put, Transaction
+from raftkv.kv.operations import Adopt, Compact, DeletePrefix, GetRange, Put, Transaction
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
@@ -45,10 +48,18 @@ def watch_charge(node: Node) -> WatchCharge:
     return WatchCharge(node.api.ledger, "client", FakeHolder(), quota=lambda: None)
 
 
+def any_range(node: Node, start: bytes, end: bytes | None) -> WatchedRange:
+    return WatchedRange(node.api.admission, ANYONE, GetRange(start, end, 1, 1), (start, end))
+
+
 class Stream:
     def __init__(self, node: Node, *, wants_leader: bool) -> None:
         self.watching = watch.WatchStream(
-            node.service, lambda _: None, lambda: None, charge=watch_charge(node), wants_leader=wants_leader
+            node.service,
+            partial(any_range, node),
+            lambda: None,
+            charge=watch_charge(node),
+            wants_leader=wants_leader,
         )
         self.responses: Any = self.watching.responses()
 

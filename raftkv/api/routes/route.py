@@ -19,11 +19,13 @@ Effect = Literal["read", "write", "node"]
 Access = Literal[
     "open",  # anyone, without a token
     "token",  # any valid token, whatever its permissions
-    "read_key",
+    # These two are checked early, before a body is read or relayed. The command is still authorized.
     "write_key",
-    "read_range",
     "write_range",
-    "read_lock",  # callers that may read the lock's keys
+    # These three only describe the route. `api/reader.py` authorizes the keys that its handler reads.
+    "read_key",
+    "read_range",
+    "read_lock",
     "operations",  # any token; each operation in the body is authorized separately
     "tokens",  # administrators, within their own prefixes
     "operator",  # operators, and administrators of every key

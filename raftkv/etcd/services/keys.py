@@ -18,6 +18,8 @@ from typing import Final
 
 import msgspec
 
+from raftkv.api.authorization import permit
+from raftkv.api.reader import Reader
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.writes import write
@@ -28,13 +30,13 @@ from raftkv.etcd.conversions import compacted, header, inline_value, key_value, 
 from raftkv.etcd.encoding import MESSAGE, Piece, add_key_value, header_field, varint
 from raftkv.etcd.errors import FUTURE_REVISION, LEASE_PROVIDED, NO_KEY, VALUE_PROVIDED, EtcdError
 from raftkv.etcd.services.ranges import bounds
+from raftkv.kv import record
 from raftkv.kv.operations import (
     Command,
     Compact,
     Condition,
     Delete,
     DeleteRange,
-    Get,
     GetRange,
     LeasedPut,
     Put,
@@ -69,10 +71,10 @@ def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = message.key
     if key and len(request.whole_body) == _SMALL_FIELD_BYTES + len(key):  # No other field has room.
-        return Lookup(key, _encode_get, LINEARIZABLE, Get(key))
+        return Lookup(key, _encode_get, LINEARIZABLE)
     if single_key(message) is None:
         return None
-    return Lookup(key, _encode_get, STALE if message.serializable else LINEARIZABLE, Get(key))
+    return Lookup(key, _encode_get, STALE if message.serializable else LINEARIZABLE)
 
 
 def single_key(message: pb.RangeRequest) -> Key | None:
@@ -154,11 +156,12 @@ async def put_keeping(request: Request, message: pb.PutRequest) -> bytes:
 async def write_keeping(request: Request, make: Callable[[Find], Command], *, size_bytes: int) -> Result:
     """Writes a command with puts that keep a value or a lease. `make` builds it from the keys' current items,
     and is called again whenever one of them has changed before the write."""
+    requested = make(find_nothing)
+    permit(request, requested)
     for attempt in range(ATTEMPTS_MAX):
         request.check_writable()
         await request.read_barrier(LINEARIZABLE)
         command = await _make_with_values(request, make)
-        requested = make(find_nothing)
         try:
             return await write(request, command, size_bytes=size_bytes, requested=requested, attempt=attempt)
         except ConditionFailed as failed:
@@ -172,7 +175,8 @@ async def _make_with_values(request: Request, make: Callable[[Find], Command]) -
     service = request.service
     puts: list[pb.PutRequest] = []
     make(puts.append)
-    items = {put.key: service.machine.get(put.key) for put in puts}
+    records = {put.key: Reader(request).before_write(put.key) for put in puts}
+    items = {key: None if stored is None else record.item(key, stored) for key, stored in records.items()}
     copied = {put.key: items[put.key] for put in puts if put.ignore_value}
     resolved = await service.resolver.items(list(copied.values()), request.deadline)
     items.update(zip(copied, resolved, strict=True))

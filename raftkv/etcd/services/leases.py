@@ -9,6 +9,7 @@ from typing import Final
 
 from raftkv.api import leases, turns
 from raftkv.api.authorization import permit_renewal
+from raftkv.api.reader import PER_STEP, Reader
 from raftkv.api.reads import leader_read
 from raftkv.api.request import Renewal, Request
 from raftkv.etcd import messages_pb2 as pb
@@ -60,34 +61,33 @@ async def keep_alive_batch(
 
 
 async def time_to_live(request: Request, message: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
-    """Shows only those keys that the caller may read."""
-    lease = unsigned(message.ID)
-    entry = (await leader_read(request)).leases.get(lease)
-    if entry is None:
+    """As in etcd, only a request for the keys needs permissions."""
+    lease, reader = unsigned(message.ID), Reader(request)
+    await leader_read(request)
+    ttl_ms = reader.lease_ttl_ms(lease)
+    if ttl_ms is None:
         return pb.LeaseTimeToLiveResponse(header=header(request.service), ID=message.ID, TTL=TTL_NOT_FOUND)
     remaining_ms = request.service.consensus.lease_left_ms(lease) or 0
     return pb.LeaseTimeToLiveResponse(
         header=header(request.service),
         ID=message.ID,
-        TTL=min(remaining_ms, entry.ttl_ms - 1) // 1000,  # etcd never reports the whole TTL.
-        grantedTTL=entry.ttl_ms // 1000,
-        keys=await leases.visible_keys(request, lease) if message.keys else (),
+        TTL=min(remaining_ms, ttl_ms - 1) // 1000,  # etcd never reports the whole TTL.
+        grantedTTL=ttl_ms // 1000,
+        keys=await reader.lease_keys(lease) if message.keys else (),
     )
 
 
 async def list_leases(request: Request, message: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
     """As in etcd, the lease that expires first comes first."""
     await leader_read(request)
-    visible = await leases.visible_leases(request, 0, sys.maxsize)
+    visible = await Reader(request).leases(0, sys.maxsize)
     left_ms = request.service.consensus.lease_left_ms
     by_expiry: list[tuple[float, int]] = []
-    for at in range(0, len(visible), leases.PER_STEP):
+    for at in range(0, len(visible), PER_STEP):
         if at:
             await turns.take_next(request)
         # Time passes between the steps, so only absolute times can be compared.
         now_ms = asyncio.get_running_loop().time() * 1000
-        by_expiry += (
-            (now_ms + (left_ms(lease.id) or 0), lease.id) for lease in visible[at : at + leases.PER_STEP]
-        )
+        by_expiry += ((now_ms + (left_ms(lease.id) or 0), lease.id) for lease in visible[at : at + PER_STEP])
     statuses = [pb.LeaseStatus(ID=signed(lease)) for _, lease in sorted(by_expiry)]
     return pb.LeaseLeasesResponse(header=header(request.service), leases=statuses)

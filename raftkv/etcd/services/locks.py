@@ -13,8 +13,8 @@ from typing import Final
 
 from raftkv.access.guard import Superseded
 from raftkv.api import turns
-from raftkv.api.authorization import permit
-from raftkv.api.leases import acquire_lock, lock_turn, random_lease_id
+from raftkv.api.leases import acquire_lock, random_lease_id
+from raftkv.api.reader import PrefixView, Reader
 from raftkv.api.request import Request
 from raftkv.api.writes import check_history_and_leases, write
 from raftkv.errors import Compacted, Draining, NoLeader, NotLeader
@@ -29,13 +29,12 @@ from raftkv.etcd.errors import (
     EtcdError,
 )
 from raftkv.kv import operations
-from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
+from raftkv.kv.operations import Delete, LeasedPut, Step, Transaction
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.transaction import TransactionDone
-from raftkv.kv.prefixes import prefix_end
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
-from raftkv.service.lock_queue import Holders, lock_prefix
+from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.locks import LockRequest
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
@@ -86,59 +85,54 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
         forwards=request.may_forward,
     )
     claim = LeasedPut(lock_request.key, lock_request.value, lease=lock_request.lease)
-    # A contender writes its own key and reads those of the others, so it needs both permissions.
-    permit(request, Transaction(compare=(), success=(claim, _read_of(prefix)), failure=()))
+    claims = Reader(request).prefix(prefix)  # As in etcd, a contender must be allowed to read the others.
     try:
         if request.service.leadership.leader is not None:  # otherwise the request waits for one
             check_history_and_leases(request, claim)
-        await lock_turn(request, prefix)
-        return await acquire_lock(request, lock_request)
+        return await acquire_lock(request, claims, lock_request)
     except NotLeader:  # The request will be relayed to the leader.
         request.restart_deadline(RELAYED_WAIT_S)
         raise
 
 
 async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderResponse:
-    prefix = lock_prefix(message.name)
-    permit(request, _read_of(prefix))
+    claims = Reader(request).prefix(lock_prefix(message.name))
     await request.read_barrier(LINEARIZABLE)
     await turns.take(request)
-    request.recheck_rights()
-    claim = request.service.lock_queues.claim(prefix)
+    claim = claims.holder()
     if claim is None:
         raise EtcdError(ELECTION_NO_LEADER)
     claim_header = header(request.service)  # The revision may move on while a cold value is fetched.
     item = await request.service.resolver.items(claim.item, request.deadline)
+    claims.recheck()
     return pb.LeaderResponse(header=claim_header, kv=key_value(item))
 
 
 def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
     """Yields the current leader, and then each new leader and each new value, however briefly they last. Only
     a client that is slower than the history skips some. Raises Forbidden at once."""
-    prefix = lock_prefix(message.name)
-    permit(request, _read_of(prefix))
-    return _leaders(request, prefix)
+    claims = Reader(request).prefix(lock_prefix(message.name))
+    return _leaders(request, claims)
 
 
-async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
-    service = request.service
+async def _leaders(request: Request, claims: PrefixView) -> AsyncGenerator[pb.LeaderResponse, None]:
+    service, prefix = request.service, claims.start
     await request.read_barrier(LINEARIZABLE)
-    holders = Holders(prefix)
     while not request.body.abandoned():
         if service.watches.closing:  # a stream that ends with OK would tell the client not to come back
             raise Draining("this node is shutting down; observe the election on another node")
         await turns.take_next(request)
         _recheck_observer(request, prefix)
-        for revision, holder in holders.advance(service.machine):
+        holders, position = claims.next_holders()
+        for revision, holder in holders:
             item = await service.resolver.items(holder, stream_deadline())
             _recheck_observer(request, prefix)
             yield pb.LeaderResponse(header=header(service, revision), kv=key_value(item))
+        _recheck_observer(request, prefix)
         try:
             # After Compacted, the next round reads the state, and needs no history.
             with suppress(Compacted), request.pipeline.ledger.waiting(request.client):
-                await service.watches.changed(
-                    ((prefix, prefix_end(prefix)),), holders.revision, deadline=deadline_in(locks.RECHECK_S)
-                )
+                await claims.changed(position, deadline_in(locks.RECHECK_S))
         except NoLeader as error:
             raise EtcdError(STALE_MEMBER) from error
 
@@ -180,8 +174,3 @@ async def _as_leader(request: Request, leader: pb.LeaderKey, step: Step) -> Tran
     result = await write(request, Transaction(compare=(is_same_claim,), success=(step,), failure=()))
     assert isinstance(result, TransactionDone)
     return result
-
-
-def _read_of(prefix: bytes) -> GetRange:
-    """Returns an operation that needs the permission to read all claims. It is only authorized, never run."""
-    return GetRange(prefix, prefix_end(prefix), limit=1, bytes_max=1)

@@ -9,12 +9,11 @@ and is never in memory as a whole.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator
-from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
 from raftkv.api import turns
-from raftkv.api.authorization import permit
+from raftkv.api.reader import RangeView, Reader
 from raftkv.api.request import Request
 from raftkv.etcd.conversions import check_readable, header, key_value
 from raftkv.etcd.encoding import LargeMessage, Piece, key_values, key_values_size, range_stream_response
@@ -25,6 +24,7 @@ from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.kv.record import Items, Key
+from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.reads import scans
 from raftkv.service.reads.barrier import Freshness
 from raftkv.service.reads.scans import Selection
@@ -83,20 +83,12 @@ def get_range(message: RangeRequest) -> GetRange:
     )
 
 
-async def select(request: Request, message: RangeRequest) -> tuple[Selection, int]:
+async def select(request: Request, keys: RangeView, message: RangeRequest) -> tuple[Selection, int]:
     """Reads the range from this node's state, and counts its keys. Raises Compacted, and EtcdError for a
     future revision."""
-    service, revision = request.service, message.revision
-    query = get_range(message)
-    check_readable(service.machine, revision, (query.start, query.end))
-    past_revision = revision if revision > 0 else None
-    return await scans.select(
-        lambda: service.machine,
-        query,
-        past_revision,
-        pause=partial(turns.take_next, request),
-        rank=lambda records: service.resolver.ranks(records, request.deadline),
-    )
+    revision = message.revision
+    check_readable(request.service.machine, revision, (keys.start, keys.end))
+    return await keys.select(get_range(message), revision if revision > 0 else None)
 
 
 async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMessage:
@@ -199,16 +191,16 @@ class _Unencoded(NamedTuple):
 
 async def _read(request: Request, message: RangeRequest) -> _Unencoded:
     """Authorizes the request, waits until this node is fresh enough for it, and selects its keys."""
-    permit(request, get_range(message))
-    service = request.service
+    service, reader, query = request.service, Reader(request), get_range(message)
+    keys = reader.between(query.start, query.end)
     freshness = Freshness("stale" if message.serializable else "linearizable")
     await request.read_barrier(freshness)
-    if message.range_end or service.has_long_value(message.key):
+    if message.range_end or reader.value_bytes(message.key) > LONG_BYTES:
         await turns.take(request)
     request.recheck_rights()
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     header_at_start = header(service)
-    selection, count = await select(request, message)
+    selection, count = await select(request, keys, message)
     more = 0 < message.limit < len(selection.keys)
     if more:  # `get_range` asked for one key too many
         selection.drop_last()

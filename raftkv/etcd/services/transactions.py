@@ -22,6 +22,7 @@ from functools import partial
 from typing import Final, Literal
 
 from raftkv.api.authorization import permit
+from raftkv.api.reader import Reader
 from raftkv.api.request import Request, RequestPlan, Write
 from raftkv.api.writes import read_only, write
 from raftkv.config.limits import Limits
@@ -195,7 +196,8 @@ async def _read_past(request: Request, message: TxnRequest) -> _PastReads:
     size_bytes, bytes_max = 0, request.service.admission.etcd_response_bytes_max
     for operation in filter(_reads_past, _operations_in(message)):
         read = operation.request_range
-        selection, count = await select(request, read)
+        view = Reader(request).between(*bounds(read.key, read.range_end))
+        selection, count = await select(request, view, read)
         size_bytes += sum(selection.sizes(keys_only=read.keys_only))
         if size_bytes > bytes_max:
             raise response_too_large(bytes_max)

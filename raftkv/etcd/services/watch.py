@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Superseded
 from raftkv.api.ledger import WatchCharge
+from raftkv.api.reader import WatchedRange
 from raftkv.errors import (
     Compacted,
     Draining,
@@ -50,7 +51,6 @@ from raftkv.etcd.services.ranges import bounds
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import Change
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import GetRange
 from raftkv.kv.record import Record
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
@@ -117,7 +117,7 @@ def _has_history(service: KVService) -> bool:
 class WatchStream:
     """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
 
-    `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
+    `open_range` is `Reader.watch`. `recheck_token` raises if the caller's token is no longer valid.
     If the token's rights have changed, `recheck_token` must pass them to `ranges.permit`.
     Each running watch is added to `charge`. With `wants_leader`, which is etcd's metadata `hasleader`, the
     stream ends when this node has no leader.
@@ -126,20 +126,20 @@ class WatchStream:
     def __init__(
         self,
         service: KVService,
-        permit: Callable[[GetRange], None],
+        open_range: Callable[[bytes, bytes | None], WatchedRange],
         recheck_token: Callable[[], None],
         *,
         charge: WatchCharge,
         wants_leader: bool = False,
     ) -> None:
         self._service = service
-        self._permit = permit
+        self._open_range = open_range
         self._recheck_token = recheck_token
         self._charge = charge
         self._wants_leader = wants_leader
         self._state = _State.NEW
         self._specs: dict[int, WatchSpec] = {}  # the watches that were accepted and have not ended, by id
-        self.ranges = WatchedRanges(self._specs)
+        self.ranges = StreamPermissions(self._specs)
         self._running: dict[int, Watch] = {}  # all of those while RESPONDING, and otherwise none
         self._next_id = 0  # for a watch whose client does not choose one
         self._paused: dict[Watch, None] = {}  # the watches that found the queue full, in that order
@@ -178,7 +178,7 @@ class WatchStream:
         reported as created, and then as cancelled."""
         service = self._service
         try:
-            keys = self._admit(message)
+            watched = self._admit(message)
         except Superseded as error:  # cancelling the watch would be final
             self.end(error)
             return
@@ -186,10 +186,10 @@ class WatchStream:
             self.queue.add_rejected(error.bare())
             return
         service.make_history_last()
-        machine, history = service.machine, service.machine.history
+        keys, machine, history = watched.keys, service.machine, service.machine.history
         if arrived_at is None or message.start_revision or history.position_for(arrived_at, [keys]) is None:
             arrived_at = machine.revision
-        spec = _spec_of(message, message.watch_id or self._allocate_id(), keys, machine, arrived_at)
+        spec = _spec_of(message, message.watch_id or self._allocate_id(), watched, machine, arrived_at)
         if history.position_for(spec.first_position, [keys]) is None:
             self.queue.add_created(spec.id, arrived_at)
             self.queue.add_compacted(spec.id, spec.first_position)
@@ -206,18 +206,18 @@ class WatchStream:
     def _start(self, spec: WatchSpec) -> None:
         self._running[spec.id] = Watch(self, spec, self._service.watches)
 
-    def _admit(self, message: WatchCreateRequest) -> Range:
+    def _admit(self, message: WatchCreateRequest) -> WatchedRange:
         """Returns the range to watch, or raises the reason for rejecting the watch."""
         if message.start_revision < 0:
             raise EtcdError(COMPACTED)
         start, end = _watched_range(message)
         if message.watch_id and message.watch_id in self._specs:
             raise EtcdError(DUPLICATE_WATCH)
-        self._permit(GetRange(start, end, limit=1, bytes_max=1))
+        watched = self._open_range(start, end)
         check_kept(self._service.machine)
         if self._state is _State.RESPONDING:
             self._charge.add([(start, end)])
-        return start, end
+        return watched
 
     def _allocate_id(self) -> int:
         """Never reuses an id, because responses for a cancelled watch may still be in flight."""
@@ -240,7 +240,7 @@ class WatchStream:
         del self._specs[watch_id]
         watch = self._running.pop(watch_id, None)
         if watch is not None:
-            self._charge.remove([watch.spec.keys])
+            self._charge.remove([watch.spec.watched.keys])
             self._paused.pop(watch, None)
             self._service.watches.leave(watch.feed, watch)
 
@@ -268,7 +268,7 @@ class WatchStream:
         ticker = _Ticker(self._woken)
         try:
             for spec in self._specs.values():
-                self._charge.add([spec.keys])
+                self._charge.add([spec.watched.keys])
                 self._start(spec)
             while True:
                 self._woken.clear()
@@ -311,18 +311,18 @@ class WatchStream:
     def _report_progress(self) -> None:
         """Responds to a progress request once every watch has caught up. As in etcd, the request is dropped
         if a watch starts in the future."""
-        watches, revision = self._running.values(), self._service.machine.revision
+        running, revision = self._running.values(), self._service.machine.revision
         reached = self._service.watches.reached
-        if all(reached(each.feed, each) is not None for each in watches):
+        if all(reached(each.feed, each) is not None for each in running):
             self._progress_requested = False
-            if all(revision >= each.spec.start_revision for each in watches):
+            if all(revision >= each.spec.start_revision for each in running):
                 self.send_progress(ALL_WATCHES, revision)
 
     def _has_caught_up(self) -> bool:
         return all(watch in watch.feed.watchers.waiting for watch in self._running.values())
 
 
-class WatchedRanges:
+class StreamPermissions:
     """The rights that the watches of a stream need. It is a `Permitted` for the stream's request."""
 
     def __init__(self, specs: Mapping[int, WatchSpec]) -> None:
@@ -331,7 +331,7 @@ class WatchedRanges:
     def permit(self, caller: Caller) -> None:
         """Raises Superseded unless every watch may go on with these new rights. The whole stream has to end,
         because its queue may hold events that the client must no longer see."""
-        if not all(caller.may_between("read", *spec.keys) for spec in self._specs.values()):
+        if not all(caller.may_between("read", *spec.watched.keys) for spec in self._specs.values()):
             raise Superseded(caller)
 
 
@@ -340,12 +340,12 @@ class Watch:
 
     __slots__ = ("_id_field", "_stream", "feed", "position", "spec")
 
-    def __init__(self, stream: WatchStream, spec: WatchSpec, scheduler: Watches) -> None:
+    def __init__(self, stream: WatchStream, spec: WatchSpec, watches: Watches) -> None:
         self.spec = spec
         self.position = spec.first_position
         self._stream = stream
         self._id_field = WatchResponse(watch_id=spec.id).SerializeToString()  # the same in all responses
-        self.feed: Feed = scheduler.follow(self, (spec.keys,), spec.form)
+        self.feed: Feed = spec.watched.follow(watches, self, spec.form)
 
     def take(self, *, last: bool) -> Taken:
         """Queues the next batch of events. `last` only reports progress, since the stream ends all watches
@@ -435,7 +435,7 @@ class WatchSpec(NamedTuple):
     """What an accepted watch asks for: which keys, from which revision on, and in which form."""
 
     id: int
-    keys: Range
+    watched: WatchedRange
     form: Form
     first_position: int  # Its events begin after this revision.
     start_revision: int  # as requested; 0 means from now on
@@ -444,11 +444,11 @@ class WatchSpec(NamedTuple):
 
 
 def _spec_of(
-    message: WatchCreateRequest, watch_id: int, keys: Range, machine: Machine, now: int
+    message: WatchCreateRequest, watch_id: int, watched: WatchedRange, machine: Machine, now: int
 ) -> WatchSpec:
     return WatchSpec(
         watch_id,
-        keys,
+        watched,
         _form_of(message, machine),
         _first_position(message, machine, now),
         message.start_revision,

@@ -16,8 +16,8 @@ from typing import Any, Final, cast
 from google.protobuf.message import Message
 
 from raftkv.api import turns
-from raftkv.api.authorization import permit_another
 from raftkv.api.parameters import TIMEOUT
+from raftkv.api.reader import Reader
 from raftkv.api.request import Handler, Planned, Request, Streamed
 from raftkv.api.routes import Route
 from raftkv.errors import BadRequest, NoLeader, RaftkvError
@@ -179,7 +179,7 @@ async def watch(request: Request) -> Streamed:
     await wait_until_current(request.service, wants_leader=needs_leader, owner=request.caller.id)
     watching = WatchStream(
         request.service,
-        partial(permit_another, request),
+        Reader(request).watch,
         partial(_check_client, request),
         charge=request.watch_charge(request.connection),
         wants_leader=needs_leader,

@@ -15,8 +15,9 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from raftkv.api.authorization import audit_keys, permit_another
+from raftkv.api.authorization import audit_keys
 from raftkv.api.pipeline import Pipeline
+from raftkv.api.reader import Reader, WatchedRange
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotLeader, RaftkvError
 from raftkv.etcd.errors import Code, Status, grpc_status, response_status
@@ -33,7 +34,6 @@ from raftkv.etcd.transport.grpc import (
     encoding_of,
     send_status,
 )
-from raftkv.kv.operations import GetRange
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
 from raftkv.wire.http2.frames import PAYLOAD_BYTES_MAX
@@ -132,15 +132,16 @@ class StreamingCalls:
         needs_leader = wants_leader(stream.headers.get("hasleader"))
         await wait_until_current(request.service, wants_leader=needs_leader, owner=request.caller.id)
 
-        def permit_and_audit(operation: GetRange) -> None:
+        def open_range(start: bytes, end: bytes | None) -> WatchedRange:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
             request.touched = request.admission.begin_audit(request.route, None, {})
-            permit_another(request, operation)
+            watched = Reader(request).watch(start, end)
             audit_keys(request, 200)
+            return watched
 
         watching = WatchStream(
             request.service,
-            permit_and_audit,
+            open_range,
             request.recheck_rights,
             charge=request.watch_charge(stream),
             wants_leader=needs_leader,

@@ -13,6 +13,7 @@ import msgspec
 
 from raftkv.access.caller import Caller
 from raftkv.api import turns
+from raftkv.api.reader import Reader
 from raftkv.api.reads import leader_read, linearizable_read, read_barrier
 from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.routes.quotas import BY, DEPTH, FOLDERS, LEASED, ROOM
@@ -21,7 +22,6 @@ from raftkv.api.writes import write
 from raftkv.errors import BadRequest, DiskSpaceLow
 from raftkv.kv.operations import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.quotas import QuotaChanged
-from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Token
 from raftkv.kv.usage import Breakdown, Usage, leased_in
@@ -51,13 +51,13 @@ class TokenQuotaBody(msgspec.Struct, forbid_unknown_fields=True):
 async def get_usage(request: Request) -> Response:
     """Counts a copy of the keys, block by block, so that writes and other reads go on meanwhile."""
     prefix = request.query.get("prefix", b"")
+    keys = Reader(request).prefix(prefix)
     depth, limit, by = (request.query.get(each.name, each.missing) for each in (DEPTH, FOLDERS, BY))
     await no_body(request)
     await read_barrier(request)
-    machine = request.service.machine
-    revision, items = machine.revision, machine.items.excerpt(prefix, prefix_end(prefix))
+    revision = request.service.machine.revision
     breakdown = Breakdown(prefix, depth=depth, limit=limit, by=by)
-    for block in items.blocks(prefix, prefix_end(prefix)):
+    for block in keys.blocks():
         await turns.take_for_scan(request)
         if counted := leased_in(block) if request.query.get(LEASED.name) else block:
             breakdown.add(counted)
@@ -125,13 +125,13 @@ async def list_quotas(request: Request) -> Response:
     return json_response(200, body)
 
 
-def _room_of(leader: KVService) -> schemas.Headroom | None:
+def _room_of(service: KVService) -> schemas.Headroom | None:
     """Reports only what is certain, because clients refuse their own work by it. How much a disk takes before
     it is low is not certain, and neither is the room in memory while values can move to the store."""
-    capacity, used_bytes = leader.capacity, leader.machine.bytes
+    capacity, used_bytes = service.capacity, service.machine.bytes
     if (reason := capacity.refusing(used_bytes).get("disk")) is not None:
         return schemas.Headroom(bytes=0, code=DiskSpaceLow.code, detail=reason)
-    if leader.machine.objects.mode == "on" or not capacity.quota.limit_bytes:
+    if service.machine.objects.mode == "on" or not capacity.quota.limit_bytes:
         return None
     error = capacity.quota.error(used_bytes)
     return schemas.Headroom(bytes=capacity.quota.limit_bytes - used_bytes, code=error.code, detail=str(error))

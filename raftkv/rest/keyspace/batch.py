@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from raftkv.api import turns
 from raftkv.api.authorization import audit_operation, check_auditable, permit
+from raftkv.api.reader import Reader
 from raftkv.api.request import Request, Streamed, refuse_media_type
 from raftkv.api.writes import check_level, fence_of, prepare
 from raftkv.config.limits import Limits
@@ -231,8 +232,7 @@ class BatchRunner:
             await service.read_barrier(
                 LINEARIZABLE, deadline=self._check_deadline(), owner=self._request.caller.id
             )
-            self._request.recheck_rights()
-            stored = await service.queries.lookup(key, self._request.deadline)
+            stored = await Reader(self._request).key(key).fetch(key)
             audit_operation(self._request, Get(key), 404 if stored is None else 200)
             if stored is None:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")

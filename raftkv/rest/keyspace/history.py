@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftkv.api.reader import RangeView, Reader
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, bounded, no_body
 from raftkv.api.writes import write
@@ -14,16 +15,15 @@ from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import EXPIRED, Change
 from raftkv.kv.operations import Compact
 from raftkv.kv.operations.history import HistoryKept
-from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
-from raftkv.service.reads.past import check_after, check_kept, latest_changes, size_of
+from raftkv.service.reads.past import check_after, check_kept, size_of
 from raftkv.wire.responses import Response, envelope, json_response
 
 
-def range_of(request: Request) -> tuple[bytes, bytes | None]:
-    """Returns the request's key, prefix or range as `start <= key < end`. An `end` of None is unbounded. The
-    default is all keys. For a glob, it is the range that has all matches."""
+def open_range(request: Request) -> RangeView:
+    """Opens the request's key, prefix or range. The default is all keys. For a glob, it is the prefix that
+    all matches have."""
     query = request.query
     present = [name for name in ("key", "prefix", "start") if name in query]
     if len(present) > 1 or ("end" in query and "start" not in query):
@@ -32,12 +32,12 @@ def range_of(request: Request) -> tuple[bytes, bytes | None]:
         )
     if "glob" in query and present:
         raise BadRequest(f"query parameter glob: cannot be combined with {present[0]}")
+    reader = Reader(request)
     if "key" in query:
-        return query["key"], query["key"] + b"\0"
+        return reader.key(query["key"])
     if "start" in query:
-        return query["start"], query.get("end") or None
-    prefix: bytes = query["glob"].prefix if "glob" in query else query.get("prefix", b"")
-    return prefix, prefix_end(prefix)
+        return reader.between(query["start"], query.get("end") or None)
+    return reader.prefix(query["glob"].prefix if "glob" in query else query.get("prefix", b""))
 
 
 def change_body(change: Change, *, previous: bool = False) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def change_body(change: Change, *, previous: bool = False) -> dict[str, Any]:
 
 
 async def get_history(request: Request) -> Response:
-    start, end = range_of(request)
+    keys = open_range(request)
     limit = bounded(request, "limit", "list_items_max")
     previous = request.query.get("previous", False)
     await no_body(request)
@@ -64,12 +64,12 @@ async def get_history(request: Request) -> Response:
     revision, oldest = machine.revision, machine.history.floor
     after, bytes_max = request.query.get("after"), request.service.list_bytes_max
     if after is not None:
-        after = check_after(
-            machine, after, start, end, linearizable=request.parsed.freshness.consistency != "stale"
-        )
-    latest = await latest_changes(machine, start, end, limit, bytes_max, request.query.get("before"), after)
+        linearizable = request.parsed.freshness.consistency != "stale"
+        after = check_after(machine, after, keys.start, keys.end, linearizable=linearizable)
+    latest = await keys.latest_changes(limit, request.query.get("before"), after)
     resolve = request.service.resolver.changes
     resolved = await resolve([change for _, change in latest], request.deadline, previous=previous)
+    keys.recheck()
     changes = [
         {"revision": change.revision, "time": text_of(unix_ms), **change_body(change, previous=previous)}
         for (unix_ms, _), change in zip(latest, resolved, strict=True)

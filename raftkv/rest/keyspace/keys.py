@@ -20,6 +20,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from raftkv.api import turns
+from raftkv.api.reader import Reader
 from raftkv.api.reads import has_changed, not_changed, read_barrier
 from raftkv.api.request import (
     Lookup,
@@ -45,7 +46,6 @@ from raftkv.kv.operations.put import Written
 from raftkv.model import Item, Result
 from raftkv.rest.keyspace import large_values
 from raftkv.service.kv_service import LONG_BYTES
-from raftkv.service.reads.past import record_at
 from raftkv.values.resolver import blank
 from raftkv.wire.conditions import (
     NO_READ_CONDITIONS,
@@ -89,7 +89,7 @@ def _decode_read(request: Request) -> RequestPlan:
             return partial(_read_in_steps, request, key)
     # HEAD has no body and a 304 neither, so a cold value is fetched only once it turns out to be needed.
     needs_value = request.endpoint.method != "HEAD" and "If-None-Match" not in request.head.headers
-    return Lookup(key, _encode_lookup, freshness, None, needs_value)
+    return Lookup(key, _encode_lookup, freshness, needs_value)
 
 
 def _encode_lookup(request: Request, key: bytes, stored: record.Record | None) -> Response | Steps:
@@ -104,14 +104,15 @@ def _encode_lookup(request: Request, key: bytes, stored: record.Record | None) -
 
 async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
     """Serves a long poll, or a read of an earlier revision."""
-    await read_barrier(request, is_long=request.service.has_long_value(key))
-    changed = await has_changed(request, key, key + b"\0")
+    reader = Reader(request)
+    view = reader.key(key)
+    await read_barrier(request, is_long=reader.value_bytes(key) > LONG_BYTES)
+    changed = await has_changed(request, view, (view.start, view.end))
     revision = request.query.get("revision")
     if changed and revision is not None:
-        stored = await record_at(lambda: request.service.machine, revision, key)
-        request.recheck_rights()
+        stored = await view.lookup_at(key, revision)
     else:
-        stored, request.revision = request.service.machine.lookup(key), request.service.machine.revision
+        stored, request.revision = view.lookup(key), request.service.machine.revision
     if not changed:
         return not_changed(0 if stored is None else record.mod_revision(stored))
     response = _answer_read(request, key, stored, revision)

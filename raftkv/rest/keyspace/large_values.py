@@ -24,12 +24,13 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 from raftkv.api import writes
+from raftkv.api.reader import Reader
 from raftkv.api.request import Request, RequestConnection, Streamed
 from raftkv.budget import Budget, Part
 from raftkv.errors import NoLeader, NotLeader, NotReady, Overloaded, ValueTooLarge
 from raftkv.kv import record
 from raftkv.kv.idempotency import digest_of
-from raftkv.kv.operations import Idempotency, Put
+from raftkv.kv.operations import Put
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.values import PutReference
@@ -106,13 +107,6 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> Up
         return await attempt.run()
 
 
-class _Earlier(NamedTuple):
-    """What the state machine has stored for an earlier request with the same idempotency key."""
-
-    idempotency: Idempotency
-    outcome: Applied
-
-
 class _Attempt:
     """One attempt at an upload, which may be the retry of an earlier one.
 
@@ -128,7 +122,7 @@ class _Attempt:
         # None without an idempotency key. Its fingerprint is not used, since the real one depends on the
         # body's digest.
         self._idempotency = writes.prepare(request, put, self._client_key).idempotency
-        self._earlier: _Earlier | None = None
+        self._earlier: writes.StoredOutcome | None = None
 
     async def run(self) -> Uploaded:
         earlier = self._look_for_earlier()
@@ -184,18 +178,13 @@ class _Attempt:
         write = partial(writes.write, self._request, command, self._conditions, size_bytes=command.size_bytes)
         return await across_elections(write, self._request.deadline)
 
-    def _look_for_earlier(self) -> _Earlier | None:
+    def _look_for_earlier(self) -> writes.StoredOutcome | None:
         """Returns the outcome of an earlier attempt, if this call or a previous one has found it."""
         if self._earlier is None and self._idempotency is not None:
-            machine, key = self._request.service.machine, self._idempotency.key
-            fingerprint = machine.idempotency.fingerprint(key)
-            if fingerprint is not None:
-                stored = Idempotency(key, fingerprint)
-                outcome = machine.outcome(stored)
-                self._earlier = None if outcome is None else _Earlier(stored, outcome)
+            self._earlier = writes.stored_outcome(self._request, self._idempotency)
         return self._earlier
 
-    def _replay(self, earlier: _Earlier, command: PutReference) -> Result:
+    def _replay(self, earlier: writes.StoredOutcome, command: PutReference) -> Result:
         """Returns the earlier result. Raises its error, or a mismatch if that was another request."""
         request = self._request
         prepared = writes.prepare(request, command, self._client_key, extra=self._conditions.fingerprint)
@@ -222,18 +211,18 @@ def _store(request: Request) -> ValueStore:
 
 def _check_preconditions(request: Request, put: Put) -> None:
     """Saves the client an upload that is bound to fail. The commit checks again."""
-    machine = request.service.machine
-    current = machine.lookup(put.key)
+    reader = Reader(request)
+    current = reader.before_write(put.key)
     if put.condition is not None and not put.condition.holds(current):
         raise _early_refusal(PreconditionFailed(0 if current is None else record.mod_revision(current)))
-    if any(machine.leases.get(lease) is None for lease in put.leases()):
+    if any(reader.lease_ttl_ms(lease) is None for lease in put.leases()):
         raise _early_refusal(LeaseRefused("missing"))
     _check_quota(request, put.key, request.body.length or 0)
 
 
 def _check_quota(request: Request, key: bytes, value_bytes: int) -> None:
-    machine = request.service.machine
-    if beyond := machine.quotas.refusal(key, machine.lookup(key), value_bytes):
+    current = Reader(request).before_write(key)
+    if beyond := request.service.machine.quotas.refusal(key, current, value_bytes):
         raise _early_refusal(beyond)
 
 

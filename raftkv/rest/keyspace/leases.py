@@ -9,7 +9,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.authorization import permit, permit_renewal
-from raftkv.api.leases import grant, revoke, visible_keys, visible_leases
+from raftkv.api.leases import grant, revoke
+from raftkv.api.reader import Reader
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, bounded, no_body, read_body
 from raftkv.errors import NoSuchLease
@@ -54,11 +55,12 @@ async def get_lease(request: Request) -> Response:
     lease = _lease_id(request)
     request.service.check_leads()
     await read_barrier(request)
-    entry = request.service.machine.leases.get(lease)
+    reader = Reader(request)
+    entry = reader.lease(lease)
     if entry is None:
         raise NoSuchLease(f"there is no lease {lease:x}; it may have expired or been revoked")
     described = _described(request, entry)
-    return json_response(200, {**described, **key_lists(await visible_keys(request, lease), "keys")})
+    return json_response(200, {**described, **key_lists(await reader.lease_keys(lease), "keys")})
 
 
 async def list_leases(request: Request) -> Response:
@@ -67,7 +69,7 @@ async def list_leases(request: Request) -> Response:
     await no_body(request)
     request.service.check_leads()
     await read_barrier(request)
-    leases = await visible_leases(request, request.query.get("cursor", 0), limit)
+    leases = await Reader(request).leases(request.query.get("cursor", 0), limit)
     cursor = f"{leases[-1].id:x}" if len(leases) == limit else None
     described = [_described(request, lease) for lease in leases]
     return json_response(200, schemas.LeasePage(leases=described, next_cursor=cursor))

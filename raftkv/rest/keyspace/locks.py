@@ -12,31 +12,28 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from functools import partial
 from typing import Final, cast
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from raftkv.api import turns
-from raftkv.api.authorization import permit, permit_renewal
+from raftkv.api.authorization import permit
 from raftkv.api.leases import acquire_lock, lock_turn
 from raftkv.api.parameters import LIMIT
+from raftkv.api.reader import LockView, Reader
 from raftkv.api.reads import linearizable_read, read_barrier
 from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
-from raftkv.errors import BadRequest, LockHeld, ValueNotInline
+from raftkv.errors import BadRequest, ValueNotInline
 from raftkv.kv import record
-from raftkv.kv.operations import Command, Condition, Delete, EndLease, Fenced, Put, ReleaseLock
+from raftkv.kv.operations import Command, Condition, Delete, EndLease, Put, ReleaseLock
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded
-from raftkv.kv.operations.locks import has_own_lease
 from raftkv.model import Item, key_fields
 from raftkv.rest.keyspace.ranges import ListedRange
 from raftkv.rest.schemas import leases as schemas
 from raftkv.service.kv_service import KVService
-from raftkv.service.lock_list import LockSearch
-from raftkv.service.lock_queue import claims, lock_prefix, was_released
+from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.locks import Comeback, LockRequest
 from raftkv.service.reads.past import check_kept
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
@@ -63,20 +60,19 @@ class LockBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def take_lock(request: Request) -> Response:
     prefix = _lock_prefix(request)
-    _check_contender(request, prefix)
+    lock = _open_as_contender(request, prefix)
     body = await read_body(request, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
     lease, comeback = _assign_lease(request, body, prefix)
     key = prefix + b"%x" % lease
-    permit(request, Fenced(prefix, 0, Put(key, value)))
     await _check_connected(request)
     deadline = request.deadline  # without the wait, which `LockRequest` takes separately
     request.extend_deadline(wait_s)  # The client has asked to wait that long, beyond its timeout.
-    permit_renewal(request, (lease,))
+    if not request.may_forward:
+        request.service.check_leads()
     check_kept(request.service.machine)
-    await lock_turn(request, prefix)
     if body.lease is UNSET:
         _recognize_replay(request, key, value)
     lock_request = LockRequest(
@@ -92,31 +88,21 @@ async def take_lock(request: Request) -> Response:
         owner=request.caller.id,
         forwards=request.may_forward,
     )
-    return await _acquire(request, lock_request)
-
-
-def _check_contender(request: Request, prefix: bytes) -> None:
-    """The response depends on all claims of the lock, as that to a fenced write does."""
-    Fenced(prefix, 0, Put(prefix, b"")).permit(request.caller)
-
-
-async def _acquire(request: Request, wanted: LockRequest) -> Response:
-    try:
-        acquired = await acquire_lock(request, wanted)
-    except LockHeld as error:
-        if not request.caller.may_all("read", wanted.prefix):
-            error.holder = ""  # It is the value of a key that the caller may not read.
-        raise
+    acquired = await acquire_lock(request, lock, lock_request)
     token = acquired.item.create_revision
-    return json_response(
-        200, schemas.LockAcquired(token=token, lease=f"{wanted.lease:x}", ttl_ms=acquired.ttl_ms)
-    )
+    return json_response(200, schemas.LockAcquired(token=token, lease=f"{lease:x}", ttl_ms=acquired.ttl_ms))
+
+
+def _open_as_contender(request: Request, prefix: bytes) -> LockView:
+    """Rejects a read-only caller early. The claim's own key is authorized once it is known."""
+    request.caller.check_key("write", prefix)
+    return Reader(request).lock(prefix)
 
 
 def _recognize_replay(request: Request, key: bytes, value: bytes) -> None:
     """Marks the response as replayed if an earlier request under the same idempotency key made the claim.
     Raises if that request had another value."""
-    earlier = request.service.machine.lookup(key)
+    earlier = Reader(request).before_write(key)
     if earlier is None:
         return
     if not record.has_value(earlier, value):
@@ -161,13 +147,14 @@ def _implicit_lease(request: Request, prefix: bytes) -> int:
 
 
 async def get_lock(request: Request) -> Response:
-    prefix = _lock_prefix(request)
+    lock = Reader(request).prefix(_lock_prefix(request))
     await no_body(request)
     await read_barrier(request)
-    queue = [claim.item for claim in claims(request.service.machine, prefix)]
+    queue = [claim.item for claim in lock.claims()]
     if sum(entry.size for entry in queue if entry.reference is not None) > request.service.list_bytes_max:
         raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
     resolved = await request.service.resolver.items(queue, request.deadline)
+    lock.recheck()
     if not resolved:
         return json_response(200, schemas.Lock(token=None, value=None, lease=None, waiting=[]))
     holder, *waiting = map(_described, resolved)
@@ -176,12 +163,13 @@ async def get_lock(request: Request) -> Response:
 
 async def list_locks(request: Request) -> Response:
     listed = ListedRange(request.query.get("prefix", b""))
+    keys = Reader(request).prefix(listed.prefix)
     start, _ = listed.bounds(request.query.get("cursor"))
     limit = request.query.get("limit", min(LIMIT.missing, request.limits.list_items_max))
     await no_body(request)
     await read_barrier(request)
     revision = request.revision = request.service.machine.revision
-    search = LockSearch(request.service.machine.items, listed.prefix, partial(turns.take_for_scan, request))
+    search = keys.locks()
     page = schemas.LockPage(revision=revision, locks=[], next_cursor=None)
     size = 0
     for prefix in await search.prefixes(start, limit + 1):
@@ -217,29 +205,28 @@ async def release_lock(request: Request) -> Response:
     token = request.query.get("token")
     if token is None:
         raise BadRequest("query parameter token: missing; expected the token that was returned with the lock")
-    # Authorize first, since the response reveals whether the claim exists, and its lease.
-    _check_contender(request, prefix)
+    lock = _open_as_contender(request, prefix)
     await no_body(request)
     request.check_writable()
     await linearizable_read(request)
     await lock_turn(request, prefix)
-    claim = request.service.lock_queues.claim(prefix, token)
+    claim = lock.claim(token)
     if claim is not None:
-        permit(request, Put(claim.item.key, b""))
-        result = await write(request, _release_command(request.service, claim.item))
+        permit(request, Put(claim.key, b""))
+        result = await write(request, _release_command(request.service, lock, claim))
         assert isinstance(result, LeaseEnded | Deleted)
         if result.deleted:
             return json_response(200, schemas.LockReleased(revision=result.revision, released=True))
-    machine = request.service.machine  # This may be a retry after a lost response.
-    released = await was_released(machine, prefix, token)
-    return json_response(200, schemas.LockReleased(revision=machine.revision, released=released))
+    released = await lock.was_released(token)  # This may be a retry after a lost response.
+    revision = request.service.machine.revision
+    return json_response(200, schemas.LockReleased(revision=revision, released=released))
 
 
-def _release_command(service: KVService, claim: Item) -> Command:
+def _release_command(service: KVService, lock: LockView, claim: Item) -> Command:
     """Returns a command that removes the claim, and that every member understands."""
     if service.leadership.level >= ReleaseLock.since:
         return ReleaseLock(claim.key, claim.create_revision)
-    if has_own_lease(service.machine, claim.key, claim.lease):
+    if lock.has_own_lease(claim):
         return EndLease(claim.lease)
     return Delete(claim.key, Condition(revision=claim.mod_revision))
 

@@ -19,9 +19,9 @@ from typing import Annotated, Final, Literal, Protocol, get_args
 import msgspec
 
 from raftkv.api.pipeline import Pipeline
+from raftkv.api.reader import Reader
 from raftkv.api.request import Endpoint, Request, Streamed, key_of, refuse_media_type
 from raftkv.errors import BadRequest, Overloaded, RaftkvError, RateLimited
-from raftkv.kv import record
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.content import CLAIMS
 from raftkv.wire.request_head import PERSISTENT, REQUEST_LINE, Head
@@ -94,6 +94,7 @@ class _InnerConnection:
     def __init__(self, server: Server, outer: Request) -> None:
         self._api = server
         self._outer = outer
+        self._reader = Reader(outer)
         self._body = outer.body
         self._connection = connection = outer.connection
         self.server = connection.server
@@ -172,10 +173,8 @@ class _InnerConnection:
             pipeline, self, endpoint, head, target, parsed, request_id, now, timeout_s, now + timeout_s,
             inner.body, key,
         )  # fmt: skip
-        outer.recheck_rights()
-        if (method == b"GET" or parsed.values.get("prev")) and outer.caller.may("read", key_of(request)):
-            stored = pipeline.service.machine.lookup(key_of(request))
-            size = 0 if stored is None else record.value_length(stored)
+        if method == b"GET" or parsed.values.get("prev"):
+            size = self._reader.value_bytes(key_of(request))
             if size > LONG_BYTES or self._value_bytes + size > BYTES_MAX:
                 return None
             self._value_bytes += size

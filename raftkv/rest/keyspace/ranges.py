@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from raftkv.api import turns
+from raftkv.api.reader import PrefixView, RangeView, Reader
 from raftkv.api.reads import has_changed, not_changed, read_barrier
 from raftkv.api.request import Request, Streamed, bounded, no_body
 from raftkv.api.writes import write
@@ -29,7 +30,7 @@ from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
-from raftkv.service.reads.scans import EXAMINED_KEYS_MAX, FOLDED, Selection, scan, select_matches
+from raftkv.service.reads.scans import EXAMINED_KEYS_MAX, FOLDED, Selection, select_matches
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.responses import (
@@ -62,28 +63,38 @@ async def list_keys(request: Request) -> Response | Streamed:
         glob=query.get("glob"),
         descending=query.get("descending", False),
     )
+    keys = _open_listed(request, key_range)
     await no_body(request)
     await read_barrier(request)
-    if not await has_changed(request, *key_range.bounds()):
+    if not await has_changed(request, keys, key_range.bounds()):
         return not_changed(query["after"])
-    page = await _read_page(request, key_range, limit)
+    page = await _read_page(request, keys, key_range, limit)
     request.revision = page.revision  # clients start watching from this revision
     cursor = None if page.following is None else key_range.cursor(page.following)
     keys_only = query.get("keys_only", False)
     if not keys_only:  # before the status is sent, so that a store that is down gives 503
         page = await page.resolved(request.service.resolver, request.deadline)
+    keys.recheck()
     return _page_response(request, page, cursor, keys_only=keys_only, folds=bool(key_range.delimiter))
 
 
-async def _read_page(request: Request, key_range: ListedRange, limit: int) -> Selection:
+def _open_listed(request: Request, listed: ListedRange) -> RangeView:
+    """If a list has a prefix, each of its pages is authorized and audited as that whole prefix."""
+    reader = Reader(request)
+    if listed.glob is not None:  # Every match has both prefixes, so the longer one is enough.
+        return reader.prefix(max(listed.glob.prefix, listed.prefix, key=len))
+    if "prefix" in request.query:
+        return reader.prefix(listed.prefix)
+    return reader.between(listed.start, listed.end)
+
+
+async def _read_page(request: Request, keys: RangeView, key_range: ListedRange, limit: int) -> Selection:
     service, glob, descending = request.service, key_range.glob, key_range.descending
     pause, bytes_max = partial(turns.take_next, request), service.list_bytes_max
     fold = key_range.fold if key_range.delimiter else None
     read = partial(
-        scan,
-        lambda: service.machine,
+        keys.scan,
         *key_range.bounds(request.query.get("cursor")),
-        pause=pause,
         revision=request.query.get("revision"),
         descending=descending,
     )
@@ -254,19 +265,18 @@ async def _delete_range(request: Request) -> RangeDeleted:
 
 
 async def export(request: Request) -> Streamed:
+    keys = Reader(request).prefix(request.query.get("prefix", b""))
     await no_body(request)
     await read_barrier(request)
     request.service.exports.check_count(request.client, request.connection)
-    return Streamed(
-        Response(200, content_type=NDJSON), export_lines(request, request.query.get("prefix", b""))
-    )
+    return Streamed(Response(200, content_type=NDJSON), export_lines(request, keys))
 
 
-async def export_lines(request: Request, prefix: bytes) -> AsyncIterator[bytes]:
+async def export_lines(request: Request, keys: PrefixView) -> AsyncIterator[bytes]:
     """Yields all items, page by page, as they were when the first line was requested."""
     digest = hashlib.sha256()
     count = 0
-    with request.service.exports.image(prefix, request.client, request.connection) as image:
+    with keys.export() as image:
         while page := image.next_page(EXPORT_ITEMS):
             records = await request.service.resolver.records(
                 list(page.records), stream_deadline(), keep=False

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, Final, Literal, Protocol, cast
@@ -26,7 +26,7 @@ from typing import Any, Final, Literal, Protocol, cast
 from msgspec import Raw
 
 from raftkv.api import turns
-from raftkv.api.authorization import RouteRights
+from raftkv.api.reader import RangeView, WatchedRange
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, Streamed, no_body
 from raftkv.budget import Budget, Part
@@ -36,11 +36,10 @@ from raftkv.kv import record
 from raftkv.kv.glob import Glob
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import Change
-from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
 from raftkv.kv.table import TableView
 from raftkv.net.tls.transports import secured
-from raftkv.rest.keyspace.history import change_body, range_of
+from raftkv.rest.keyspace.history import change_body, open_range
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.past import check_after, check_kept
 from raftkv.service.reads.watch_start import WatchStart
@@ -76,7 +75,8 @@ class Server(Protocol):
 
 async def watch(server: Server, request: Request) -> Streamed:
     """Sends the changes from now on, those after a revision, or first the current items."""
-    start, end = range_of(request)
+    keys = open_range(request)
+    start, end = keys.start, keys.end
     after = _requested_position(request)
     from_now = WatchStart(request.service)
     await no_body(request)
@@ -85,7 +85,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     check_kept(machine)
     _check_room(request, ((start, end),))
     request.revision = machine.revision
-    opening = _Opening(server, request, start, end)
+    opening = _Opening(server, request, keys)
     position = None if after is None else machine.history.position_for(after, [(start, end)])
     can_resume = position is not None and position <= machine.revision
     if request.query.get("initial", False) and not can_resume:
@@ -120,13 +120,12 @@ def _requested_position(request: Request) -> int | None:
 
 
 class _Opening:
-    """The part of a watch on `start <= key < end` that precedes its changes."""
+    """The part of a watch that precedes its changes."""
 
-    def __init__(self, server: Server, request: Request, start: bytes, end: bytes | None) -> None:
+    def __init__(self, server: Server, request: Request, keys: RangeView) -> None:
         self._server = server
         self._request = request
-        self._start = start
-        self._end = end
+        self._keys = keys
         self._form = Form(
             events=not wants_ndjson(request.headers),
             chunked=False,  # Until the handover, the connection frames the chunks itself.
@@ -146,7 +145,7 @@ class _Opening:
 
         More than a page of items counts as an export. Raises Overloaded if there are too many of those."""
         service, connection = self._request.service, self._request.connection
-        is_long = _exceeds_page(service.machine, self._start, self._end)
+        is_long = self._keys.exceeds_page(PAGE_ITEMS, PAGE_BYTES)
         if is_long:
             service.exports.check_count(self._request.client, connection)
         return self._response(self._list_items(is_long=is_long))
@@ -164,11 +163,8 @@ class _Opening:
         while the response's head was being sent."""
         if self._form.events:
             yield b": changes follow\n\n"
-        service, connection = self._request.service, self._request.connection
-        with service.exports.view(
-            self._start, self._end, self._request.client, connection, is_long=is_long
-        ) as view:
-            self._position = service.machine.revision
+        with self._keys.snapshot(is_long=is_long) as view:
+            self._position = self._request.service.machine.revision
             keys, records = self._next_items(view)
             silent_since = now_s()
             while not view.is_over:
@@ -202,21 +198,12 @@ class _Opening:
         request = self._request
         return WatchStream(
             self._server,
-            ranges=((self._start, self._end),),
+            self._keys.watch(),
             form=replace(self._form, chunked=chunked),
             position=self._position,
             glob=self._glob,
-            check_access=RouteRights(request).recheck,
             request=request,
         )
-
-
-def _exceeds_page(machine: Machine, start: bytes, end: bytes | None) -> bool:
-    page = machine.scan_page(start, end, PAGE_ITEMS, PAGE_BYTES)
-    if not page:
-        return False
-    next_key = page.keys[-1] + b"\0"
-    return len(machine.scan_page(next_key, end, 1)) > 0
 
 
 class WatchStream(asyncio.Protocol):
@@ -226,13 +213,11 @@ class WatchStream(asyncio.Protocol):
     position in the history. `service/watches.py` calls `take` when there are changes after it. While the
     client does not read, the position stays where it is.
 
-    `check_access` raises once the caller may no longer read. The watch is charged to the client of
-    `request`, but does not keep that.
+    The watch is charged to the client of `request`, but does not keep that.
     """
 
     __slots__ = (
         "_charge",
-        "_check_access",
         "_close_timeout",
         "_ended",
         "_feed",
@@ -243,29 +228,27 @@ class WatchStream(asyncio.Protocol):
         "_share_bytes",
         "_slot",
         "_transport",
+        "_watched",
         "form",
         "is_idle",
         "position",
-        "ranges",
     )
 
     def __init__(
         self,
         server: Server,
-        ranges: tuple[Range, ...],
+        watched: WatchedRange,
         form: Form,
         *,
         position: int,
         glob: Glob | None = None,
-        check_access: Callable[[], None],
         request: Request,
     ) -> None:
         self.position = position  # Every change up to this revision has been written.
         self._server = server
-        self.ranges = ranges
+        self._watched = watched
         self.form = form
         self._glob = glob
-        self._check_access = check_access
         self._slot = Part(server.slots, request.client, self, request.connection.slot_use)
         self._memory = Part(server.memory, request.client, self)  # charged while the client is not reading
         self._charge = request.watch_charge(self)
@@ -284,9 +267,9 @@ class WatchStream(asyncio.Protocol):
         server = self._server
         self._slot.resize(1)  # takes over the request's connection slot
         server.watch_streams.add(self)
-        self._feed = server.service.watches.follow(self, self.ranges, self.form, self._glob)
+        self._feed = self._watched.follow(server.service.watches, self, self.form, self._glob)
         try:
-            self._charge.add(self.ranges)
+            self._charge.add((self._watched.keys,))
         except RaftkvError as error:  # Other watches have taken the room since the request was admitted.
             self.fail(error)
         if self.is_idle:
@@ -327,7 +310,7 @@ class WatchStream(asyncio.Protocol):
         if self._ended or self._paused:
             return Taken.NOT_READING
         try:
-            self._check_access()
+            self._watched.recheck()
             batch = self._feed.after(self.position)
         except RaftkvError as error:
             self.fail(error)
@@ -358,7 +341,7 @@ class WatchStream(asyncio.Protocol):
         if self._ended or self._paused:
             return
         try:
-            self._check_access()
+            self._watched.recheck()
         except RaftkvError as error:
             self.fail(error)
             return

@@ -71,18 +71,16 @@ def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPat
 async def test_an_export_renders_lines_in_small_batches() -> None:
     """A thousand lines blocked the loop for 2.7 ms, and a write waits for several iterations."""
     machine = filled(1_000)
-    exports = SimpleNamespace(image=lambda *_: contextlib.closing(machine.image()))
+    keys = SimpleNamespace(export=lambda: contextlib.closing(machine.image()))
 
     async def records(page, *_, **__):
         return page
 
     request = SimpleNamespace(
-        service=SimpleNamespace(exports=exports, resolver=SimpleNamespace(records=records)),
-        client="",
-        connection=None,
+        service=SimpleNamespace(resolver=SimpleNamespace(records=records)),
         recheck_rights=lambda: None,
     )
-    lines = [part.count(b"\n") async for part in export_lines(cast(Request, request), b"")]
+    lines = [part.count(b"\n") async for part in export_lines(cast(Request, request), keys)]
     assert (max(lines), sum(lines)) == (250, 1_001)
 
 

@@ -4,12 +4,15 @@
 `service` and `node` use `disk -> raft`.
 `server` may import everything. `cluster` starts processes and may import `raftkv`, never the other way. No
 two modules of `raftkv` import each other, not even for their types.
+
+Handlers read keys only through `api/reader.py`, which authorizes and audits what it reads.
 """
 
 from __future__ import annotations
 
 import ast
 import graphlib
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -317,6 +320,123 @@ def test_allowed_imports_pass(module: str, source: str) -> None:
 def test_relative_imports_of_a_package_start_at_the_package() -> None:
     assert violations("raftkv.kv", "from ..raft import core", package=True)
     assert violations("raftkv.kv", "from . import command", package=True) == []
+
+
+HANDLERS = ("raftkv.rest", "raftkv.etcd.services", "raftkv.etcd.transport", "raftkv.etcd.conversions")
+# The routes of these functions need an operator or a cluster administrator.
+ADMINISTRATIVE = {
+    "raftkv.etcd.services.maintenance": {"save_snapshot", "_hash"},
+    "raftkv.rest.admin.quotas": {"_uncharged_leases"},
+}
+# What a handler may use of each object that leads to keys. Anything new is forbidden until it is listed.
+WITHOUT_KEYS = {
+    "service": "admission capacity change_membership check_leads check_ready consensus exports has_peer_tls "
+    "holds lacks_token leadership leads leases list_bytes_max machine make_history_last name read_barrier "
+    "resolver resolving retiring stored_values transfer_leadership values watches write writes",
+    "service.exports": "check_count slot",
+    "service.watches": "closing leave reached resume",
+    "machine": "bytes history keys leases objects quotas revision rules_level tokens",
+    "machine.history": "compacted_to floor gaps is_whole isolates position_for was_rolled_back window",
+    "machine.leases": "charged noted",
+}
+# The functions outside of a handler's module to which it may pass such an object. None returns a key.
+RECEIVERS = {
+    "service": "WatchStart WatchStream alarms header header_field member_id reserve wait_until_current "
+    "accepts_uploads",
+    "service.watches": "follow",
+    "machine": "check_after check_kept check_readable compacted is_retained may_be_overtaken usage_by_client "
+    "values_status",
+}
+
+
+def guarded_object(node: ast.AST) -> str | None:
+    """Returns the row of `WITHOUT_KEYS` that an expression stands for, if any."""
+    match node:
+        case ast.Await(value=ast.Call(func=function)):
+            return "machine" if re.search(r"\b(leader|linearizable)_read\b", ast.unparse(function)) else None
+        case ast.Name(id="history"):
+            return "machine.history"
+        case ast.Name(id="watches"):
+            return "service.watches"
+        case ast.Name(id=name) | ast.Attribute(attr=name) if name.lstrip("_") in WITHOUT_KEYS:
+            return name.lstrip("_")
+        case ast.Attribute(value=owner, attr=name) if f"{guarded_object(owner)}.{name}" in WITHOUT_KEYS:
+            return f"{guarded_object(owner)}.{name}"
+    return None
+
+
+def unchecked_accesses(module: str, source: str) -> list[str]:
+    """Describes each use of the state that bypasses the reader. An object is recognized by its name, so it
+    must keep that name when it is assigned or passed on."""
+    tree = ast.parse(source)
+    tree.body = [
+        each for each in tree.body if getattr(each, "name", "") not in ADMINISTRATIVE.get(module, ())
+    ]
+    parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
+    parameters = {
+        each.name: {part.arg for part in ast.walk(each) if isinstance(part, ast.arg)}
+        for each in parents
+        if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+    }
+
+    def is_allowed(node: ast.AST, kind: str) -> bool:
+        match parent := parents[node]:
+            case ast.Attribute(attr=name):
+                return name in WITHOUT_KEYS[kind].split()
+            case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
+                keeps_name = kind.rpartition(".")[2] in parameters.get(name, ())
+                return keeps_name or name in RECEIVERS.get(kind, "").split()
+            case ast.Assign(targets=[target]):
+                return guarded_object(target) == kind
+            case ast.Tuple(elts=values) if isinstance(assignment := parents[parent], ast.Assign):
+                targets = getattr(assignment.targets[0], "elts", None)
+                return targets is not None and guarded_object(targets[values.index(node)]) == kind
+        return isinstance(parent, ast.Expr | ast.If)
+
+    return [
+        f"{module}:{node.lineno} bypasses api/reader.py: {ast.unparse(parents[node])[:80]}"
+        for node in parents
+        if not isinstance(getattr(node, "ctx", None), ast.Store)
+        and (kind := guarded_object(node))
+        and not is_allowed(node, kind)
+    ]
+
+
+def test_handlers_read_keys_only_through_the_reader() -> None:
+    problems = [
+        problem
+        for name, path in modules()
+        # The table of handlers has no code, and there `history` is a module.
+        if name.startswith(HANDLERS) and name != "raftkv.rest.table"
+        for problem in unchecked_accesses(name, path.read_text())
+    ]
+    assert not problems, "\n".join(problems)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "request.service.machine.lookup(key)",
+        "request.pipeline.service.consensus.machine.items",
+        "view.machine.get(key)",
+        "state = request.service.machine",
+        "state, caller = service.machine, request.caller",
+        "(await leader_read(request)).leases.get(lease)",
+        "claims(request.service.machine, prefix)",
+        "claims(machine=service.machine)",
+        "scan(lambda: service.machine, start, end)",
+        "def peek(state): ...\npeek(service.machine)",
+        "history = machine.history\nhistory.after(1)",
+        "self._service.queries.lookup(key, deadline)",
+        "service.lock_queues.claim(prefix)",
+        "service.watches.changed(ranges, 1)",
+        "service.exports.image(prefix)",
+        "acquire(request.service, wanted, client)",
+        "def _hash(): service.machine.items",
+    ],
+)
+def test_a_planted_access_to_keys_is_found(source: str) -> None:
+    assert unchecked_accesses("raftkv.rest.keyspace.keys", source)
 
 
 @pytest.mark.slow
