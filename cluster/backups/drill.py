@@ -37,6 +37,7 @@ from raftkv.kv.machine import Machine
 from raftkv.model import Item
 from raftkv.node.restore import Restored
 from raftkv.snapshot.store import manifest_like
+from raftkv.system.phrases import Phrase, phrase
 
 READY_SECONDS_MAX = 120.0
 CLIENT_SECONDS_MAX = 60.0
@@ -186,7 +187,8 @@ def _first_difference(machine: Machine, client: SyncClient) -> str | None:
                 return f"{'more' if expected_item is None else 'fewer'} keys"
             same_metadata = _without_value(expected_item) == _without_value(actual_item)
             if not same_metadata or not same_content(expected_item, actual_item):
-                return f"differs under {expected_item.key!r}"
+                literal = repr(expected_item.key)
+                return phrase("differs under ", Phrase(literal, literal.removeprefix("b")))
     return None
 
 

@@ -16,6 +16,7 @@ from raftkv.kv.machine import Machine
 from raftkv.model import ETCD_CLUSTER
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.system.etcd_directory import etcd_database
+from raftkv.system.phrases import counted, phrase
 from raftkv.wire.parsing import quoted
 
 
@@ -55,14 +56,15 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
         )
     machine = loaded.machine
     if machine.tokens.enabled:
-        report(f"authentication is enabled, with {len(machine.tokens.users)} users")
+        report(phrase("authentication is enabled, with ", counted(len(machine.tokens.users), "user")))
     elif loaded.had_auth:
         report(
             "WARNING: the saved cluster ran with --auth tokens. Without that flag, the new one is open to all"
         )
     _warn_of_unwritable_items(machine, report)
     keys, leases = count_survivors(machine, report)
-    report(f"etcd snapshot: revision {machine.revision}, {keys} keys, {leases} leases")
+    content = phrase(counted(keys, "key"), ", ", counted(leases, "lease"))
+    report(phrase(f"etcd snapshot: revision {machine.revision}, ", content))
     # A file that etcd wrote has no protocol level. Its data is new to raftkv, so it counts as this release's,
     # and can get short revisions (`choose_revisions`).
     level = PROTOCOL if loaded.level is None else loaded.level

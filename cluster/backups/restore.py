@@ -52,6 +52,7 @@ from raftkv.node.restore import (
 from raftkv.peers.identity import draw_id, unfinished_claimant
 from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import time_of
+from raftkv.system.phrases import counted, phrase
 
 
 def store_url(source: str) -> str:
@@ -270,8 +271,13 @@ def _read(store: BackupStore, target: Target, bar: ProgressBar, check: Check | N
     machine = recovered.machine
     if recovered.entries:
         bar.report(
-            f"log: {recovered.entries} entries of {recovered.ranges} ranges after it, the last one from "
-            f"{text_of(recovered.time_ms)}"
+            phrase(
+                "log: ",
+                counted(recovered.entries, "entry", "entries"),
+                " of ",
+                counted(recovered.ranges, "range"),
+                f" after it, the last one from {text_of(recovered.time_ms)}",
+            )
         )
     elif recovered.snapshot is not None:
         bar.report(
@@ -279,8 +285,11 @@ def _read(store: BackupStore, target: Target, bar: ProgressBar, check: Check | N
         )
     survivors = count_survivors(machine, bar.report)
     bar.report(
-        f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
-        f"revision {machine.revision}, {survivors.keys} keys, state hash "
-        f"{machine.state_hash.hex() or 'unknown'}"
+        phrase(
+            f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
+            f"revision {machine.revision}, ",
+            counted(survivors.keys, "key"),
+            f", state hash {machine.state_hash.hex() or 'unknown'}",
+        )
     )
     return recovered

@@ -25,6 +25,7 @@ from raftkv.replicas.check import Check, problem_with
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader
+from raftkv.system.phrases import byte_size, phrase
 from raftkv.values.copying import copy_values, describe_lost, live_objects, read_pieces
 from raftkv.values.objects import Objects
 
@@ -113,7 +114,9 @@ def copy_to_cluster(
         )
     started_at = time.monotonic()
     sizes = live_objects(machine)
-    bar.report(f"values: copying {sum(sizes.values())} bytes to {target.url}, for cluster {cluster}")
+    bar.report(
+        phrase("values: copying ", byte_size(sum(sizes.values())), f" to {target.url}, for cluster {cluster}")
+    )
     try:
         lost = copy_values(machine, old, new, bar.show)
         if check is not None:

@@ -14,7 +14,7 @@ from cluster.diagnosis.health import assess_health, best_informed
 from cluster.diagnosis.readings import Delta, Readings
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import Client
-from raftkv.raft.health.verdict import State
+from raftkv.raft.health.verdict import State, summary_of
 
 HISTORY_SAMPLES = 40  # the number of samples in the sparklines
 KEY_ROUTE = "/v1/kv/{key}"
@@ -121,7 +121,7 @@ def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> Cluste
     rows = tuple(node_sample(node, before.get(node.url), lags.get(node.name)) for node in nodes)
     return ClusterSample(
         state=health.state,
-        summary=health.summary,
+        summary=summary_of(health),
         problems=health.problems,
         cluster_id="" if best is None else best.status["cluster_id"],
         leader=health.leader,

@@ -16,7 +16,8 @@ from raftkv.levels import WITH_PLACEMENT
 from raftkv.model import LEADER_PRIORITY
 from raftkv.raft.core.quorum import majority
 from raftkv.raft.health.records import MemberRecord, vital_zones
-from raftkv.raft.health.verdict import mismatched_settings
+from raftkv.raft.health.verdict import mismatched_settings, summary_of
+from raftkv.system.phrases import byte_size, inflected, phrase
 
 CLOCK_S_MAX = 1.0  # between the clocks of two nodes
 ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
@@ -109,7 +110,8 @@ def link_check(node: Node) -> Check:
     if not node.serves:
         return Check("node", "fail", f"{label}: {node.why_not_ready}")
     if unreachable:
-        return Check("node", "warn", f"{label} can't reach {', '.join(unreachable)} at their raft addresses")
+        addresses = inflected(len(unreachable), "its raft address", "their raft addresses")
+        return Check("node", "warn", phrase(f"{label} can't reach {', '.join(unreachable)} at ", addresses))
     return Check("node", "ok", f"{label}: {node.status['role']}, reaches every member")
 
 
@@ -134,7 +136,7 @@ def members_check(nodes: Sequence[Node]) -> Check:
             f"{health.voters} voters tolerate no more failures than {health.voters - 1}: use an odd number"
         )
         return Check("members", "warn", detail)
-    return Check("members", "ok" if health.failures_tolerated else "warn", health.summary)
+    return Check("members", "ok" if health.failures_tolerated else "warn", summary_of(health))
 
 
 def zone_checks(nodes: Sequence[Node]) -> Iterator[Check]:
@@ -199,10 +201,14 @@ def secret_check(nodes: Sequence[Node]) -> Check:
     on_old_secret = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
     unreachable = sorted({name for node in nodes for name in unreached_by(node)})
     cut_off = [node.name for node in nodes if node.name in unreachable]  # Yet they responded to the survey.
+    detail: str
     if on_old_secret:
-        detail = (
-            f"{', '.join(on_old_secret)} still use an old secret: put the new one in the first line of their "
-            "secret file"
+        detail = phrase(
+            f"{', '.join(on_old_secret)} still ",
+            inflected(len(on_old_secret), "uses", "use"),
+            " an old secret: put the new one in the first line of ",
+            inflected(len(on_old_secret), "its", "their"),
+            " secret file",
         )
     elif rotating and unreachable:
         detail = f"{', '.join(unreachable)} can't be reached, and may need the old secret: keep it"
@@ -212,10 +218,15 @@ def secret_check(nodes: Sequence[Node]) -> Check:
             f"of {', '.join(rotating)}"
         )
     elif cut_off:
-        detail = (
-            f"{', '.join(cut_off)} respond here, but can't reach each other: a Raft port is blocked, for "
-            "example by a firewall, or the secret files differ. See `peer_unreachable` in their logs for "
-            "the cause"
+        detail = phrase(
+            f"{', '.join(cut_off)} ",
+            inflected(
+                len(cut_off),
+                "responds here, but not to every member",
+                "respond here, but can't reach each other",
+            ),
+            ": a Raft port is blocked, for example by a firewall, or the secret files differ. See "
+            "`peer_unreachable` in their logs for the cause",
         )
     else:
         return Check("secret", "ok", "each node accepts one secret")
@@ -276,8 +287,11 @@ def capacity_check(node: Node) -> Check:
     if raised:
         return Check("room", "fail" if "no_room" in raised else "warn", "; ".join(raised.values()))
     room = node.status["room"]
-    quota = f", {node.status['bytes']} of {room['quota_bytes']} bytes used" if room["quota_bytes"] else ""
-    return Check("room", "ok", f"{gib(room['disk_free_bytes'] or 0)} of disk free{quota}")
+    detail = f"{gib(room['disk_free_bytes'] or 0)} of disk free"
+    if room["quota_bytes"]:
+        used = byte_size(node.status["bytes"], unit="")
+        detail = phrase(detail, ", ", used, " of ", byte_size(room["quota_bytes"]), " used")
+    return Check("room", "ok", detail)
 
 
 class _Latency(NamedTuple):

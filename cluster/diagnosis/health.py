@@ -20,7 +20,7 @@ import msgspec
 
 from cluster.diagnosis.survey import Node, without_strangers
 from raftkv.raft.health.records import Alarm, MemberRecord, shared_settings
-from raftkv.raft.health.verdict import ClusterHealth, State, judge, serves
+from raftkv.raft.health.verdict import ClusterHealth, Problem, State, find_problems, judge, serves
 
 LAG_ENTRIES_MAX = (
     10_000  # A leader before 0.5.0 reports no lag in seconds, so this many entries are too many.
@@ -30,23 +30,28 @@ EXIT_CODES: dict[State, int] = {"healthy": 0, "degraded": 1, "down": 2}
 
 def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
     """If no node responded, the fields after `problems` keep their defaults."""
-    nodes = [node for node in nodes if not node.is_internal]  # The members' records cover those.
-    found = tuple(_survey_problems(nodes))
-    nodes = without_strangers(nodes)
+    problems = problems_of(nodes)
+    nodes = without_strangers([node for node in nodes if not node.is_internal])
     best = best_informed(nodes)
     if best is None:
-        return ClusterHealth("down", _why_nothing_is_known(nodes), found)
+        return ClusterHealth("down", _why_nothing_is_known(nodes), tuple(map(str, problems)))
     health = judge(
-        records_of(nodes),
-        leader=best.status.get("leader"),
-        term=int(best.status["term"]),
-        addresses={peer["name"]: peer.get("peer", "") for peer in best.status["peers"]},
-        known_down={node.name for node in nodes if not node.responded},
+        records_of(nodes), problems, leader=best.status.get("leader"), term=int(best.status["term"])
     )
-    health = replace(health, problems=(*found, *health.problems))
     if not any(node.serves for node in nodes):
         return replace(health, state="down", summary=best.why_not_ready, failures_tolerated=0)
-    return replace(health, state="degraded") if found and health.state == "healthy" else health
+    return health
+
+
+def problems_of(nodes: Sequence[Node]) -> list[Problem]:
+    nodes = [node for node in nodes if not node.is_internal]  # The members' records cover those.
+    problems = [Problem("other", detail) for detail in _survey_problems(nodes)]
+    nodes = without_strangers(nodes)
+    if (best := best_informed(nodes)) is not None:
+        addresses = {peer["name"]: peer.get("peer", "") for peer in best.status["peers"]}
+        known_down = {node.name for node in nodes if not node.responded}
+        problems += find_problems(records_of(nodes), addresses, known_down)
+    return problems
 
 
 def records_of(nodes: Sequence[Node]) -> list[MemberRecord]:

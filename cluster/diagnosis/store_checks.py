@@ -19,6 +19,7 @@ from cluster.diagnosis.check import Check
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import RaftkvError, StoreUnavailable
+from raftkv.system.phrases import counted, phrase
 
 PROBE_OBJECTS = 4
 PROBE_BYTES = 4 << 20  # of each
@@ -177,4 +178,6 @@ def _content(bucket: Bucket) -> Check:
     if not snapshots:
         return Check(check_name, "ok", "no snapshot yet")
     age_s = time.time() - max(snapshot.time_ms for snapshot in snapshots) / 1000
-    return Check(check_name, "ok", f"{len(snapshots)} snapshots, the newest {age_s:.0f} s old")
+    return Check(
+        check_name, "ok", phrase(counted(len(snapshots), "snapshot"), f", the newest {age_s:.0f} s old")
+    )

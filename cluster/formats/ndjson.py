@@ -19,6 +19,7 @@ import msgspec
 from cluster.formats import other_stores
 from cluster.formats.records import Damaged, FormatError, Record, Warn, decode_base64
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
+from raftkv.system.phrases import counted, phrase
 
 END_PREFIX = b'{"_end"'
 # Marks the line of a large value. It cannot occur inside a JSON string, where quotes are escaped.
@@ -100,7 +101,8 @@ class Parser:
     def finish(self) -> None:
         """Call it at the end of the file, for the warnings that concern all of it."""
         if self._keys_with_consul_flags:
-            self._warn(f"Consul's flags are not imported; {self._keys_with_consul_flags} keys have some")
+            keys = counted(self._keys_with_consul_flags, "key has", "keys have")
+            self._warn(phrase("Consul's flags are not imported; ", keys, " some"))
         if self._expects_end_line:
             self._warn(
                 "the export has no end line with a checksum: either it was made without --with-end, or it is "

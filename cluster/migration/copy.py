@@ -22,6 +22,7 @@ from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, Page, Pair
 from raftkv.client import Client, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.room import Room, Size
+from raftkv.system.phrases import counted, phrase
 
 RENEWALS_PER_TTL: Final = 4
 LEASE_POLL_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
@@ -71,7 +72,8 @@ class Copy:
         aligned = await self.align()
         if once:
             return aligned
-        self._report(f"{aligned.keys} keys are copied, as of etcd's revision {aligned.revision}")
+        keys = counted(aligned.keys, "key is", "keys are")
+        self._report(phrase(keys, f" copied, as of etcd's revision {aligned.revision}"))
         await self.follow(aligned.revision)
         return await self.align()
 

@@ -48,35 +48,27 @@ const ALARMS = {
   audit_failing: ['The audit log can’t be written', 'Check its disk and its permissions.'],
 };
 
-// The verdict's other sentences. The last row takes whatever a newer member may report.
-const OTHERS = [
-  [
-    /^\S+ does not respond/,
+// Problems without a cause, by their kind. `other` also covers whatever another release may report.
+const KINDS = {
+  unresponsive: [
     'A member is down or unreachable',
     'Start the node, or check its network. Its last log line says why it stopped.',
     'bad',
   ],
-  [/^\S+ stores no entries/, 'A disk is stalled or full', 'Check its free space and the kernel log.', 'bad'],
-  [
-    /^\S+ has been behind/,
-    'A member is lagging',
-    'Check its disk, CPU and network. If the lag is decreasing, it is catching up.',
-  ],
-  [/^\S+ can't reach/, 'A link between members is broken', CHECK_NETWORK],
-  [/^the members are split/, 'The network is partitioned', CHECK_NETWORK, 'bad'],
-  [
-    /^the members have different/,
-    'Members have different settings',
-    'Restart them with the same settings, one at a time.',
-  ],
-  [/^/, 'A member has a problem', 'Run `raftkv doctor`.'],
-];
+  stalled: ['A disk is stalled or full', 'Check its free space and the kernel log.', 'bad'],
+  lagging: ['A member is lagging', 'Check its disk, CPU and network. If the lag is decreasing, it is catching up.'],
+  broken_link: ['A link between members is broken', CHECK_NETWORK],
+  partition: ['The network is partitioned', CHECK_NETWORK, 'bad'],
+  settings: ['Members have different settings', 'Restart them with the same settings, one at a time.'],
+  other: ['A member has a problem', 'Run `raftkv doctor`.'],
+};
 
 /** Returns the causes of a status's problems, the worst first. A node before 0.7.0 doesn't group them. */
 export function causesOf({ health, problem_groups: groups }) {
   const causes = new Map();
-  for (const { cause, alarms = [], details } of groups ?? health.problems.map((each) => ({ details: [each] }))) {
-    const [title, advice, kind = 'tight'] = ALARMS[cause] ?? OTHERS.find(([form]) => form.test(details[0])).slice(1);
+  for (const group of groups ?? health.problems.map((each) => ({ details: [each] }))) {
+    const { cause, alarms = [], details } = group;
+    const [title, advice, kind = 'tight'] = ALARMS[cause] ?? KINDS[group.kind] ?? KINDS.other;
     if (!causes.has(title)) causes.set(title, { cause, title, advice, kind, alarms: [], details: [] });
     causes.get(title).alarms.push(...alarms);
     causes.get(title).details.push(...details);

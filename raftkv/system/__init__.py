@@ -9,6 +9,7 @@ trap from the layers above, all of which may import it.
     clock.py          deadlines, and a monotonic clock that keeps running during a suspend
     etcd_directory.py recognizes etcd's data directory
     futures.py        bridges between callbacks, threads and coroutines
+    phrases.py        text with one wording for scripts and another for people
     supervisor.py     runs background jobs, and retries those that fail
     sync.py           makes files and their names durable
     text_files.py     reads text files in any common encoding

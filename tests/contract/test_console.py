@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import re
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -12,6 +13,7 @@ import raftkv
 from raftkv.api.telemetry.alarms import ALARMS
 from raftkv.metrics import Metrics
 from raftkv.raft.health.grouping import group_problems
+from raftkv.raft.health.verdict import Kind, Problem
 from raftkv.rest.console import PAGE
 from tests.contract.plain import Http
 
@@ -89,8 +91,9 @@ def test_the_page_preloads_every_module_of_its_first_view() -> None:
 def test_every_alarm_has_a_remedy() -> None:
     """The verdict reports `no_leader` as a member that is not ready."""
     advised = re.findall(r"^  (\w+): \[", (STATIC_DIR / "alarms.js").read_text(), re.MULTILINE)
-    problems = [f"n1 raises {name}: why" for name in ALARMS if name != "no_leader"] + ["n1 is not ready: why"]
-    assert set(advised) == {group.cause for group in group_problems(problems, [])}
+    problems = [Problem("alarm", f"<{name}>", "n1", name) for name in ALARMS if name != "no_leader"]
+    problems += [Problem(kind, "why") for kind in get_args(Kind) if kind != "alarm"]
+    assert set(advised) == {group.cause or group.kind for group in group_problems(problems, [])}
 
 
 @pytest.mark.parametrize(("status", "failures"), [(200, 0), (412, 0), (429, 1), (431, 0), (500, 1), (507, 1)])

@@ -17,10 +17,11 @@ from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_done, print_json, print_table, size
-from cluster.commands.wording import report
+from cluster.commands.wording import quota_amount, report
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.encoding import fields_of_key, key_text
 from raftkv.config import kinds
+from raftkv.system.phrases import inflected, phrase
 
 _SIZE = kinds.size(0, 1 << 56)
 _PREFIX = click.argument("prefix", required=False)
@@ -119,7 +120,7 @@ def set_(
     with suppress(ClientError):  # The quota is set, so the command has succeeded.
         after = _quota_of(owner, client)
     for warning in _surprises(limits, before, after):
-        report(f"raftkv: warning: {warning}", err=True)
+        report(phrase("raftkv: warning: ", warning), err=True)
 
 
 def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]:
@@ -138,9 +139,12 @@ def _surprises(
                 "whole quota. To change a single limit, pass --keep-others"
             )
         if limit is not None and after.get(what, 0) > limit:
-            yield (
-                f"{after[what]} {what} are in use already, which is above the new limit of {limit} {what}. "
-                "Nothing is removed, but no more can be added"
+            yield phrase(
+                quota_amount(after[what], what),
+                inflected(after[what], " is", " are"),
+                " in use already, which is above the new limit of ",
+                quota_amount(limit, what),
+                ". Nothing is removed, but no more can be added",
             )
 
 

@@ -35,7 +35,7 @@ from cluster.commands.exit_codes import EXIT_OTHER
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.progress import showing_progress
-from cluster.commands.wording import readable, report
+from cluster.commands.wording import report, worded
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
 from raftkv.backup.layout.snapshots import PublishedSnapshots
@@ -50,6 +50,7 @@ from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader
+from raftkv.system.phrases import byte_size, counted, phrase
 from raftkv.values.objects import Objects
 
 _COLUMNS = ("id", "index", "term", "revision", "time", "keys", "bytes")
@@ -146,7 +147,8 @@ def verify(name: str, snapshots: Snapshots) -> None:
     started_at = time.monotonic()
     document = snapshots.verify(name)
     seconds = time.monotonic() - started_at
-    report(f"{document['id']}: sound: {document['keys']} keys, {document['bytes']} bytes, in {seconds:.1f} s")
+    keys, size = counted(document["keys"], "key"), byte_size(document["bytes"])
+    report(phrase(f"{document['id']}: sound: ", keys, ", ", size, f", in {seconds:.1f} s"))
 
 
 @snapshot.command(
@@ -193,7 +195,7 @@ def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: s
             Check(store).snapshot(manifest.cluster, manifest.id)
         except SnapshotDamaged as error:
             raise SnapshotDamaged(problem or str(error)) from error
-    report(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
+    report(phrase(f"{manifest.id}: ", byte_size(manifest.bytes), f", now in {target}"))
     if staleness:
         click.echo(f"It has what was written up to revision {manifest.revision}")
         click.echo(f"raftkv: warning: the backup may be stale: {staleness}", err=True)
@@ -294,8 +296,10 @@ def drill_command(url: str, target: Target, nodes: int) -> None:
             click.echo(f"FAILED: {error}", err=True)
             sys.exit(EXIT_OTHER)
     rows = [(check.name, check.expected, check.found, "ok" if check.ok else "DIFFERS") for check in checks]
-    if sys.stdout.isatty():
-        rows = [(name, expected, readable(str(found)), state) for name, expected, found, state in rows]
+    rows = [
+        (name, expected, worded(found) if isinstance(found, str) else found, state)
+        for name, expected, found, state in rows
+    ]
     print_table(("check", "expected", "found", ""), rows)
     failed = ", ".join(check.name for check in checks if not check.ok)
     click.echo(f"FAILED: {failed}" if failed else "the backup is good: everything is as it was")

@@ -23,6 +23,7 @@ from raftkv.backup.restore.recovery import History, clusters_in
 from raftkv.backup.restore.tokens import staleness_of
 from raftkv.model import FOUNDED_INDEX
 from raftkv.rest.schemas.snapshots import describe_backups
+from raftkv.system.phrases import byte_size, counted, phrase
 
 
 @click.command(
@@ -67,8 +68,15 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
 
 def _print_summary(document: dict[str, Any], url: str) -> None:
     report(
-        f"cluster {document['cluster']}: {document['snapshots']} snapshots of {document['snapshot_bytes']} "
-        f"bytes, the log of {document['log_bytes']} bytes before compression"
+        phrase(
+            f"cluster {document['cluster']}: ",
+            counted(document["snapshots"], "snapshot"),
+            " of ",
+            byte_size(document["snapshot_bytes"]),
+            ", the log of ",
+            byte_size(document["log_bytes"]),
+            " before compression",
+        )
     )
     if document["copy_of"]:
         click.echo(f"It is a copy of cluster {document['copy_of']}.")

@@ -22,7 +22,7 @@ from cluster.commands.backups.store_options import backup_key_option, backup_key
 from cluster.commands.connection import client_settings, endpoints_option, security_options
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json
-from cluster.commands.wording import report
+from cluster.commands.wording import quota_amount, report
 from cluster.diagnosis.check import Check
 from cluster.diagnosis.cluster_checks import NO_BACKUPS, node_checks
 from cluster.diagnosis.machine_checks import machine_checks
@@ -30,6 +30,7 @@ from cluster.diagnosis.store_checks import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
+from raftkv.system.phrases import byte_size, phrase
 
 NODE_SECONDS = 5.0  # the timeout for each node
 SAMPLE_SECONDS = 2.0  # the sampling interval for current latencies
@@ -95,7 +96,7 @@ def _print_check(check: Check) -> None:
     detail = check.detail
     if check == NO_BACKUPS and sys.stdout.isatty():
         state, detail = "note", "there are no continuous backups: start the nodes with --snapshots URL"
-    report(f"{state:<5} {check.name:<18} {detail}")
+    report(phrase(f"{state:<5} {check.name:<18} ", detail))
 
 
 def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None) -> Iterator[Check]:
@@ -125,13 +126,19 @@ async def _check_quotas(urls: list[str]) -> list[Check]:
             limits = list(limits_in(await client.quotas()))
     except ClientError:  # The nodes are older than quotas, or another check has named the cause.
         return []
-    advice = "delete some, or raise the limit with `raftkv quota set --keep-others`"
-    full = [
-        Check("quotas", "warn", f"{escaped(owner)} uses {used} of its {limit} {what}: {advice}")
-        for owner, what, used, limit in limits
-        if used and used >= FULL_SHARE * limit
-    ]
+    full = [_full_quota(*each) for each in limits if each.used and each.used >= FULL_SHARE * each.limit]
     return full if full or not limits else [Check("quotas", "ok", "no prefix or token quota is exhausted")]
+
+
+def _full_quota(owner: str, resource: str, used: int, limit: int) -> Check:
+    detail = phrase(
+        f"{escaped(owner)} uses ",
+        byte_size(used, unit="") if resource == "bytes" else str(used),
+        " of its ",
+        quota_amount(limit, resource),
+        ": delete some, or raise the limit with `raftkv quota set --keep-others`",
+    )
+    return Check("quotas", "warn", detail)
 
 
 async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:

@@ -13,11 +13,12 @@ from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json, print_table
 from cluster.commands.wording import report
-from cluster.diagnosis.health import EXIT_CODES, assess_health, document, records_of
+from cluster.diagnosis.health import EXIT_CODES, assess_health, document, problems_of, records_of
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey, without_strangers
 from raftkv.client import Client
 from raftkv.raft.health.grouping import ProblemGroup, group_problems
-from raftkv.raft.health.verdict import ClusterHealth
+from raftkv.raft.health.verdict import ClusterHealth, summary_of
+from raftkv.system.phrases import phrase
 
 # The timeout for the status request, and again for the read. It is long so that a slow node on a busy machine
 # isn't reported as down.
@@ -58,7 +59,7 @@ def exit_if_denied(nodes: Sequence[Node], exit_code: int = EXIT_UNAVAILABLE) -> 
 def report_health(health: ClusterHealth, nodes: Sequence[Node]) -> None:
     """Prints the health summary on stderr, and exits if the cluster is down."""
     exit_if_denied(nodes)
-    report(f"{health.state}: {health.summary}", err=True)
+    report(phrase(f"{health.state}: ", summary_of(health)), err=True)
     _print_problems(health, nodes, err=True)
     _advise(health, nodes)
     if health.state == "down":
@@ -69,7 +70,9 @@ def _print_problems(health: ClusterHealth, nodes: Sequence[Node], *, err: bool) 
     """A terminal gets them grouped by cause. Scripts rely on one line for each problem."""
     problems = health.problems
     if (sys.stderr if err else sys.stdout).isatty() and health.voters:
-        problems = tuple(map(_describe, group_problems(problems, records_of(without_strangers(nodes)))))
+        problems = tuple(
+            map(_describe, group_problems(problems_of(nodes), records_of(without_strangers(nodes))))
+        )
     for problem in problems:
         click.echo(f"problem: {problem}", err=err)
 
@@ -126,7 +129,7 @@ def _print_report(result: ClusterHealth, nodes: list[Node], *, as_json: bool) ->
         return
     if sys.stdout.isatty():
         exit_if_denied(nodes, EXIT_CODES[result.state])
-    report(f"{result.state}: {result.summary}")
+    report(phrase(f"{result.state}: ", summary_of(result)))
     print_table(_COLUMNS, map(_row, nodes))
     _print_problems(result, nodes, err=False)
     _advise(result, nodes)

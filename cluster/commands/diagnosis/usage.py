@@ -17,10 +17,10 @@ from cluster.commands.arguments import Duration, Number
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import exit_on_error
 from cluster.commands.output import escaped, output_option, print_json, print_table, size
-from cluster.commands.wording import report
 from cluster.diagnosis.clients import ClientLoad, NodeReadings, loads, read_twice
 from cluster.diagnosis.survey import survey
 from raftkv.client import BadRequest, Client, ClientError
+from raftkv.system.phrases import counted, readable
 
 
 @click.command(
@@ -136,9 +136,8 @@ async def _mention_leased_keys(client: Client, prefix: str | None) -> None:
             most = "".join(
                 f", {each['keys']} of them under {prefix_text(each)}" for each in leased["folders"]
             )
-            report(
-                escaped(f"raftkv: {leased['keys']} keys have a TTL or a lease{most}; see --leased"), err=True
-            )
+            keys = readable(counted(leased["keys"], "key has", "keys have"))
+            click.echo(escaped(f"raftkv: {keys} a TTL or a lease{most}; see --leased"), err=True)
 
 
 async def _client_loads(client: Client, interval_s: float) -> list[ClientLoad]:

@@ -17,6 +17,7 @@ from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.progress import Progress
 from cluster.commands.wording import readable
 from raftkv.client import ClientError, Copied, NotFound, PreconditionFailed, SyncClient
+from raftkv.system.phrases import counted
 
 LISTED_KEYS_MAX: Final = 10
 
@@ -143,7 +144,7 @@ def _print_result(done: Copied, action: str, output: str, *, dry_run: bool) -> N
             f"{escaped(key)}: skipped, because the key or its destination was modified concurrently", err=True
         )
     others = {"identical already": done.unchanged, "skipped": done.skipped, "left out": len(done.conflicts)}
-    sentence = readable(f"{action} {done.keys} keys")
+    sentence = f"{action} {readable(counted(done.keys, 'key'))}"
     if done.keys > 1 or not done.atomic:
         sentence += " atomically" if done.atomic else " in several transactions"
     sentence += "".join(f", {count} {what}" for what, count in others.items() if count)

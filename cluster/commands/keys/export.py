@@ -34,6 +34,7 @@ from raftkv.client.compat import Compat
 from raftkv.client.encoding import item_of, key_bytes, key_text
 from raftkv.client.responses import Item
 from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.system.phrases import counted, phrase
 
 
 @click.command(
@@ -174,7 +175,7 @@ def _entries(
             entries.append(Entry(key, item.value or b"", item.content_type, copy_to))
             progress.show(len(entries))
     if claims:
-        report(f"raftkv: skipped {claims} claims on locks and queue jobs", err=True)
+        report(phrase("raftkv: skipped ", counted(claims, "claim"), " on locks and queue jobs"), err=True)
     return entries
 
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
@@ -33,7 +32,7 @@ from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.import_room import RoomCheck, size_after
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress, upload_progress
-from cluster.commands.wording import readable, report
+from cluster.commands.wording import report, worded
 from cluster.formats.records import (
     Damaged,
     Doubt,
@@ -54,6 +53,7 @@ from raftkv.client.claims import is_claim
 from raftkv.client.compat import Compat
 from raftkv.client.room import Room, Size, lacks_room
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, LIMIT_BY_NAME
+from raftkv.system.phrases import counted, phrase
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source
@@ -453,8 +453,7 @@ class Warnings:
             raise FormatError(warning)
         self._count += 1
         if self._count <= MESSAGES_MAX:
-            text = escaped(f"raftkv: {warning}")
-            self._progress.report(readable(text) if sys.stderr.isatty() else text)
+            self._progress.report(escaped(f"raftkv: {worded(warning, err=True)}"))
 
 
 def print_totals(counts: Counts, seconds: float, *, as_json: bool) -> None:
@@ -467,16 +466,21 @@ def print_totals(counts: Counts, seconds: float, *, as_json: bool) -> None:
 
 def print_dropped_leases(counts: Counts) -> None:
     if counts.leased:
-        report(f"{counts.leased} keys had a lease when exported, and will no longer expire", err=True)
+        report(
+            phrase(counted(counts.leased, "key"), " had a lease when exported, and will no longer expire"),
+            err=True,
+        )
     if counts.claims:
-        report(f"skipped {counts.claims} claims on locks and queue jobs, which are free again", err=True)
+        claims = counted(counts.claims, "claim")
+        report(phrase("skipped ", claims, " on locks and queue jobs, which are free again"), err=True)
 
 
 def explain_failure(name: str, failure: ImportFailed, counts: Counts, *, streamed: bool) -> str:
     """Says how much of the file `name` may have been written. A `streamed` one is never all or nothing."""
     if counts.in_transaction:
         return f"the import failed: {failure}. Either all keys were written or none; importing again is safe"
-    half_done = f"the import failed after {counts.written} lines were written: {failure}"
+    lines = worded(counted(counts.written, "line was", "lines were"), err=True)
+    half_done = f"the import failed after {lines} written: {failure}"
     if counts.unanswered:
         return f"{half_done}. Later lines may have been written; importing the same puts again is safe"
     upload_may_be_written = failure.exit_code == EXIT_UNKNOWN

@@ -52,6 +52,7 @@ from cluster.commands.wording import readable, report
 from raftkv.client import ClientError, Compacted, HeldLock, Item, NotFound, PastChange, SyncClient, ValueFile
 from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.levels import WITH_EXPORTED_EXPIRY
+from raftkv.system.phrases import counted, phrase
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
 EXPIRY_READS_MAX = 8  # of a key that is rewritten between the read and the lookup of its lease
@@ -433,7 +434,10 @@ def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, retry
             done = client.delete_prefix(prefix, all=prefix == "", lock=lock, **retry)
         except (ClientError, KeyboardInterrupt):
             if count:
-                report(f"raftkv: {count} keys were deleted before that", err=True)
+                report(
+                    phrase("raftkv: ", counted(count, "key was", "keys were"), " deleted before that"),
+                    err=True,
+                )
                 _suggest_undo(client, prefix, before)
             raise
         count += done.deleted
@@ -454,7 +458,10 @@ def _suggest_undo(client: SyncClient, prefix: str, revision: int) -> None:
 
 def _print_deleted(output: str, count: int, revision: int) -> None:
     print_done(
-        output, readable(f"deleted {count} keys (revision {revision})"), revision=revision, deleted=count
+        output,
+        f"deleted {readable(counted(count, 'key'))} (revision {revision})",
+        revision=revision,
+        deleted=count,
     )
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.health.records import Alarm, shared_settings
-from raftkv.raft.health.verdict import ClusterHealth, judge
+from raftkv.raft.health.verdict import ClusterHealth, Problem, find_problems, judge
 from raftkv.raft.status import NodeStatus
 
 
@@ -38,5 +38,8 @@ def with_own_findings(status: NodeStatus, alarms: Iterable[Alarm], security: Sec
 
 
 def health_of(status: NodeStatus) -> ClusterHealth:
-    addresses = {peer.name: peer.peer for peer in status.peers}
-    return judge(status.members, leader=status.leader, term=status.term, addresses=addresses)
+    return judge(status.members, problems_of(status), leader=status.leader, term=status.term)
+
+
+def problems_of(status: NodeStatus) -> list[Problem]:
+    return find_problems(status.members, {peer.name: peer.peer for peer in status.peers})

@@ -26,6 +26,7 @@ from raftkv.kv.machine import Machine
 from raftkv.model import FOUNDED_INDEX
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.loader import load_machine
+from raftkv.system.phrases import byte_size, counted, phrase
 
 Reporter = Callable[[str], None]
 OnDamage = Callable[[str], None]  # gets what is wrong with each snapshot that is passed over
@@ -147,7 +148,14 @@ class Replayer:
         snapshots, progress = self._timeline.snapshots, partial(self._progress, "reading the snapshot")
         try:
             manifest = snapshots.manifest(upload.snapshot)
-            self._report(f"snapshot {manifest.id}: {manifest.keys} keys, {manifest.bytes} bytes")
+            self._report(
+                phrase(
+                    f"snapshot {manifest.id}: ",
+                    counted(manifest.keys, "key"),
+                    ", ",
+                    byte_size(manifest.bytes),
+                )
+            )
             return Base(load_machine(snapshots, manifest.id, progress), manifest.term, manifest)
         except SnapshotDamaged:
             self._timeline.unreadable.add(upload.index)

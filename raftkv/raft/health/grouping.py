@@ -1,4 +1,4 @@
-"""Groups the problems of a verdict by their cause, for the console and the terminal. Pure.
+"""Groups the cluster's problems by their cause, for the console and the terminal. Pure.
 
 Members often raise the same alarm, and one failed backup store makes every job that uses it raise its own.
 That includes the mirror's job, which copies from the store, although the mirror itself is intact.
@@ -6,19 +6,15 @@ That includes the mirror's job, which copies from the store, although the mirror
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftkv.raft.health.records import MemberRecord
+from raftkv.raft.health.verdict import Problem
 
-# The sentences of `verdict.py` that several members may have in common.
-_SHARED: Final = re.compile(r"(\S+) (?:raises (\w+)|is not ready): (.*)", re.DOTALL)
-_OF_STORE: Final = ("store_unreachable", "log_archive_failing", "archive_failing")
-_NEED_STORE: Final = ("scrub_failing", "mirror_failing", "drill_failing", "job_failing")
-_BEGINS_WITH: Final = r"(^|: )(snapshot store )?{url}: "
-_NAMES_FIRST: Final = r"^((?!://).)*{url}([:, ]|$)"
+_STORE_ALARMS: Final = ("store_unreachable", "log_archive_failing", "archive_failing")
+_STORE_READER_ALARMS: Final = ("scrub_failing", "mirror_failing", "drill_failing")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,51 +27,49 @@ class ProblemGroup:
     """Names of the alarms attributed to this cause."""
     details: tuple[str, ...]
     """Distinct messages, each prefixed with the names of the members that report it."""
+    kind: str
+    """Type of problem: `alarm`, `not_ready`, `unresponsive`, `stalled`, `lagging`, `broken_link`,
+    `partition`, `settings` or `other`. Added in 0.8.0."""
 
 
-class _Report(NamedTuple):
-    member: str
-    alarm: str  # empty if the member is not ready
-    detail: str
-
-
-def group_problems(problems: Iterable[str], members: Sequence[MemberRecord]) -> list[ProblemGroup]:
-    """`problems` are those of a `ClusterHealth`. No message is lost, but none appears twice in a group."""
-    stores = {url for member in members if (url := member.settings.get("--snapshots"))}
-    groups, reports = [], []
+def group_problems(problems: Sequence[Problem], members: Sequence[MemberRecord]) -> list[ProblemGroup]:
+    """No message is lost, but none appears twice in a group."""
+    groups = []
+    by_cause: dict[str, list[Problem]] = {}
     for problem in problems:
-        if match := _SHARED.fullmatch(problem):
-            reports.append(_Report(*match.groups("")))
+        if problem.kind not in ("alarm", "not_ready"):
+            groups.append(ProblemGroup("", (), (str(problem),), problem.kind))
+        elif _is_caused_by_store(problem, problems, members):
+            by_cause.setdefault("backup_store", []).append(problem)
         else:
-            groups.append(ProblemGroup("", (), (problem,)))
-    store_is_failing = any(each.alarm in _OF_STORE for each in reports)
-    by_cause: dict[str, list[_Report]] = {}
-    for report in reports:
-        is_store = _blames_store(report, stores, store_is_failing=store_is_failing)
-        by_cause.setdefault("backup_store" if is_store else report.alarm or "not_ready", []).append(report)
+            by_cause.setdefault(problem.alarm or problem.kind, []).append(problem)
     return groups + [_group(cause, related) for cause, related in by_cause.items()]
 
 
-def _blames_store(report: _Report, stores: Collection[str], *, store_is_failing: bool) -> bool:
-    """An error is about the first store that it names. One that doesn't begin with that store may concern a
-    single object, so it counts only during an outage. A job that hangs can't tell which store it waits for.
-    """
-    if report.alarm not in _NEED_STORE:
-        return report.alarm in _OF_STORE
-    if report.detail.startswith("a store has not responded"):
-        return store_is_failing
-    form = _NAMES_FIRST if store_is_failing else _BEGINS_WITH
-    return any(re.search(form.format(url=re.escape(url)), report.detail) for url in stores)
+def _is_caused_by_store(
+    problem: Problem, problems: Sequence[Problem], members: Sequence[MemberRecord]
+) -> bool:
+    """A job fails because of the store if it has the same error as the uploads, or if its member can't reach
+    the store. Each member probes the mirror separately, which shows whether that has failed too."""
+    if problem.alarm not in (*_STORE_READER_ALARMS, "job_failing"):
+        return problem.alarm in _STORE_ALARMS
+    if any(each.alarm in _STORE_ALARMS and each.detail in problem.detail for each in problems):
+        return True
+    defects = next((each.unfit for each in members if each.name == problem.member), ())
+    if problem.alarm == "mirror_failing" and "mirror_unreachable" in defects:
+        return False
+    return problem.alarm in _STORE_READER_ALARMS and "store_unreachable" in defects
 
 
-def _group(cause: str, reports: Sequence[_Report]) -> ProblemGroup:
-    members: dict[str, set[str]] = {}  # by message
-    for report in reports:
-        # A job may put its own words before an error that another one reports as it is.
-        errors = (each.detail for each in reports if f": {report.detail}".endswith(f": {each.detail}"))
-        members.setdefault(min(errors, key=len), set()).add(report.member)
+def _group(cause: str, problems: Sequence[Problem]) -> ProblemGroup:
+    members_by_message: dict[str, set[str]] = {}
+    for problem in problems:
+        # One job may add a prefix to an error that another one reports as it is.
+        errors = (each.detail for each in problems if f": {problem.detail}".endswith(f": {each.detail}"))
+        members_by_message.setdefault(min(errors, key=len), set()).add(problem.member)
     return ProblemGroup(
         cause,
-        alarms=tuple(sorted({each.alarm for each in reports if each.alarm})),
-        details=tuple(f"{', '.join(sorted(names))}: {detail}" for detail, names in members.items()),
+        alarms=tuple(sorted({each.alarm for each in problems if each.alarm})),
+        details=tuple(f"{', '.join(sorted(names))}: {text}" for text, names in members_by_message.items()),
+        kind=problems[0].kind,
     )

@@ -15,8 +15,35 @@ from dataclasses import dataclass
 from typing import Literal
 
 from raftkv.raft.health.records import MemberRecord, quorum_of
+from raftkv.system.phrases import Phrase, counted, phrase, readable
 
 State = Literal["healthy", "degraded", "down"]
+Kind = Literal[
+    "alarm",
+    "not_ready",
+    "unresponsive",
+    "stalled",
+    "lagging",
+    "broken_link",
+    "partition",
+    "settings",
+    "other",
+]
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Something that is wrong with the cluster. `str` gives its sentence in `ClusterHealth.problems`."""
+
+    kind: Kind
+    detail: str
+    member: str = ""  # The member that raises the alarm, or is not ready.
+    alarm: str = ""
+
+    def __str__(self) -> str:
+        if self.kind == "alarm":
+            return f"{self.member} raises {self.alarm}: {self.detail}"
+        return f"{self.member} is not ready: {self.detail}" if self.kind == "not_ready" else self.detail
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,25 +70,23 @@ class ClusterHealth:
     """Number of additional voter failures that can be tolerated in the worst case. Never negative."""
 
 
-def judge(
-    members: Sequence[MemberRecord],
-    *,
-    leader: str | None,
-    term: int,
-    addresses: Mapping[str, str],
-    known_down: Collection[str] = (),
-) -> ClusterHealth:
+def find_problems(
+    members: Sequence[MemberRecord], addresses: Mapping[str, str], known_down: Collection[str] = ()
+) -> list[Problem]:
     """`addresses` are the members' Raft addresses. The caller reports those in `known_down` itself."""
-    quorum = quorum_of(members)
-    problems = (
-        *mismatched_settings(members).values(),
+    return [
+        *(Problem("settings", detail) for detail in mismatched_settings(members).values()),
         *_broken_links(members, addresses, known_down),
         *(problem for member in members for problem in _problems_of(member)),
-    )
+    ]
+
+
+def judge(
+    members: Sequence[MemberRecord], problems: Sequence[Problem], *, leader: str | None, term: int
+) -> ClusterHealth:
+    quorum = quorum_of(members)
     tolerated = max(0, quorum.tolerance)
-    led = f"{leader} leads in term {term}" if leader else "no leader"
-    summary = f"{quorum.reachable} of {len(quorum.voters)} voters respond, {led}, "
-    summary += f"{tolerated} more may fail" if tolerated else "none may fail"
+    summary = str(_describe_quorum(quorum.reachable, len(quorum.voters), leader, term, tolerated))
     state: State = "degraded" if problems else "healthy"
     if not any(map(serves, members)):
         state, summary = "down", next((member.not_ready for member in members if member.not_ready), summary)
@@ -72,7 +97,7 @@ def judge(
     return ClusterHealth(
         state,
         summary,
-        problems,
+        tuple(map(str, problems)),
         leader=leader,
         term=term,
         voters=len(quorum.voters),
@@ -80,6 +105,25 @@ def judge(
         reachable=quorum.reachable,
         failures_tolerated=0 if state == "down" else tolerated,
     )
+
+
+def summary_of(health: ClusterHealth) -> str:
+    """Returns the summary together with its wording for a terminal."""
+    if health.state == "down":
+        return health.summary
+    return _describe_quorum(
+        health.reachable, health.voters, health.leader, health.term, health.failures_tolerated
+    )
+
+
+def _describe_quorum(reachable: int, voters: int, leader: str | None, term: int, tolerated: int) -> Phrase:
+    led = f"{leader} leads in term {term}" if leader else "no leader"
+    tolerance = Phrase("none may fail", "the next failure stops it")
+    if tolerated:
+        tolerance = Phrase(
+            f"{tolerated} more may fail", f"tolerates {readable(counted(tolerated, 'failure'))}"
+        )
+    return phrase(f"{reachable} of {voters} voters respond, {led}, ", tolerance)
 
 
 def serves(member: MemberRecord) -> bool:
@@ -106,13 +150,16 @@ def _mismatch(flag: str, names: Mapping[str, list[str]]) -> str:
 
 def _broken_links(
     members: Sequence[MemberRecord], addresses: Mapping[str, str], known_down: Collection[str]
-) -> Iterator[str]:
+) -> Iterator[Problem]:
     """Blames a member if nobody reaches it, and otherwise the links that fail. A split has one cause, so
     the links between its groups are not listed. A lone member's are, since its address may be wrong."""
     groups = _groups(members)
     if len(groups) > 1:
         listed = " and ".join(f"({', '.join(each.name for each in group)})" for group in groups)
-        yield f"the members are split into {len(groups)} groups that can't reach each other: {listed}"
+        yield Problem(
+            "partition",
+            f"the members are split into {len(groups)} groups that can't reach each other: {listed}",
+        )
     group_of = {each.name: number for number, group in enumerate(groups) if len(group) > 1 for each in group}
     for target in members:
         if target.name in known_down:
@@ -124,9 +171,12 @@ def _broken_links(
             address = addresses.get(target.name, "")
             if (own := group_of.get(target.name)) is not None:
                 failing = [name for name in failing if group_of.get(name, own) == own]
-            yield from (f"{name} can't reach {target.name} at its raft address {address}" for name in failing)
+            for name in failing:
+                yield Problem(
+                    "broken_link", f"{name} can't reach {target.name} at its raft address {address}"
+                )
         elif not target.responds:
-            yield target.why_undependable
+            yield Problem("unresponsive", target.why_undependable)
 
 
 def _groups(members: Sequence[MemberRecord]) -> list[list[MemberRecord]]:
@@ -145,15 +195,16 @@ def _are_apart(one: MemberRecord, other: MemberRecord) -> bool:
     return other.name in (one.unreached or ()) and one.name in (other.unreached or ())
 
 
-def _problems_of(member: MemberRecord) -> Iterator[str]:
+def _problems_of(member: MemberRecord) -> Iterator[Problem]:
     if member.awaits_report:
-        yield f"{member.name} has not reported its health yet"
+        yield Problem("other", f"{member.name} has not reported its health yet")
     if member.not_ready:
-        yield f"{member.name} is not ready: {member.not_ready}"
+        yield Problem("not_ready", member.not_ready, member.name)
     if member.stalled or member.behind_s is not None:
-        yield member.why_undependable
+        kind: Kind = "stalled" if member.stalled else "lagging"
+        yield Problem(kind if member.responds else "unresponsive", member.why_undependable)
     for alarm in member.alarms:
         if alarm.name != "no_leader":  # reported already, as "not ready"
-            yield f"{member.name} raises {alarm.name}: {alarm.detail}"
+            yield Problem("alarm", alarm.detail, member.name, alarm.name)
     if member.unfit and not member.has_reported:
-        yield f"{member.name} is unfit to lead: {', '.join(member.unfit)}"
+        yield Problem("other", f"{member.name} is unfit to lead: {', '.join(member.unfit)}")

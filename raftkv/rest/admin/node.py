@@ -15,7 +15,7 @@ import msgspec
 
 from raftkv.api.request import Request
 from raftkv.api.telemetry.alarms import alarms
-from raftkv.api.telemetry.health import health_of, with_own_findings
+from raftkv.api.telemetry.health import health_of, problems_of, with_own_findings
 from raftkv.api.telemetry.usage import USAGE_METRICS
 from raftkv.config.limits import LIMITS
 from raftkv.metrics import CONTENT_TYPE, Metrics
@@ -103,7 +103,7 @@ class NodeHandlers:
             "time": time.time(),
             "alarms": raised,
             "health": health,
-            "problem_groups": group_problems(health.problems, node_status.members),
+            "problem_groups": group_problems(problems_of(node_status), node_status.members),
             "cluster_name": self._cluster_name,
             "room": {
                 "refusing": list(cast(Iterable[schemas.Resource], refusing)),

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.commands.wording import readable
 from cluster.diagnosis.check import Check
 from cluster.diagnosis.cluster_checks import (
     backup_check,
@@ -24,6 +23,7 @@ from cluster.diagnosis.machine_checks import file_system_check, files_check, roo
 from cluster.diagnosis.readings import Readings
 from cluster.diagnosis.survey import Node
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
+from raftkv.system.phrases import phrase, readable
 from tests.unit.cluster.test_health import node, peers, unreachable_node
 
 LIMITS = {"limits": [{"name": "connections_max", "value": 10_000}]}
@@ -133,7 +133,7 @@ def test_secret_rotation_steps_are_reported() -> None:
                 for name in ("n1", "n2")
             ]
         check = secret_check(nodes)
-        return f"{check.state} {check.detail}"
+        return phrase(f"{check.state} ", check.detail)
 
     assert report((1, 1)).startswith("ok")
     assert report((1, 1), unreachable="n3").startswith("ok")

@@ -19,7 +19,7 @@ from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.node.copies import Original
 from raftkv.raft.health.records import MemberRecord
-from raftkv.raft.health.verdict import judge
+from raftkv.raft.health.verdict import find_problems
 from tests.unit.cluster.commands import test_cli as cli
 from tests.unit.cluster.test_health import node, peers
 from tests.unit.fake_node import FakeNode, Reply, problem
@@ -136,7 +136,7 @@ async def test_only_from_outside_is_an_unreachable_member_judged_by_its_record(
 def test_a_split_is_one_problem_unless_a_member_bridges_it():
     def problems(**unreached):
         records = [MemberRecord(name, unreached=tuple(others)) for name, others in unreached.items()]
-        return judge(records, leader="a", term=1, addresses={}).problems
+        return tuple(map(str, find_problems(records, {})))
 
     assert problems(a="bd", b="ace", c="bd", d="ace", e="bd") == (
         "the members are split into 2 groups that can't reach each other: (b, d) and (a, c, e)",

@@ -4,10 +4,11 @@ import json
 
 import pytest
 
-from cluster.commands.wording import readable
+from cluster.commands.wording import quota_amount
 from cluster.diagnosis.cluster_checks import NO_BACKUPS
 from raftkv.raft.health.records import MemberRecord
-from raftkv.raft.health.verdict import judge
+from raftkv.raft.health.verdict import judge, summary_of
+from raftkv.system.phrases import byte_size, counted, phrase, readable
 from tests.documentation.examples import output_matches
 from tests.unit.cluster.commands.test_cli import node, run, run_against
 from tests.unit.fake_node import Reply, problem
@@ -20,23 +21,22 @@ def on_terminal(runner, *arguments):
 
 
 @pytest.mark.parametrize(
-    ("piped", "shown"),
+    ("text", "piped", "shown"),
     [
-        ("1 snapshots of 10893 bytes", "1 snapshot of 11 KiB"),
-        ("1 keys are copied, as of etcd's 1 entries", "1 key is copied, as of etcd's 1 entry"),
-        ("uses 1024 of its 2048 bytes", "uses 1.0 KiB of its 2.0 KiB"),
-        ("not lost: n1 still have a leader", "not lost: n1 still has a leader"),
-        ("n1, n2 still have a leader", "n1, n2 still have a leader"),
-        ("n1 can't reach n2 at their raft addresses", "n1 can't reach n2 at its raft address"),
-        ("n2, n3 at their raft addresses", "n2, n3 at their raft addresses"),
-        ("n2 respond here, but can't reach each other", "n2 responds here, but not to every member"),
-        ("differs under b'a'", "differs under 'a'"),
-        ("11 keys, n1 keys, 0 keys", "11 keys, n1 keys, 0 keys"),
-        ("1 keys, such as 'my 1 keys of 2048 bytes'", "1 key, such as 'my 1 keys of 2048 bytes'"),
+        (
+            phrase(counted(1, "snapshot"), " of ", byte_size(10893)),
+            "1 snapshots of 10893 bytes",
+            "1 snapshot of 11 KiB",
+        ),
+        (counted(1, "key is", "keys are"), "1 keys are", "1 key is"),
+        (counted(0, "key"), "0 keys", "0 keys"),
+        (quota_amount(1, "watches"), "1 watches", "1 watch"),
+        (quota_amount(2048, "bytes"), "2048 bytes", "2.0 KiB"),
+        (phrase("/my 1 keys: ", phrase(counted(1, "file"))), "/my 1 keys: 1 files", "/my 1 keys: 1 file"),
     ],
 )
-def test_counts_and_sizes_are_readable(piped, shown):
-    assert readable(piped) == shown
+def test_counts_and_sizes_are_readable_and_other_text_is_left_alone(text, piped, shown):
+    assert (text, readable(text)) == (piped, shown)
 
 
 @pytest.mark.parametrize(
@@ -44,8 +44,8 @@ def test_counts_and_sizes_are_readable(piped, shown):
     [(1, "the next failure stops it"), (3, "tolerates 1 failure"), (5, "tolerates 2 failures")],
 )
 def test_the_verdict_says_what_the_cluster_tolerates(voters, ending):
-    members = [MemberRecord(f"n{number}", is_voter=True, responds=True) for number in range(voters)]
-    assert readable(judge(members, leader="n0", term=1, addresses={}).summary).endswith(ending)
+    members = [MemberRecord(f"n{number}", unreached=()) for number in range(voters)]
+    assert readable(summary_of(judge(members, [], leader="n0", term=1))).endswith(ending)
 
 
 @pytest.mark.parametrize(
@@ -104,6 +104,13 @@ def test_the_doctor_notes_the_lack_of_backups(monkeypatch):
     assert run("doctor").stdout.split() == ["ok", "backup", "off"]
     shown = on_terminal(run, "doctor")
     assert (shown.exit_code, shown.stdout.split()[0], "--snapshots" in shown.stdout) == (0, "note", True)
+
+
+def test_json_gets_the_wording_for_scripts(monkeypatch):
+    check = NO_BACKUPS._replace(detail=counted(1, "snapshot"))
+    monkeypatch.setattr("cluster.commands.diagnosis.doctor._checks", lambda *_: [check])
+    assert json.loads(on_terminal(run, "doctor", "-o", "json").stdout)["detail"] == "1 snapshots"
+    assert on_terminal(run, "doctor").stdout.endswith("1 snapshot\n")
 
 
 def test_serve_names_all_that_is_missing(monkeypatch):

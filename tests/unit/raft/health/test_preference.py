@@ -7,7 +7,7 @@ from raftkv.model import Placement
 from raftkv.raft.health import preference
 from raftkv.raft.health.fitness import Condition
 from raftkv.raft.health.preference import Distance, Favourites, Rank, displaces
-from raftkv.raft.health.verdict import judge
+from raftkv.raft.health.verdict import find_problems, judge
 from raftkv.raft.messages import FitnessReport
 from tests.unit.raft.core.test_failover import kill, leaders
 from tests.unit.raft.health.test_fitness import NO_ROOM, Cluster, afflict
@@ -181,9 +181,8 @@ def test_a_node_that_has_just_started_relies_on_no_member_before_its_report():
     engine = cluster.leader.engine
 
     def health():
-        verdict = judge(
-            engine.fitness.records_for(engine.membership), leader=engine.name, term=1, addresses={}
-        )
+        records = engine.fitness.records_for(engine.membership)
+        verdict = judge(records, find_problems(records, {}), leader=engine.name, term=1)
         return verdict.state, verdict.failures_tolerated, engine.transfer._best_of(cluster.names)
 
     del engine.fitness._reports[cluster.second.name]

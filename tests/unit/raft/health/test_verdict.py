@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.raft.health.records import Alarm, MemberRecord
-from raftkv.raft.health.verdict import ClusterHealth, judge
+from raftkv.raft.health.verdict import ClusterHealth, find_problems, judge
 from tests.unit.raft.health.test_fitness import Cluster
 from tests.unit.raft.health.test_records import BEHIND, STALLED, records
 
@@ -24,7 +24,8 @@ def verdict(**fields: dict[str, Any]) -> ClusterHealth:
 
 
 def verdict_on(members: list[MemberRecord]) -> ClusterHealth:
-    return judge(members, leader="n1", term=3, addresses={each.name: f"{each.name}:1" for each in members})
+    problems = find_problems(members, {each.name: f"{each.name}:1" for each in members})
+    return judge(members, problems, leader="n1", term=3)
 
 
 @pytest.mark.parametrize("fields", [{}, UNKNOWN, {"data_bytes_max": 1}], ids=["equal", "older", "smaller"])
