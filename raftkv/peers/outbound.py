@@ -529,11 +529,16 @@ class OutboundConnection(asyncio.Protocol):
             self.end(f"connection lost ({error or 'closed by the peer'})")
         elif isinstance(error, ssl.SSLError):
             self.end(reason_of(error))
-        else:
+        elif self.has_responded:
             self.end(
-                "the peer closed the connection during the handshake: check that its secret matches this "
-                "node's, that the address is a raftkv raft port, and that both nodes or neither use TLS. See "
-                "the peer's log for details"
+                "the peer closed the connection during the handshake: unless it was stopping, check that its "
+                "secret matches this node's. See the peer's log for details"
+            )
+        else:  # The secret is used only after the peer's greeting, so it can't be the cause.
+            self.end(
+                "the peer closed the connection without responding, perhaps because it is stopping. If this "
+                "persists, check that the address is a raftkv raft port, and that both nodes or neither use "
+                "TLS"
             )
 
     def end(self, reason: str) -> None:
