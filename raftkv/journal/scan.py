@@ -65,9 +65,9 @@ class Finding(NamedTuple):
 class Region(Enum):
     """Where in the journal that is. The values complete an error message."""
 
-    SETTLED = "among the frames that were on disk before the segment got its name"
-    SEALED = "after those, in a segment that has a successor"
-    TAIL = "after those, in the last segment"
+    SETTLED = "among the frames that were synced when the segment was created"
+    SEALED = "in a segment that is followed by another"
+    TAIL = "in the last segment"
 
 
 class Action(Enum):
