@@ -49,6 +49,11 @@ class Node:
         return not self.error
 
     @property
+    def failure_label(self) -> str:
+        """What a table shows instead of the role if the node gave no status."""
+        return "unauthorized" if self.access_denied else "unreachable"
+
+    @property
     def serves(self) -> bool:
         """Whether linearizable reads succeed; if none was tried, whether the node says that it is ready."""
         return self.responded and bool(self.status["ready"]) and self.ready_error is None

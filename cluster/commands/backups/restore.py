@@ -155,10 +155,8 @@ store unreachable, 1 unusable restore point or any other error."""
 @click.option(
     "--long-revisions",
     is_flag=True,
-    help="Use 16-digit revisions, as raftkv 0.3.0 did. Set this flag if you previously restored the same "
-    "etcd snapshot with 0.3.0 and clients have stored the resulting revisions. If you used 0.3.0 to restore "
-    "data from a later release, restore only backups of the resulting cluster from then on. Earlier backups "
-    "produce shorter revisions, so clients would see the revision decrease.",
+    help="Use 16-digit revisions. Set this flag if clients have seen such revisions after an earlier restore "
+    "of the same etcd snapshot.",
 )
 def restore(
     url: str,

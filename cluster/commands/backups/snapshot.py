@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ import click
 from msgspec.structs import replace
 
 from cluster.backups.drill import drill
+from cluster.backups.freshness import NODE_S
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import refers_to_values
 from cluster.commands.arguments import Number
@@ -43,7 +45,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Target
 from raftkv.backup.restore.tokens import Download, load_download, save_download
-from raftkv.client import SyncClient
+from raftkv.client import ClientError, SyncClient
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.image import Section
 from raftkv.replicas.check import Check
@@ -110,6 +112,18 @@ def create(wait: bool, output: str, client: SyncClient) -> None:
         _print_snapshots([created], output)
     else:
         print_json(client.start_snapshot())
+    if wait and output != "json":
+        _note_if_local(client)
+
+
+def _note_if_local(client: SyncClient) -> None:
+    with suppress(ClientError):  # The snapshot exists, so the command has succeeded.
+        if not client.status(client.node, timeout_s=NODE_S).get("archive"):
+            click.echo(
+                "raftkv: note: there is no backup store, so this snapshot is only on the node's own disk. To "
+                "save a backup, run `raftkv backup create DIRECTORY`",
+                err=True,
+            )
 
 
 @snapshot.command(

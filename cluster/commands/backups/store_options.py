@@ -214,8 +214,8 @@ def disk_keys() -> DiskKeys:
 short_revisions_option = click.option(
     "--short-revisions",
     is_flag=True,
-    help="Limit revisions to 14 digits, even for data from raftkv 0.3.0 or earlier. If a previous restore "
-    "of that data issued longer revisions, clients will see the revision decrease.",
+    help="Limit revisions to 14 digits, even for old data that would get 16. Do not set this flag if clients "
+    "have seen a 16-digit revision.",
 )
 skip_lost_option = click.option(
     "--skip-lost-values",

@@ -91,12 +91,13 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
 
 
 def _print_check(check: Check) -> None:
-    """Scripts know only three states, so only a terminal gets a note."""
-    state: str = check.state
-    detail = check.detail
-    if check == NO_BACKUPS and sys.stdout.isatty():
-        state, detail = "note", "there are no continuous backups: start the nodes with --snapshots URL"
+    """Scripts know only three states, so they get the note about backups on stderr."""
+    note = "there are no continuous backups: start the nodes with --snapshots URL"
+    is_note = check == NO_BACKUPS and sys.stdout.isatty()
+    state, detail = ("note", note) if is_note else (check.state, check.detail)
     report(phrase(f"{state:<5} {check.name:<18} ", detail))
+    if check == NO_BACKUPS and not is_note:
+        click.echo(f"raftkv: note: {note}", err=True)
 
 
 def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] | None) -> Iterator[Check]:

@@ -137,7 +137,15 @@ def _print_report(result: ClusterHealth, nodes: list[Node], *, as_json: bool) ->
 
 def _row(node: Node) -> list[object]:
     if not node.responded:
-        return [node.name or "-", node.url, "unreachable", "-" if node.is_internal else "no", "-", "-", "-"]
+        return [
+            node.name or "-",
+            node.url,
+            node.failure_label,
+            "-" if node.is_internal else "no",
+            "-",
+            "-",
+            "-",
+        ]
     status = node.status
     alarms = ", ".join(alarm["name"] for alarm in status.get("alarms", ())) or "-"
     ready = "yes" if node.serves else "no"

@@ -149,6 +149,6 @@ def _value_cells(node: Node) -> list[str]:
 
 def _row(node: Node) -> list[object]:
     if not node.responded:
-        known = [node.url, node.name or "-", "unreachable"]
+        known = [node.url, node.name or "-", node.failure_label]
         return [*known, *["-"] * (len(_COLUMNS) - len(known))]
     return [node.url, *("-" if node.status.get(field) is None else node.status[field] for field in _FIELDS)]

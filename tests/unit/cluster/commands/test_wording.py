@@ -70,6 +70,7 @@ def test_a_cluster_that_needs_a_token_is_not_called_down(line, code):
     with node(problem(401, "unauthenticated")) as fake:
         piped, shown = run_against(fake, *line.split()), on_terminal(run_against, fake, *line.split())
     assert (shown.stdout, "\trole\t" in piped.stdout) == ("", True)
+    assert "unreachable" not in piped.stdout
     for result in (piped, shown):
         assert (result.exit_code, "--token-file" in result.stderr, "down" in result.stderr) == (
             code,
@@ -102,6 +103,7 @@ def test_a_taken_lock_names_its_holder():
 def test_the_doctor_notes_the_lack_of_backups(monkeypatch):
     monkeypatch.setattr("cluster.commands.diagnosis.doctor._checks", lambda *_: [NO_BACKUPS])
     assert run("doctor").stdout.split() == ["ok", "backup", "off"]
+    assert "--snapshots" in run("doctor").stderr
     shown = on_terminal(run, "doctor")
     assert (shown.exit_code, shown.stdout.split()[0], "--snapshots" in shown.stdout) == (0, "note", True)
 
@@ -111,6 +113,14 @@ def test_json_gets_the_wording_for_scripts(monkeypatch):
     monkeypatch.setattr("cluster.commands.diagnosis.doctor._checks", lambda *_: [check])
     assert json.loads(on_terminal(run, "doctor", "-o", "json").stdout)["detail"] == "1 snapshots"
     assert on_terminal(run, "doctor").stdout.endswith("1 snapshot\n")
+
+
+@pytest.mark.parametrize("archive", [None, {"store": "s3://kv"}])
+def test_a_snapshot_without_a_backup_store_is_called_local(archive):
+    documents = ({"state": "done", "result": {"id": "s9"}}, {"archive": archive})
+    with node(*(Reply(200, json.dumps(each).encode()) for each in documents)) as fake:
+        result = run_against(fake, "snapshot", "create")
+    assert (result.exit_code, "backup create" in result.stderr) == (0, archive is None)
 
 
 def test_serve_names_all_that_is_missing(monkeypatch):
