@@ -21,7 +21,7 @@ from raftkv.client.quotas import Quotas
 from raftkv.client.registration import Registrations
 from raftkv.client.transport.cache import Cache
 from raftkv.client.transport.connections import Connections
-from raftkv.client.transport.failover import Nodes
+from raftkv.client.transport.nodes import Nodes
 from raftkv.client.transport.requests import Requests
 from raftkv.system.clock import now_s
 

@@ -66,6 +66,8 @@ class Fail:
 
 Step = Accept | Again | Fail
 
+REPEAT = Again(0)  # The client has corrected the request, so the same node can have it again.
+
 CUT_OFF = "no response in time"  # ends the description of an attempt that has timed out
 CLIENT_LIMIT = "client_limit"  # the code of a request that a limit of its own process has held back
 
@@ -79,6 +81,7 @@ class Attempts:
         self.repeatable = keyed or not write  # whether it is harmless if the request arrives twice
         self._random = random
         self.patient = patient
+        self.has_open_attempt = False  # whether another attempt has been sent and still awaits its response
         self._ambiguous_problem: Problem | None = None  # of the latest attempt that may have written
         self._last: Problem | None = None  # of the latest attempt that failed
         self._last_response: Problem | None = None  # of the latest attempt that a node rejected
@@ -97,13 +100,14 @@ class Attempts:
         problem = problem_of(response, write=self._write)
         if response.has_outdated_credentials:
             step = self._retry(replace(problem, retryable=True))
-            return Again(0) if problem.outcome == "not_applied" else step  # even if it is not `patient`
+            return REPEAT if problem.outcome == "not_applied" else step  # even if it is not `patient`
         return self.refused(problem, response.headers)
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Again | Fail:
         """Returns the next step after a rejection."""
         # A rejection that says "not applied" speaks only for its own attempt.
-        hides_earlier_attempt = self.in_doubt and problem.outcome != "unknown"
+        may_be_applied = self.in_doubt or (self._write and self.has_open_attempt)
+        hides_earlier_attempt = may_be_applied and problem.outcome != "unknown"
         is_final = not problem.retryable and not hides_earlier_attempt
         if problem.settled or is_final:
             return Fail(error_of(problem, headers))
@@ -115,6 +119,10 @@ class Attempts:
         if last is not None and last.code in ("unreachable", CLIENT_LIMIT) and detail.endswith(CUT_OFF):
             return self._retry(last)  # the earlier error is more informative than a timeout
         return self._retry(transient("unreachable", detail))
+
+    def overdue(self, detail: str, *, connected: bool) -> Again | Fail:
+        """Handles a silent attempt that stays open. Its outcome must be reported later."""
+        return self._retry(transient("connection_lost", detail)) if connected else self.not_sent(detail)
 
     def held_back(self, detail: str) -> Again | Fail:
         """Handles a request that a limit of this process has kept from being sent."""

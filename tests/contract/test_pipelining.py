@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
+from contextvars import ContextVar
+from functools import partialmethod
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from raftkv.access.caller import TokenBucket
 from raftkv.client import BadRequest, Client
+from raftkv.client.transport import pipelining
+from raftkv.client.transport.connections import Connections
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import Delete, Put
 from raftkv.rest.keyspace.multiplex import BYTES_MAX, REQUESTS_MAX
@@ -24,6 +29,12 @@ from tests.seeds import seeds
 
 GET = {"method": "GET", "target": "/v1/kv/a"}
 PUT = {"method": "PUT", "target": "/v1/kv/a"}
+
+
+@pytest.fixture(autouse=True)
+def wait_for_the_probe(monkeypatch) -> None:
+    """On a busy machine, the first calls would otherwise be sent individually."""
+    monkeypatch.setattr(pipelining, "PROBE_WAIT_SHARE", 10)
 
 
 def url_of(node: Node) -> str:
@@ -76,6 +87,30 @@ async def test_a_slow_request_does_not_delay_the_others(node: Node) -> None:
         node.consensus.release()
         assert (await slow).revision > fast.result().revision
     assert ("/v1/multiplex", "POST") in node.api.metrics.requests
+
+
+@pytest.mark.parametrize("library", ["adds hooks", "wraps the method", None])
+async def test_calls_share_a_request_only_within_one_trace(node: Node, monkeypatch, library) -> None:
+    async def handle(name: str) -> None:
+        trace.set(name)
+        await asyncio.gather(client.put(name, ""), client.put(name, ""))
+
+    def record(connections, method, url, data, *arguments, start=Connections._start):
+        if url.name == "multiplex" and (calls := json.loads(data)["requests"]):
+            sent[trace.get()] = "".join(call["target"][-1] for call in calls)
+        return start(connections, method, url, data, *arguments)
+
+    trace, sent, session = ContextVar("trace"), {}, aiohttp.ClientSession
+    monkeypatch.setattr(Connections, "_start", record)
+    if library == "adds hooks":
+        hooks = [aiohttp.TraceConfig()]
+        monkeypatch.setattr(session, "__init__", partialmethod(session.__init__, trace_configs=hooks))
+    elif library:
+        monkeypatch.setattr(session, "_request", partialmethod(session._request))
+    async with Client(url_of(node), timeout_s=100) as client:
+        await client.put("first", "")
+        await asyncio.gather(handle("a"), handle("b"))
+    assert sent == ({"a": "aa", "b": "bb"} if library else {"a": "aabb"})
 
 
 async def test_unsuitable_requests_are_declined_without_an_effect(node: Node) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client, Unavailable, coordination
-from raftkv.client.transport import connections, sessions
+from raftkv.client.transport import requests, sessions
 from tests.waiting import HANG_S, until
 
 
@@ -75,7 +75,7 @@ async def hold_a_lock_beside(client: Client, *, watches: int, waiters: int, ttl_
 
 @pytest.mark.slow
 async def test_long_waits_take_no_turn_from_other_requests(client, monkeypatch) -> None:
-    monkeypatch.setattr(connections, "BRIEF_REQUESTS_MAX", 2)
+    monkeypatch.setattr(requests, "BRIEF_REQUESTS_MAX", 2)
     await hold_a_lock_beside(client, watches=600, waiters=20, ttl_s=3)
 
 
@@ -88,12 +88,14 @@ async def test_a_client_keeps_its_lock_beside_5000_watches_and_1000_waiters(tmp_
             await hold_a_lock_beside(client, watches=5000, waiters=1000, ttl_s=10)
 
 
-@pytest.mark.parametrize(("descriptor", "is_spare"), [(1024 - 65, False), (1024 - 64, True)])
-def test_the_last_64_file_descriptors_are_spare(monkeypatch, descriptor: int, is_spare: bool) -> None:
+@pytest.mark.parametrize("is_spare", [False, True])
+@pytest.mark.parametrize(("purpose", "spare"), [(sessions.Purpose.WAIT, 64), (sessions.Purpose.CALL, 16)])
+def test_the_last_file_descriptors_are_spare(monkeypatch, purpose, spare: int, is_spare: bool) -> None:
+    descriptor = 1023 - spare + is_spare
     created = Mock(fileno=lambda: descriptor)
     monkeypatch.setattr(sessions, "socket", Mock(socket=lambda *_: created))
     with open_files_max(1024), pytest.raises(OSError, match="open files") if is_spare else nullcontext():
-        sessions._socket_for_long_wait((0, 0, 0))
+        sessions._open_socket(purpose, (0, 0, 0))
     assert created.close.called == is_spare
 
 
@@ -124,14 +126,14 @@ async def test_a_request_that_never_gets_its_turn_names_the_limit(monkeypatch) -
         await reader.read()
         writer.close()
 
-    monkeypatch.setattr(connections, "BRIEF_REQUESTS_MAX", 1)
+    monkeypatch.setattr(requests, "BRIEF_REQUESTS_MAX", 1)
     accepted = asyncio.Event()
     async with await asyncio.start_server(stay_silent, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with Client(url, timeout_s=100) as client, running([client.get("first")]):
             await accepted.wait()
             with pytest.raises(Unavailable, match=r"client_limit: .* has 1 other requests in flight"):
-                await client.put("second", "", timeout_s=0.05)
+                await client.get("second", timeout_s=0.05)
 
 
 @pytest.mark.team("jobs/", "done")

@@ -163,7 +163,7 @@ def test_a_watch_fails_over_within_the_timeout(raftkv_node, frozen_url: str, mon
 async def test_a_watch_that_is_polled_leaves_a_frozen_node(
     client: Client, frozen_url: str, monkeypatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.transport.failover.SUSPECT_SECONDS", 0)
+    monkeypatch.setattr("raftkv.client.transport.nodes.SUSPECT_SECONDS", 0)
     await client.put("app/colour", "blue")
     async with (
         Client([frozen_url, *client.endpoints]) as reading,

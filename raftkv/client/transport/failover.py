@@ -1,7 +1,11 @@
-"""The retry loop: takes one request from node to node until it succeeds, fails or runs out of time.
+"""The retry loop: takes one call from node to node until it succeeds, fails or runs out of time.
 
-`Attempts` says whether to try again (`client/retry.py`), `Timeouts` how long an attempt may take, and `Nodes`
-which node is next. All three are pure. The loop supplies the clock, and tells them what has happened.
+A paused node accepts a connection but never responds, and looks like a slow one. So an attempt that has been
+silent for its timeout is *overdue*, and another node is asked. If the request is safe to run twice at once,
+the overdue attempt stays open and the first result counts, which is known as *hedging*. Otherwise a call that
+needs a little longer than an attempt would fail, however much of its timeout was left.
+
+`Attempts` says whether to try again (`client/retry.py`), and `Nodes` remembers the outcome for later calls.
 """
 
 from __future__ import annotations
@@ -11,160 +15,243 @@ import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, TypeVar
+from typing import Final
 
-from raftkv.client.retry import Again, Attempts, Fail
+from raftkv.client.responses import OutcomeUnknown, Response, Unavailable
+from raftkv.client.retry import CUT_OFF, REPEAT, Accept, Again, Attempts, Fail, Step
+from raftkv.client.transport.attempt import Attempt
 from raftkv.client.transport.connections import NoResponse
+from raftkv.client.transport.nodes import Nodes
+from raftkv.client.transport.sessions import Link
 
-SUSPECT_SECONDS: Final = 0.05  # A node may be paused if it has been silent this long when its caller cancels.
-AVOIDED_S: Final = 30.0  # how long a leader that did not respond gets its writes through a follower
 ATTEMPT_SECONDS_MAX: Final = 20.0  # where the doubling of the timeout stops
-
-T = TypeVar("T")
-
-
-async def fail_over(
-    attempt: Callable[[str, float], Awaitable[T | Again | Fail]],
-    attempts: Attempts,
-    timeouts: Timeouts,
-    nodes: Nodes,
-    *,
-    to_leader: bool = False,
-    only: str | None = None,
-    begun: tuple[str, float] | None = None,
-) -> T:
-    """Returns the result of the first attempt that succeeds. Raises ClientError.
-
-    `attempt` takes a node's URL and a timeout. It returns its result, or the next step after a rejection, or
-    raises NoResponse. With `to_leader`, the first attempt goes to the leader if that is known. With `only`,
-    all attempts go to the node with that URL. If the first attempt has `begun` already, that is its node and
-    its time. It then counts even if the deadline has passed, because it may have written.
-    """
-    clock = asyncio.get_running_loop().time
-    origin, sent_at = begun or (only or nodes.choose(to_leader=to_leader), clock())
-    while sent_at < timeouts.deadline:
-        try:
-            result = await attempt(origin, timeouts.next_s(sent_at))
-        except NoResponse as failure:
-            timeouts.double()
-            result = note_no_response(failure, origin, attempts, nodes)
-        except asyncio.CancelledError:
-            note_cancellation(origin, sent_at, timeouts.pace, nodes)
-            raise
-        if isinstance(result, Fail):
-            raise result.error
-        if not isinstance(result, Again):
-            return result
-        if attempts.is_at_limit and clock() >= timeouts.limit_deadline:
-            break
-        nodes.skip_node(origin)
-        origin = only or nodes.current
-        await back_off(result.delay_s, timeouts.deadline)
-        sent_at = clock()
-        if attempts.is_unapplied_write and timeouts.is_nearly_over(sent_at):
-            break  # So far nothing was applied. An attempt that is cut off would leave that unknown.
-    raise attempts.out_of_time()
-
-
-def note_no_response(failure: NoResponse, origin: str, attempts: Attempts, nodes: Nodes) -> Again | Fail:
-    """Records that the node at `origin` has not responded, and returns the next step."""
-    if failure.at_limit and not failure.connected:
-        return attempts.held_back(str(failure))
-    nodes.note_silence(origin, asyncio.get_running_loop().time())
-    return attempts.lost(str(failure)) if failure.connected else attempts.not_sent(str(failure))
-
-
-async def back_off(delay_s: float, deadline: float) -> None:
-    """Sleeps between two attempts, but not beyond the deadline."""
-    remaining_s = max(0.0, deadline - asyncio.get_running_loop().time())
-    await asyncio.sleep(min(delay_s, remaining_s))
-
-
-def note_cancellation(origin: str, sent_at: float, pace: Pace, nodes: Nodes) -> None:
-    """Moves on from a node that had not responded when the caller gave up. Otherwise a caller whose own
-    timeout is shorter than an attempt would never leave a paused node."""
-    now = asyncio.get_running_loop().time()
-    if now - sent_at >= SUSPECT_SECONDS:
-        nodes.skip_node(origin)
-        if pace is Pace.PROMPT:
-            nodes.note_silence(origin, now)
-
-
-class Nodes:
-    """Writes go to the leader if it is one of the endpoints. Everything else goes to one endpoint until that
-    fails, and then to the next.
-
-    Requests carry a token, so they go only to the configured endpoints. If the leader has another address, a
-    node forwards the writes.
-    """
-
-    def __init__(self, endpoints: tuple[str, ...]) -> None:
-        self.endpoints = endpoints
-        self.leader: str | None = None
-        self._at = 0
-        self._avoided_until: dict[str, float] = {}
-
-    @property
-    def current(self) -> str:
-        return self.endpoints[self._at % len(self.endpoints)]
-
-    def choose(self, *, to_leader: bool) -> str:
-        return (self.leader if to_leader else None) or self.current
-
-    def skip_node(self, origin: str) -> None:
-        """Fails over from this node, so that the next attempt goes to another one."""
-        if self.leader == origin:
-            self.leader = None
-        if self.current == origin:
-            self._at += 1
-
-    def note_silence(self, origin: str, now: float) -> None:
-        """A leader that this client can't reach may go on leading. Every write would try it first, and
-        wait."""
-        self._avoided_until[origin] = now + AVOIDED_S
-
-    def note_leader(self, origin: str, now: float) -> None:
-        is_usable = origin in self.endpoints and now >= self._avoided_until.get(origin, now)
-        self.leader = origin if is_usable else None
+OPEN_ATTEMPTS_MAX: Final = 3  # A call can wait for two silent nodes and ask a third.
+RENEWAL_LEAD_S: Final = 0.1  # how long a throttled renewal is retried ahead of other throttled calls
 
 
 class Pace(Enum):
-    """How soon a request turns from a silent node to another one."""
+    """How soon a call turns from a silent node to another one."""
 
     RELAXED = auto()  # The silence may be legitimate, or the request can't be repeated.
-    PROMPT = auto()  # A healthy node responds at once, so silence counts against the node.
+    PROMPT = auto()  # A healthy node responds immediately.
     URGENT = auto()  # A late response is worthless, as for the renewal of a lease.
 
 
 @dataclass(slots=True, kw_only=True)
-class Timeouts:
-    """The timeouts of one request's attempts. None of them reaches beyond the deadline.
-
-    A paused node accepts a connection but never responds, and looks like a slow one. A short timeout gets
-    past the paused node soon, and a long one lets the slow node finish. So the timeout starts short, and
-    doubles after each attempt that gets no response.
-    """
+class Policy:
+    """Where and when one call makes its attempts."""
 
     deadline: float
     pace: Pace
-    attempt_s: float  # the timeout of the next attempt, if that much time is left
+    attempt_s: float  # the timeout of the first attempt; it doubles whenever one is overdue
+    hedges: bool = False
+    only: str | None = None  # the URL of the node that gets all attempts
+    queued_s: float = 0.0  # how long the call has waited for its slot
     needed_s: float = 0.0  # an attempt with less time than this is unlikely to get its response
-    limit_deadline: float = math.inf  # until when the request is repeated although a limit refuses it
+    limit_deadline: float = math.inf  # until when the request is repeated although a limit rejects it
 
-    def next_s(self, now: float) -> float:
-        """Returns the timeout of an attempt that begins now. An urgent request saves half of its time for
-        further attempts, as long as the rest is worth dividing."""
-        remaining_s = self.deadline - now
-        if self.pace is Pace.URGENT and remaining_s > self.needed_s:
-            return min(self.attempt_s, remaining_s / 2)
-        return min(self.attempt_s, remaining_s)
 
-    def double(self) -> None:
-        """Allows the next attempt more time. A timeout that began above the limit, as for a large body,
-        stays as it is."""
-        if self.attempt_s < ATTEMPT_SECONDS_MAX:
-            self.attempt_s = min(2 * self.attempt_s, ATTEMPT_SECONDS_MAX)
+class Failover:
+    """The attempts at one call. `send` makes an attempt at a node, and returns its response or raises
+    NoResponse. `judge` returns the step that follows a response."""
 
-    def is_nearly_over(self, now: float) -> bool:
-        """Whether the deadline would probably cut off an attempt that begins now."""
-        return self.deadline - now < self.needed_s
+    def __init__(
+        self,
+        method: str,
+        send: Callable[[str, Link], Awaitable[Response]],
+        judge: Callable[[Attempt, Response], Awaitable[Step]],
+        attempts: Attempts,
+        policy: Policy,
+        nodes: Nodes,
+    ) -> None:
+        self._method = method
+        self._send = send
+        self._judge = judge
+        self._attempts = attempts
+        self._policy = policy
+        self._nodes = nodes
+        self._loop = asyncio.get_running_loop()
+        self._attempt_s = policy.attempt_s
+        self._open: list[Attempt] = []  # oldest first
+        self._newest: Attempt | None = None  # None once it has ended or is overdue, during the backoff
+        self._retry_at = math.inf  # when the backoff ends
+        self._rank: dict[str, float] = {}  # The node with the lowest is next. Untried nodes come first.
+
+    async def run(self, first: Attempt) -> tuple[Response, str]:
+        """Returns the successful response and the URL of its node. Raises ClientError."""
+        self._add(first)
+        try:
+            while True:
+                if (ended := await self._next_ended()) is not None:
+                    if (response := await self._on_ended(ended)) is not None:
+                        return response, ended.origin
+                elif self._due_at() >= self._policy.deadline or self._loop.time() >= self._policy.deadline:
+                    raise self._out_of_time()
+                elif self._newest is not None:
+                    self._on_overdue(self._newest)
+                else:
+                    self._retry()
+        finally:
+            for attempt in self._open:
+                give_up(attempt, self._nodes, was_due=self._policy.pace is not Pace.RELAXED)
+
+    def _add(self, attempt: Attempt) -> None:
+        self._open.append(attempt)
+        self._newest = attempt
+        self._rank[attempt.origin] = self._loop.time()
+
+    async def _next_ended(self) -> Attempt | None:
+        """Waits for an attempt to end. Returns None once it is time for the next step."""
+        waited_until = -math.inf
+        while True:
+            for attempt in self._open:
+                if attempt.outcome is not None:
+                    return attempt
+            due_at = min(self._due_at(), self._policy.deadline)
+            if due_at <= waited_until:
+                return None
+            waiter = self._loop.create_future()
+            for attempt in self._open:
+                attempt.waiter = waiter
+            await asyncio.wait([waiter], timeout=due_at - self._loop.time())
+            if not waiter.done():
+                waited_until = due_at
+
+    def _due_at(self) -> float:
+        """Returns when the backoff ends, or when the newest attempt is overdue. A response that is arriving
+        postpones that, because another copy would only compete with it for bandwidth."""
+        if self._newest is None:
+            return self._retry_at
+        return max(each.link.active_at for each in self._open) + self._timeout_s(self._newest)
+
+    def _timeout_s(self, attempt: Attempt) -> float:
+        """A hedged call saves half of its time for other nodes, so that a paused one can't use it all up.
+        But duplicates would only add to the load of a node that is responding at its usual speed."""
+        policy = self._policy
+        if not policy.hedges or policy.pace is Pace.RELAXED:
+            return self._attempt_s
+        remaining_s = policy.deadline - attempt.link.started_at
+        if policy.pace is Pace.URGENT:
+            return min(self._attempt_s, remaining_s / 2) if remaining_s > policy.needed_s else math.inf
+        timeout_s = self._attempt_s
+        if policy.only is None and len(self._rank) < len(self._nodes.endpoints):
+            timeout_s = min(timeout_s, (remaining_s + policy.queued_s) / 2)
+        normal_s = self._nodes.normal_silence_s(attempt.origin)
+        return max(timeout_s, normal_s) if normal_s / 2 < remaining_s else timeout_s
+
+    async def _on_ended(self, attempt: Attempt) -> Response | None:
+        """Returns the response if it is the call's result, and raises an error that is final."""
+        earlier = self._open[: self._open.index(attempt)]
+        self._open.remove(attempt)
+        self._attempts.has_open_attempt = any(each.link.established for each in self._open)
+        try:
+            response = attempt.take()
+            step = await self._judge(attempt, response)
+        except NoResponse as failure:
+            step = note_no_response(failure, attempt.origin, self._attempts, self._nodes)
+            if failure.at_limit and self._open:  # The overdue attempt has a file descriptor to spare.
+                self._drop(self._open[0])
+        else:
+            if _is_result(step):
+                self._supersede(earlier, attempt.origin)
+            elif step is not REPEAT:
+                self._nodes.skip_node(attempt.origin)
+            if isinstance(step, Accept):
+                return response
+        if isinstance(step, Fail):
+            raise step.error
+        if attempt is self._newest:
+            self._rank[attempt.origin] = -math.inf if step is REPEAT else self._loop.time()
+            self._back_off(step.delay_s)
+        return None
+
+    def _supersede(self, earlier: list[Attempt], origin: str) -> None:
+        """The node at `origin` has the result, although it was asked later. The other attempts end."""
+        for attempt in earlier:
+            attempt.is_superseded = True
+            if attempt.origin != origin:
+                self._nodes.avoid(attempt.origin, self._loop.time())
+                self._nodes.skip_node(attempt.origin, origin)
+        while self._open:
+            self._open.pop().abandon()
+
+    def _on_overdue(self, attempt: Attempt) -> None:
+        now = self._loop.time()
+        if self._policy.hedges:
+            step = self._attempts.overdue(self._describe(attempt), connected=attempt.link.established)
+        else:
+            step = self._drop(attempt)
+            self._nodes.avoid(attempt.origin, now)
+            self._nodes.skip_node(attempt.origin)
+        if isinstance(step, Fail):
+            raise step.error
+        # For a while, even a node that rejects the call is the better choice: it may be electing a leader.
+        self._rank[attempt.origin] = now + min(self._attempt_s, (self._policy.deadline - now) / 2)
+        self._attempt_s = max(self._attempt_s, min(2 * self._attempt_s, ATTEMPT_SECONDS_MAX))
+        self._back_off(step.delay_s)
+
+    def _back_off(self, delay_s: float) -> None:
+        now, policy = self._loop.time(), self._policy
+        if self._attempts.is_at_limit:
+            if now >= policy.limit_deadline:
+                raise self._out_of_time()
+            if policy.pace is Pace.URGENT:  # This client's other calls may be using up its rate limit.
+                delay_s = min(delay_s, max(RENEWAL_LEAD_S, (policy.deadline - now) / 4))
+                self._nodes.reserved_until = now + delay_s + RENEWAL_LEAD_S
+        self._newest, self._retry_at = None, now + delay_s
+
+    def _retry(self) -> None:
+        now, policy, nodes = self._loop.time(), self._policy, self._nodes
+        is_throttled = self._attempts.is_at_limit and policy.pace is not Pace.URGENT
+        if is_throttled and self._retry_at < nodes.reserved_until:
+            self._retry_at = nodes.reserved_until
+            return
+        if not self._open and self._attempts.is_unapplied_write and policy.deadline - now < policy.needed_s:
+            raise self._out_of_time()  # Nothing was applied. An attempt that is cut off would hide that.
+        if len(self._open) == OPEN_ATTEMPTS_MAX:
+            self._drop(self._open[-1])
+        origin = policy.only or min(nodes.in_order(), key=lambda each: self._rank.get(each, -1.0))
+        self._add(Attempt.in_task(origin, self._send))
+
+    def _drop(self, attempt: Attempt) -> Again | Fail:
+        """Ends an open attempt, which counts as lost if it had a connection."""
+        self._open.remove(attempt)
+        give_up(attempt, self._nodes, was_due=True)
+        record = self._attempts.lost if attempt.link.established else self._attempts.not_sent
+        return record(self._describe(attempt))
+
+    def _out_of_time(self) -> Exception:
+        while self._open:
+            self._drop(self._open[0])
+        return self._attempts.out_of_time()
+
+    def _describe(self, attempt: Attempt) -> str:
+        return f"{self._method} {attempt.origin}: {CUT_OFF}"
+
+
+def _is_result(step: Step) -> bool:
+    """Whether the node has dealt with the call, even if the result is an error such as NotFound."""
+    if isinstance(step, Fail):
+        return not isinstance(step.error, Unavailable | OutcomeUnknown)
+    return isinstance(step, Accept)
+
+
+def give_up(attempt: Attempt, nodes: Nodes, *, was_due: bool) -> None:
+    """Abandons an attempt, and moves the client on if its node seems paused. Writes avoid that node only if
+    the response `was_due`, which that of a cancelled long poll was not."""
+    if attempt.outcome is None and not attempt.waiter.get_loop().is_closed():
+        now = attempt.waiter.get_loop().time()
+        if nodes.note_unanswered(attempt.origin, attempt.link.active_at, now):
+            nodes.skip_node(attempt.origin)
+            if was_due:
+                nodes.avoid(attempt.origin, now)
+    attempt.abandon()
+
+
+def note_no_response(failure: NoResponse, origin: str, attempts: Attempts, nodes: Nodes) -> Again | Fail:
+    """Records that an attempt at `origin` has failed without a response, and returns the next step."""
+    if failure.at_limit and not failure.connected:
+        return attempts.held_back(str(failure))
+    nodes.avoid(origin, asyncio.get_running_loop().time())
+    nodes.skip_node(origin)
+    return attempts.lost(str(failure)) if failure.connected else attempts.not_sent(str(failure))

@@ -1,12 +1,15 @@
 """Makes the first attempt at a call, and combines concurrent ones into one `POST /v1/multiplex`.
 
 An aiohttp request costs several times as much as the rest of a small call. So the calls that begin in one
-iteration of the event loop share a request, a *flight*. No call waits on a timer, and none joins a flight
-that has been sent. A flight with only one call is an ordinary request.
+iteration of the event loop share a request, a *batch*. No call joins a batch that has been sent, and a batch
+with only one call is an ordinary request.
 
 The node treats each call as a request of its own (`rest/keyspace/multiplex.py`), and each gets its own
 `Response` or `NoResponse` here. Nothing is retried in this module: `requests.py` passes any attempt that has
 not succeeded to the usual retry loop. A call is sent again, alone, only if it has certainly not run.
+
+A proxy may not forward the route, and its error doesn't say whether the calls have run. So an empty batch,
+the *probe*, must succeed before the first real one, and again after one has failed.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping
+from contextlib import suppress
+from contextvars import copy_context
 from http import HTTPStatus
 from typing import Final
 
@@ -21,13 +26,16 @@ import msgspec
 from yarl import URL
 
 from raftkv.client.responses import Response, problem_of
-from raftkv.client.transport.connections import Connections, NoResponse, OpenAttempt, Span
-from raftkv.client.transport.sessions import Link
+from raftkv.client.transport.attempt import Attempt
+from raftkv.client.transport.connections import Connections, NoResponse, has_lines
+from raftkv.client.transport.sessions import Link, Purpose
 
-# With two flights in the air, the client handles one while the node handles the other.
+# With two batches in progress, the client handles one while the node handles the other.
 CALLS_MAX: Final = 32
-CALL_BYTES_MAX: Final = 4 << 10  # of its target and body; on a slow link, more would delay the other calls
-# After a flight has failed as a whole, calls go alone for a while, since a proxy may not allow the route.
+CALL_BYTES_MAX: Final = 4 << 10  # On a slow link, a larger target and body would delay the other calls.
+PROBE_TIMEOUT_S: Final = 10.0
+PROBE_WAIT_SHARE: Final = 0.1  # A batch waits this part of its attempt timeout for the probe.
+# After a batch or a probe has failed, calls are sent individually for a while.
 PAUSE_S_FIRST: Final = 1.0
 PAUSE_S_MAX: Final = 600.0
 
@@ -36,7 +44,7 @@ _HEADERS: Final = {"Content-Type": "application/json", "Accept-Encoding": "ident
 
 
 class Call(msgspec.Struct, omit_defaults=True, gc=False):
-    """A request as a flight carries it. `target` is its path and query, percent-encoded."""
+    """A request as a batch carries it. `target` is its path and query, percent-encoded."""
 
     method: str
     target: str
@@ -54,164 +62,214 @@ class _Line(msgspec.Struct, gc=False):
 _decode_lines = msgspec.json.Decoder(_Line).decode_lines
 
 
-class Pipeline:
-    """Assigns the calls of one client to flights. Unless `is_enabled`, each flies alone."""
+class Batcher:
+    """Assigns calls to batches, on one event loop. Unless `is_enabled`, each is sent individually."""
 
     def __init__(self, connections: Connections, *, is_enabled: bool) -> None:
         self.connections = connections
         self._is_enabled = is_enabled
-        # Older nodes never see a flight, because they would count it as an error.
-        self._capable: set[str] = set()
-        self._boarding: dict[tuple[str, bool], _Flight] = {}  # by node, and by whether the calls are reads
+        self._routes: dict[str, _Route] = {}
+        self._open: dict[object, _Batch] = {}  # the unsent batches, by what their calls have in common
+
+    def start(
+        self, attempt: Attempt, call: Call, due_at: float, purpose: Purpose, *, may_share: bool
+    ) -> None:
+        """Sends the call. The attempt's waiter is woken when it ends, and at the latest at `due_at`."""
+        route = self._routes.get(attempt.origin)
+        if route is None:
+            route = self._routes[attempt.origin] = _Route(self.connections, attempt.origin)
+        is_small = len(call.target) + len(call.body) <= CALL_BYTES_MAX
+        if not (may_share and is_small and self._is_enabled and route.is_usable):
+            _Batch(self, route, purpose).add(call, attempt, due_at)
+            return
+        # Reads are kept apart, so that none waits for a disk if a proxy buffers the response.
+        kind = route, call.method == "GET", self.connections.is_instrumented and _context_identity()
+        batch = self._open.get(kind)
+        if batch is None or batch.is_full:
+            batch = self._open[kind] = _Batch(self, route, purpose, kind)
+        batch.add(call, attempt, due_at)
+
+    def seal(self, batch: _Batch, kind: object) -> None:
+        if self._open.get(kind) is batch:
+            del self._open[kind]
+
+
+def _context_identity() -> object:
+    """A tracing library finds the current trace in a context variable, and one HTTP request can belong to
+    only one trace. So calls share a batch only if all their variables have the same values."""
+    return frozenset((variable, id(value)) for variable, value in copy_context().items())
+
+
+class _Route:
+    """Tracks whether `POST /v1/multiplex` works at one endpoint."""
+
+    def __init__(self, connections: Connections, origin: str) -> None:
+        self.url = URL(f"{origin}/v1/multiplex", encoded=True)
+        self._is_offered = False  # Older nodes never see a batch, because they would count it as an error.
+        self.is_verified = False
+        self._connections = connections
+        self._clock = asyncio.get_running_loop().time
+        self._probe: asyncio.Task[None] | None = None
         self._paused_until = -math.inf
         self._pause_s = PAUSE_S_FIRST
 
-    def start(
-        self, origin: str, call: Call, attempt: OpenAttempt, due_at: float, span: Span, *, may_share: bool
-    ) -> None:
-        """Sends the call. The attempt's waiter is woken when it ends, and at the latest at `due_at`."""
-        if not (
-            may_share
-            and origin in self._capable
-            and len(call.target) + len(call.body) <= CALL_BYTES_MAX
-            and attempt.sent_at >= self._paused_until
-        ):
-            _Flight(self, origin, span).add(call, attempt, due_at)
-            return
-        kind = origin, call.method == "GET"  # If a proxy buffers the response, no read waits for a disk.
-        flight = self._boarding.get(kind)
-        if flight is None or not flight.has_room():
-            flight = self._boarding[kind] = _Flight(self, origin, span)
-        flight.add(call, attempt, due_at)
+    @property
+    def is_usable(self) -> bool:
+        return self._is_offered and (self.is_verified or self._clock() >= self._paused_until)
 
-    def note_response(self, origin: str, response: Response) -> None:
-        if self._is_enabled and "raftkv-multiplex" in response.headers:
-            self._capable.add(origin)
-        else:
-            self._capable.discard(origin)
+    def note_individual_response(self, response: Response) -> None:
+        self._is_offered = "raftkv-multiplex" in response.headers
 
-    def note_flight(self, *, has_succeeded: bool) -> None:
-        now = asyncio.get_running_loop().time()
-        if has_succeeded:
-            self._pause_s = PAUSE_S_FIRST
-        elif now >= self._paused_until:  # Flights that fail together count once.
-            self._paused_until = now + self._pause_s
+    def note_success(self) -> None:
+        self._pause_s = PAUSE_S_FIRST
+
+    def note_failure(self) -> None:
+        self.is_verified = False
+        if self._clock() >= self._paused_until:  # Batches that fail together count once.
+            self._paused_until = self._clock() + self._pause_s
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
 
+    async def verify(self, wait_s: float) -> bool:
+        """Returns whether the probe has succeeded soon enough. A slow one continues, for later batches."""
+        if self._probe is None or self._probe.done():
+            self._probe = asyncio.Task(self._send_probe())
+        await asyncio.wait([self._probe], timeout=wait_s)
+        return self.is_verified
 
-class _Flight:
+    async def _send_probe(self) -> None:
+        with suppress(NoResponse, TimeoutError, RuntimeError):  # The client may have been closed.
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                response = await self._connections.multiplex(
+                    self.url, b'{"requests":[]}', _HEADERS, link=Link(), on_lines=lambda *_: False
+                )
+            self.is_verified = has_lines(response.status, response.headers)
+        if not self.is_verified:
+            self.note_failure()
+
+
+class _Batch:
     """One HTTP request, and the task that makes it. Calls are added until that task first runs."""
 
-    def __init__(self, pipeline: Pipeline, origin: str, span: Span) -> None:
-        self._pipeline = pipeline
-        self._origin = origin
-        self._span = span
+    def __init__(self, batcher: Batcher, route: _Route, purpose: Purpose, kind: object = None) -> None:
+        self._batcher = batcher
+        self._route = route
+        self._purpose = purpose
+        self._kind = kind
+        self._context = copy_context()
         self._link = Link()
-        self._calls: dict[OpenAttempt, Call] = {}  # those that still wait for this flight
-        self._sent: list[OpenAttempt] = []  # by their index in the request
-        self._has_left = False
-        self._due_at = math.inf  # One timer serves all calls. Those that it wakes early go on waiting.
-        # The loop's task factory may be eager, and would then send the flight before its first call is added.
+        self._calls: dict[Attempt, Call] = {}  # those that still wait for this batch
+        self._sent: list[Attempt] = []  # by their index in the request
+        self._has_response = False
+        self._due_at = math.inf  # One timer serves all calls. Those that it wakes early continue to wait.
+        # The loop's task factory may be eager, and would then send the batch before its first call is added.
         self._task = asyncio.Task(self._run())
         self._task.add_done_callback(self._on_task_done)
 
-    def has_room(self) -> bool:
-        return not self._has_left and len(self._calls) < CALLS_MAX and not self._task.get_loop().is_closed()
+    @property
+    def is_full(self) -> bool:
+        return len(self._calls) >= CALLS_MAX
 
-    def add(self, call: Call, attempt: OpenAttempt, due_at: float) -> None:
+    def add(self, call: Call, attempt: Attempt, due_at: float) -> None:
         attempt.link, attempt.withdraw = self._link, self._withdraw
         self._calls[attempt] = call
         if due_at < self._due_at:
             self._due_at = due_at
 
-    def _withdraw(self, attempt: OpenAttempt) -> None:
+    def _withdraw(self, attempt: Attempt) -> None:
         """An attempt without a connection is reported as not sent. If the body contains it already, the other
-        calls therefore move to a new flight."""
+        calls therefore move to a new batch."""
         del self._calls[attempt]
-        if self._has_left and not (self._calls and self._link.established):
+        if attempt.is_superseded and len(self._sent) > 1 and not self._has_response:
+            self._route.note_failure()  # A proxy may be holding back the response.
+        if self._sent and not (self._calls and self._link.established):
             self._task.cancel()
-            for other in list(self._calls):
-                self._move(other, may_share=True)
+            self._move_all(may_share=True)
 
-    def _move(self, attempt: OpenAttempt, *, may_share: bool = False) -> None:
+    def _move(self, attempt: Attempt, *, may_share: bool = False) -> None:
         call = self._calls.pop(attempt)
-        self._pipeline.start(self._origin, call, attempt, self._due_at, self._span, may_share=may_share)
+        self._context.run(
+            self._batcher.start, attempt, call, self._due_at, self._purpose, may_share=may_share
+        )
 
-    def _end_all(self, outcome: Response | Exception) -> None:
-        calls, self._calls = self._calls, {}
-        for attempt in calls:
-            attempt.end(outcome)
+    def _move_all(self, *, may_share: bool = False) -> None:
+        for attempt in list(self._calls):
+            self._move(attempt, may_share=may_share)
 
     def _on_task_done(self, _task: object) -> None:
-        """A program may cancel all tasks but its own, whose call must then not wait for ever."""
-        self._has_left = True
-        if self._calls:
-            self._end_all(NoResponse(f"{self._origin}: cancelled", connected=self._link.established))
+        self._batcher.seal(self, self._kind)
+        for attempt in self._calls:
+            attempt.end_if_orphaned()
 
     def _wake_all(self) -> None:
-        if self._sent and self._link.established and self._link.body is None:
-            self._pipeline.note_flight(has_succeeded=False)
         for attempt in self._calls:
             attempt.wake()
 
     async def _run(self) -> None:
+        self._batcher.seal(self, self._kind)
+        if len(self._calls) > 1 and not self._route.is_verified:
+            wait_s = (self._due_at - self._link.started_at) * PROBE_WAIT_SHARE
+            if not await self._route.verify(wait_s):
+                self._move_all()
         for attempt in [each for each in self._calls if each.waiter.cancelled()]:
             attempt.abandon()
-        self._has_left = True
+        self._sent = list(self._calls)
+        self._link.start()
         timer = asyncio.get_running_loop().call_at(self._due_at, self._wake_all)
         try:
-            if len(self._calls) > 1:
+            if len(self._sent) > 1:
                 await self._send_together()
-            elif self._calls:
-                ((attempt, call),) = self._calls.items()
-                response = await self._request(call)
-                self._pipeline.note_response(self._origin, response)
-                attempt.end(response)
-                self._calls.clear()
+            elif self._sent:
+                await self._send_individually(self._sent[0])
         except Exception as error:  # noqa: BLE001 (each caller raises it)
-            self._end_all(error)
+            while self._calls:
+                self._calls.popitem()[0].end(error)
         finally:
             timer.cancel()
             self._sent = []
 
-    async def _request(self, call: Call) -> Response:
-        url = URL(self._origin + call.target, encoded=True)
-        return await self._pipeline.connections.request(
-            call.method, url, call.body, call.headers, fresh=False, span=self._span, link=self._link
+    async def _send_individually(self, attempt: Attempt) -> None:
+        call = self._calls[attempt]
+        url = URL(attempt.origin + call.target, encoded=True)
+        response = await self._batcher.connections.request(
+            call.method, url, call.body, call.headers, fresh=False, purpose=self._purpose, link=self._link
         )
+        self._route.note_individual_response(response)
+        self._calls.clear()
+        attempt.end(response)
 
     async def _send_together(self) -> None:
-        self._sent = list(self._calls)
         try:
             body = msgspec.json.encode({"requests": list(self._calls.values())})
         except (TypeError, ValueError):  # One call has an invalid header, and only that one may fail.
-            self._send_each_alone()
+            self._move_all()
             return
-        url = URL(f"{self._origin}/v1/multiplex", encoded=True)
+        route = self._route
         try:
-            response = await self._pipeline.connections.multiplex(
-                url, body, _HEADERS, calls=len(self._sent), link=self._link, on_lines=self._deliver
+            response = await self._batcher.connections.multiplex(
+                route.url, body, _HEADERS, link=self._link, on_lines=self._deliver
             )
         except NoResponse as failure:
-            if failure.connected:
-                self._pipeline.note_flight(has_succeeded=False)
+            if failure.connected and self._calls:
+                route.note_failure()
             raise
-        self._pipeline.note_flight(has_succeeded=not self._calls)
-        if _has_run_no_call(response):
-            self._send_each_alone()
-        elif self._calls:
-            raise NoResponse(f"POST {url}: status {response.status}, but no result", connected=True)
-
-    def _send_each_alone(self) -> None:
-        for attempt in list(self._calls):
-            self._move(attempt)
+        if not self._calls:
+            route.note_success()
+            return
+        route.note_failure()
+        if not _has_run_no_call(response):
+            raise NoResponse(f"POST {route.url}: status {response.status}, but no result", connected=True)
+        self._move_all()
 
     def _deliver(self, common_headers: Mapping[str, str], data: bytes) -> bool:
         """Ends the attempts whose lines have arrived. Returns whether any call is still waiting."""
         try:
             lines = [(self._sent[line.index], line) for line in _decode_lines(data)]
         except (msgspec.MsgspecError, IndexError) as error:
-            raise NoResponse(f"POST {self._origin}: unreadable response: {error}", connected=True) from None
+            raise NoResponse(
+                f"POST {self._route.url}: unreadable response: {error}", connected=True
+            ) from None
+        self._has_response = True
+        credentials = self._batcher.connections.credentials
         for attempt, line in lines:
             if attempt not in self._calls:
                 continue
@@ -223,7 +281,6 @@ class _Flight:
                 name, _, value = field.partition(": ")
                 headers[name.lower()] = value
             del self._calls[attempt]
-            credentials = self._pipeline.connections.credentials
             is_outdated = credentials.are_outdated(self._link.credentials, line.status)
             attempt.end(Response(line.status, headers, line.body, None, is_outdated))
         return bool(self._calls)

@@ -3,11 +3,11 @@
 The path of `client.put("hello", "world")`:
 
     1. `client/writes.py` builds the request: PUT /v1/kv/hello.
-    2. `write` adds an idempotency key, `client/n`, so that it is applied once however often it is sent.
-    3. `pipelining.py` makes the first attempt, at the leader if it is known. Most calls end here.
-    4. Otherwise `failover.py` makes more. `connections.py` reports whether a node may have received each.
-    5. `client/retry.py` decides whether to return the response, retry after a backoff, or raise an error.
-    6. If the node is silent, another one is asked too, and the first response counts (`Race`).
+    2. The call waits for a slot (`slots.py`).
+    3. It gets an idempotency key, `client/n`, so that it is applied once however often it is sent.
+    4. `pipelining.py` makes the first attempt, at the leader if it is known. Most calls end here.
+    5. Otherwise `failover.py` makes more. `connections.py` reports whether a node may have received each.
+    6. `client/retry.py` decides whether to return the response, retry after a backoff, or raise an error.
 
 The methods of `Requests` differ in what is safe for their kind of request:
 
@@ -16,6 +16,7 @@ The methods of `Requests` differ in what is safe for their kind of request:
     write         likewise, with its idempotency key     yes
     send, open    after any transient failure            no
     write_once    only if it was certainly not applied   no
+    poll          never                                  no
 
 With `patient=False`, `read` is not sent again. With `idempotent=False`, `write` acts like `write_once`,
 unless its caller passes an idempotency key.
@@ -25,12 +26,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import re
-import secrets
-from collections import deque
+import sys
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from http import HTTPStatus
@@ -45,21 +44,41 @@ from yarl import URL
 
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, fields_of_key, idempotency_text
-from raftkv.client.responses import OverQuota, Response, deadline_exceeded, problem_of
-from raftkv.client.retry import BACKOFF_SECONDS_MAX, Accept, Again, Attempts, Fail, KeyNumbers, origin_of
-from raftkv.client.transport.cache import Cache
-from raftkv.client.transport.connections import PREDECESSORS, Connections, NoResponse, OpenAttempt, Race, Span
-from raftkv.client.transport.failover import (
-    Nodes,
-    Pace,
-    Timeouts,
-    fail_over,
-    note_cancellation,
-    note_no_response,
+from raftkv.client.responses import (
+    OverQuota,
+    Response,
+    Unavailable,
+    deadline_exceeded,
+    not_a_raftkv,
+    problem_of,
+    transient,
 )
+from raftkv.client.retry import (
+    BACKOFF_SECONDS_FIRST,
+    BACKOFF_SECONDS_MAX,
+    CLIENT_LIMIT,
+    IN_FLIGHT_MAX,
+    REPEAT,
+    Again,
+    Attempts,
+    Fail,
+    Step,
+    origin_of,
+)
+from raftkv.client.transport.attempt import Attempt
+from raftkv.client.transport.cache import Cache
+from raftkv.client.transport.connections import PREDECESSORS, Connections, NoResponse
+from raftkv.client.transport.failover import Failover, Pace, Policy, give_up, note_no_response
+from raftkv.client.transport.idempotency import IdempotencyKeys, KeySequence
 from raftkv.client.transport.limits import NodeLimits, PageSize
-from raftkv.client.transport.pipelining import Call, Pipeline
+from raftkv.client.transport.nodes import Nodes
+from raftkv.client.transport.pipelining import Batcher, Call
+from raftkv.client.transport.sessions import Link, Purpose
+from raftkv.client.transport.slots import Slots
 
+BRIEF_REQUESTS_MAX: Final = 512  # Without a limit, a burst could open a connection for each call.
+# If thousands of watches started at once, each would time out behind the others, and all would start again.
+STARTING_WATCHES_MAX: Final = 128
 TIMEOUT_SECONDS_MIN: Final = 0.001  # for a request whose time has run out, since a timeout must be positive
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
 ATTEMPT_SECONDS_FIRST: Final = 2.5  # the timeout of a first attempt; `failover.py` derives the later ones
@@ -68,6 +87,8 @@ ANSWER_SECONDS: Final = 1.0  # for the response to a request that waits on the n
 
 # A key that no proxy, and no URL library, would rewrite in a path. Every other key goes in the query.
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]*(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
+
+_NEGATIVE_RESULTS: Final = (HTTPStatus.NOT_MODIFIED, HTTPStatus.NOT_FOUND, HTTPStatus.PRECONDITION_FAILED)
 
 Query = Mapping[str, str | int]
 
@@ -82,13 +103,23 @@ class Request:
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
     wait_s: float = 0.0  # how long it asks the node to wait for something
-    sequence: IdempotencyKeys | None = None  # set if its idempotency key is an automatic one
+    sequence: KeySequence | None = None  # set if its idempotency key is an automatic one
 
     def current_headers(self) -> Mapping[str, str]:
-        """Each attempt acknowledges all that it can, because that may be what makes room for it."""
-        if self.sequence is None or not (acknowledged := self.sequence.acknowledged):
+        """Each attempt acknowledges all that it can, because that may free the memory that it needs."""
+        sequence = self.sequence
+        if sequence is None or sequence.is_shared or not (acknowledged := sequence.acknowledged):
             return self.headers
         return {**self.headers, "Raftkv-Acknowledged": str(acknowledged)}
+
+    def with_key(self, idempotency_key: str, sequence: KeySequence | None = None) -> Request:
+        headers = {**self.headers, "Idempotency-Key": idempotency_key}
+        return Request(self.method, self.path, self.query, self.body, headers, self.wait_s, sequence)
+
+    @property
+    def needs_quorum(self) -> bool:
+        """Whether a result shows that the node is working. One that is cut off still serves stale reads."""
+        return self.method != "GET" or (self.path.startswith("/v1/kv") and "consistency" not in self.query)
 
     @property
     def waits_on_node(self) -> bool:
@@ -120,13 +151,52 @@ class Request:
         return URL(origin + self.target, encoded=True)
 
 
-class _Begun(NamedTuple):
-    """A first attempt that has not succeeded yet, for the retry loop to continue."""
+class _LoopState:
+    """The slots and batches of one event loop. Each kind of call has its own slots, so that neither a backlog
+    nor slow calls of another kind can delay it."""
 
-    origin: str
-    sent_at: float
-    sent: Request
-    race: Race
+    def __init__(self, connections: Connections, *, pipelining: bool) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.batcher = Batcher(connections, is_enabled=pipelining)
+        self.calls = _slots(BRIEF_REQUESTS_MAX, "requests")
+        self.writes = _slots(IN_FLIGHT_MAX, "writes", code="deadline")
+        self.renewals = _slots(BRIEF_REQUESTS_MAX, "lease renewals")
+        self.revocations = _slots(IN_FLIGHT_MAX, "lease revocations", code="deadline")
+        self.starting_watches = _slots(STARTING_WATCHES_MAX, "watch creation requests")
+        self.unlimited = _slots(sys.maxsize, "long requests")
+
+    def slots_for(self, request: Request, purpose: Purpose, *, is_numbered: bool) -> Slots:
+        if purpose is not Purpose.CALL:
+            return self.renewals if purpose is Purpose.RENEWAL else self.unlimited
+        if request.method == "DELETE" and request.path.startswith("/v1/leases/"):
+            return self.revocations  # Other clients may be waiting for the lock that it releases.
+        return self.writes if is_numbered else self.calls
+
+
+def _slots(count: int, kind: str, code: str = CLIENT_LIMIT) -> Slots:
+    detail = f"this client has {count} other {kind} in flight, which is its concurrency limit"
+    return Slots(count, transient(code, detail))
+
+
+@dataclass(frozen=True, slots=True)
+class _Mode:
+    """How a kind of request is sent; see the table above."""
+
+    pace: Pace = Pace.RELAXED
+    hedges: bool = False
+    writes: bool = False
+    is_numbered: bool = False  # whether it gets an automatic idempotency key
+    retries: bool = True
+    to_leader: bool = False
+
+
+_READ: Final = _Mode(Pace.PROMPT, hedges=True)
+_READ_ONCE: Final = _Mode(retries=False)
+_RENEW: Final = _Mode(Pace.URGENT, hedges=True, to_leader=True)
+_KEYED_WRITE: Final = _Mode(Pace.PROMPT, hedges=True, writes=True, to_leader=True)
+_NUMBERED_WRITE: Final = replace(_KEYED_WRITE, is_numbered=True)
+_WRITE_ONCE: Final = _Mode(writes=True, to_leader=True)
+_POLL: Final = _Mode(retries=False, to_leader=True)
 
 
 class Stream(NamedTuple):
@@ -170,12 +240,13 @@ class Requests:
         self.random = random or Random()
         self.timeout_s = _checked_timeout(timeout_s)
         self.idempotent = idempotent  # whether writes get an idempotency key automatically
-        self._patient = patient  # whether `read` retries
+        self._read_mode = _READ if patient else _READ_ONCE
         self.has_reached_a_node = False  # Until then, silence may mean that the endpoints are wrong.
         self._stream_opened_at = -math.inf  # when `open` last succeeded
-        self._pipeline = Pipeline(connections, is_enabled=pipelining)
+        self._pipelining = pipelining
+        self._state: _LoopState | None = None
         self._limits = NodeLimits()
-        self.idempotency_keys = IdempotencyKeys(connections)
+        self.idempotency_keys = IdempotencyKeys()
 
     async def read(
         self,
@@ -191,21 +262,17 @@ class Requests:
         if only is not None and self.connections.predecessors:
             headers = {**(headers or {}), PREDECESSORS: ""}
         request = Request("GET", path, query or {}, headers=headers or {})
-        pace = Pace.PROMPT if self._patient and not request.waits_on_node else Pace.RELAXED
-        return await self._race(
-            request, self.deadline(timeout_s), only=only, pace=pace, patient=self._patient
-        )
+        return await self._call(request, self.deadline(timeout_s), self._read_mode, only)
 
     async def query(self, request: Request, deadline: float) -> Response:
         """Like `read`, for a request with a body."""
-        return await self._race(request, deadline, pace=Pace.PROMPT, patient=self._patient)
+        return await self._call(request, deadline, self._read_mode)
 
     async def send(
         self, request: Request, deadline: float, *, to_leader: bool = False, only: str | None = None
     ) -> Response:
         """Sends a request that is safe to retry without an idempotency key."""
-        attempts = Attempts(write=False, keyed=False, random=self.random)
-        return await self._run(attempts, request, deadline, to_leader=to_leader, only=only)
+        return await self._call(request, deadline, _Mode(to_leader=to_leader), only)
 
     async def send_to_leader(self, request: Request, timeout_s: Duration | None) -> Response:
         """Like `send`, but prefers the leader."""
@@ -213,7 +280,12 @@ class Requests:
 
     async def renew(self, request: Request, timeout_s: Duration | None) -> Response:
         """Like `send_to_leader`, for a request that is harmless even if two attempts run at once."""
-        return await self._race(request, self.deadline(timeout_s), to_leader=True, pace=Pace.URGENT)
+        return await self._call(request, self.deadline(timeout_s), _RENEW)
+
+    async def poll(self, request: Request, deadline: float) -> Response:
+        """Makes one attempt at a long poll, preferably at the leader. After a transient failure it raises
+        Unavailable, and the next call goes to another node."""
+        return await self._call(request, deadline, _POLL)
 
     async def write(
         self,
@@ -225,31 +297,17 @@ class Requests:
     ) -> Response:
         """Sends a write. Meanwhile the cache does not serve `key`, or any key if none is given."""
         deadline = self.deadline(timeout_s)
-        with self.writing(key):
-            if idempotency_key is not None:
-                return await self._write_with_key(idempotency_text(idempotency_key), request, deadline)
-            if not self.idempotent:
-                return await self.write_once(request, deadline)
-            keys = self.idempotency_keys
-            number = await keys.take(deadline)
-            try:
-                return await self._write_with_key(f"{keys.client_id}/{number}", request, deadline, keys)
-            finally:
-                keys.release(number)
+        mode = _NUMBERED_WRITE if self.idempotent else _WRITE_ONCE
+        if idempotency_key is not None:
+            request, mode = request.with_key(idempotency_text(idempotency_key)), _KEYED_WRITE
+        if self.cache is None:
+            return await self._call(request, deadline, mode)
+        with self.cache.writing(key):
+            return await self._call(request, deadline, mode)
 
     async def write_once(self, request: Request, deadline: float) -> Response:
         """Sends a write without an idempotency key. Retries only if it was certainly not applied."""
-        attempts = Attempts(write=True, keyed=False, random=self.random)
-        return await self._run(attempts, request, deadline, to_leader=True)
-
-    async def _write_with_key(
-        self, idempotency_key: str, request: Request, deadline: float, sequence: IdempotencyKeys | None = None
-    ) -> Response:
-        headers = {**request.headers, "Idempotency-Key": idempotency_key}
-        keyed = Request(
-            request.method, request.path, request.query, request.body, headers, request.wait_s, sequence
-        )
-        return await self._race(keyed, deadline, write=True, to_leader=True, pace=Pace.PROMPT)
+        return await self._call(request, deadline, _WRITE_ONCE)
 
     async def open(
         self,
@@ -266,35 +324,53 @@ class Requests:
         Without a `deadline`, it waits for ever for an outage to end. But a limit may never lift by itself, so
         it raises Unavailable if limits still refuse it after the client's timeout.
 
-        A quota of watches is for each node, so it raises OverQuota only if no node has room. A watch that
+        A quota of watches is for each node, so it raises OverQuota only if no node accepts it. A watch that
         `resumes` first waits for the client's timeout, since its own node may be restarting.
         """
         attempts = Attempts(write=False, keyed=False, random=self.random)
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
         deadline = math.inf if deadline is None else deadline
-        timeouts = Timeouts(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
-        open_at = partial(self._open_at, attempts, request, waits=waits)
-        clock = asyncio.get_running_loop().time
+        policy = Policy(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
+        state = self._loop_state()
+        slots, purpose = (state.starting_watches, Purpose.WAIT) if waits else (state.unlimited, Purpose.CALL)
+        clock = state.loop.time
         called_at = clock()
+        over_quota: OverQuota | None = None
+        untried: set[str] = set()  # since the first rejection by a quota
 
-        async def attempt(origin: str, timeout_s: float) -> Stream | Again | Fail:
-            result = await open_at(origin, timeout_s)
-            if not (isinstance(result, Fail) and isinstance(result.error, OverQuota)):
-                return result
-            for other in self.nodes.endpoints:
-                if other != origin and clock() < timeouts.deadline:
-                    with suppress(NoResponse):
-                        if isinstance(stream := await open_at(other, timeouts.next_s(clock())), Stream):
-                            return stream
-            has_time = clock() + BACKOFF_SECONDS_MAX < min(timeouts.deadline, called_at + self.timeout_s)
-            return Again(BACKOFF_SECONDS_MAX) if resumes and has_time else result
+        async def send(origin: str, link: Link) -> Response:
+            untried.discard(origin)
+            url = request.url(origin)
+            return await self.connections.open("GET", url, None, request.headers, purpose=purpose, link=link)
 
-        async with self.connections.watch_turn(deadline) if waits else nullcontext():
-            if deadline == math.inf:  # The wait for a turn counts only since the queue has last moved.
-                timeouts.limit_deadline = max(called_at, self._stream_opened_at) + self.timeout_s
-            stream = await fail_over(attempt, attempts, timeouts, self.nodes)
-            self._stream_opened_at = clock()
-            return stream
+        async def judge(attempt: Attempt, response: Response) -> Step:
+            nonlocal over_quota
+            self._note_response(response)
+            step = attempts.responded(response)
+            if not (isinstance(step, Fail) and isinstance(step.error, OverQuota)):
+                return step
+            if over_quota is None:
+                untried.update(set(self.nodes.endpoints) - {attempt.origin})
+            over_quota = step.error
+            if untried:
+                return Again(BACKOFF_SECONDS_FIRST)
+            has_time = clock() + BACKOFF_SECONDS_MAX < min(policy.deadline, called_at + self.timeout_s)
+            return Again(BACKOFF_SECONDS_MAX) if resumes and has_time else step
+
+        acquired_at = await slots.acquire(deadline)
+        try:
+            if deadline == math.inf:  # The wait for a slot counts only since the queue has last moved.
+                policy.limit_deadline = max(called_at, self._stream_opened_at) + self.timeout_s
+            failover = Failover("GET", send, judge, attempts, policy, self.nodes)
+            response, origin = await failover.run(Attempt.in_task(self.nodes.current, send))
+        except Unavailable as error:
+            raise over_quota or error from None
+        finally:
+            slots.release(acquired_at)
+        if response.stream is None:
+            raise not_a_raftkv(f"a stream was requested, but the response has status {response.status}")
+        self._stream_opened_at = clock()
+        return Stream(response.stream, origin)
 
     async def open_once(
         self,
@@ -307,9 +383,13 @@ class Requests:
     ) -> Stream | Again | Fail:
         """Makes one attempt at a streaming request. Only the caller can retry, with a new body."""
         try:
-            return await self._open_at(attempts, request, origin, timeout_s, body=body)
+            response = await self.connections.open(
+                request.method, request.url(origin), body, request.headers, timeout_s=timeout_s
+            )
         except NoResponse as failure:
             return note_no_response(failure, origin, attempts, self.nodes)
+        self._note_response(response)
+        return attempts.unsuccessful(response) if response.stream is None else Stream(response.stream, origin)
 
     def writing(self, key: str | None) -> AbstractContextManager[None]:
         """Keeps the cache from serving the key while the block writes it. None stands for any key."""
@@ -320,187 +400,102 @@ class Requests:
         allowed_s = self.timeout_s if timeout_s is None else _checked_timeout(seconds(timeout_s))
         return asyncio.get_running_loop().time() + allowed_s
 
-    async def _race(
-        self,
-        request: Request,
-        deadline: float,
-        *,
-        pace: Pace,
-        write: bool = False,
-        patient: bool = True,
-        to_leader: bool = False,
-        only: str | None = None,
+    def _loop_state(self) -> _LoopState:
+        loop = self.connections.adopt_loop()
+        if self._state is None or self._state.loop is not loop:
+            self._state = _LoopState(self.connections, pipelining=self._pipelining)
+        return self._state
+
+    async def _call(
+        self, request: Request, deadline: float, mode: _Mode, only: str | None = None
     ) -> Response:
-        """Like `_run`, for a read or a keyed write. An attempt that is overdue stays open beside the next.
+        """Returns the successful response, or raises ClientError. With `only`, all attempts go to that URL.
 
         The state for retries is set up only once the first attempt has failed or is slow."""
-        first = OpenAttempt(self.connections.adopt_loop())
-        origin, now = only or self.nodes.choose(to_leader=to_leader), first.sent_at
-        if now >= deadline:
-            raise deadline_exceeded()
-        sent = request.within(self._limits) if self._limits.are_known(now) else request
-        call = Call(sent.method, sent.target, sent.current_headers(), sent.body)
-        due_at = now + min(ATTEMPT_SECONDS_FIRST, (deadline - now) / 2)  # `_timeouts` never allows less.
-        span = Span.WAIT if request.waits_on_node else Span.BRIEF
-        may_share = pace is Pace.PROMPT and only is None and request.is_for_one_key
-        self._pipeline.start(origin, call, first, due_at, span, may_share=may_share)
+        state, purpose = self._loop_state(), Purpose.RENEWAL if mode is _RENEW else Purpose.CALL
+        if request.waits_on_node:
+            mode, purpose = replace(mode, pace=Pace.RELAXED), Purpose.WAIT
+        slots, called_at = state.slots_for(request, purpose, is_numbered=mode.is_numbered), state.loop.time()
+        now = await slots.acquire(deadline)
+        sequence, first = None, None
         try:
-            await first.waiter
-        except asyncio.CancelledError:
-            first.abandon()
-            note_cancellation(origin, now, pace, self.nodes)
-            raise
-        if isinstance(first.outcome, Response) and first.outcome.status < 300:
-            self._note_response(first.outcome)
-            return first.outcome
-        attempts = Attempts(write=write, keyed=write, random=self.random, patient=patient)
-        with closing(Race(self.connections, deadline, first)) as race:
-            begun = _Begun(origin, now, sent, race)
-            return await self._run(attempts, request, deadline, pace=pace, only=only, begun=begun)
+            if now >= deadline:
+                raise deadline_exceeded()
+            if mode.is_numbered:
+                sequence = self.idempotency_keys.free_sequence()
+                number = sequence.take()
+                request = request.with_key(f"{sequence.name}/{number}", sequence)
+            if self._limits.are_known(now):
+                request = request.within(self._limits)
+            if mode.hedges:
+                first = Attempt(only or self.nodes.choose(to_leader=mode.to_leader))
+                call = Call(request.method, request.target, request.current_headers(), request.body)
+                due_at = now + min(ATTEMPT_SECONDS_FIRST, (deadline - now) / 2)  # It is never overdue sooner.
+                may_share = purpose is Purpose.CALL and only is None and request.is_for_one_key
+                state.batcher.start(first, call, due_at, purpose, may_share=may_share)
+                try:
+                    await first.waiter
+                except asyncio.CancelledError:
+                    give_up(first, self.nodes, was_due=mode.pace is not Pace.RELAXED)
+                    raise
+                if isinstance(response := first.outcome, Response) and response.status < 300:
+                    if purpose is not Purpose.WAIT and request.needs_quorum:
+                        self.nodes.note_result(first.origin, first.link.started_at, state.loop.time())
+                    self._note_response(response)
+                    return response
+            policy = _policy(request, mode, only, called_at=called_at, started_at=now, deadline=deadline)
+            return await self._fail_over(request, mode, purpose, policy, first)
+        finally:
+            if sequence is not None:
+                sequence.done(number)
+            slots.release(now)
 
-    async def _run(
-        self,
-        attempts: Attempts,
-        request: Request,
-        deadline: float,
-        *,
-        to_leader: bool = False,
-        only: str | None = None,
-        pace: Pace = Pace.RELAXED,
-        begun: _Begun | None = None,
+    async def _fail_over(
+        self, request: Request, mode: _Mode, purpose: Purpose, policy: Policy, first: Attempt | None
     ) -> Response:
-        """Returns the complete, successful response, or raises ClientError. With `to_leader`, the first
-        attempt goes to the leader if it is known. With `only`, all go to the node with that URL."""
-        send = (
-            begun.race.request if begun else partial(self.connections.request, fresh=not attempts.repeatable)
-        )
-        send = partial(send, span=Span.WAIT if request.waits_on_node else Span.BRIEF)
-        limits, clock = self._limits, asyncio.get_running_loop().time
-        already_sent = begun.sent if begun else None  # Another call may have learned the limits since.
+        """Runs the retry loop. It continues the `first` attempt if that has begun."""
+        attempts = Attempts(write=mode.writes, keyed=mode.hedges, random=self.random, patient=mode.retries)
+        send_with = partial(self.connections.request, fresh=not attempts.repeatable, purpose=purpose)
+        clock = asyncio.get_running_loop().time
+        refitted_at = -math.inf
 
-        async def attempt(origin: str, timeout_s: float) -> Response | Again | Fail:
-            nonlocal already_sent
-            while True:  # Recursion would make this closure a reference cycle that retains the body.
-                sent = already_sent or (request.within(limits) if limits.are_known(clock()) else request)
-                already_sent = None
-                response = await send(
-                    sent.method, sent.url(origin), sent.body, sent.current_headers(), timeout_s=timeout_s
-                )
-                self._note_response(response)
-                if response.status == HTTPStatus.BAD_REQUEST and request.can_ask_for_less:
-                    reported = await self._get_limits(origin, min(timeout_s, deadline - clock()))
-                    if reported.status == HTTPStatus.OK:
-                        limits.note(reported.json(), clock())
-                        if request.within(limits) != sent:
-                            timeout_s = min(timeout_s, deadline - clock())
-                            continue
-                    elif problem_of(reported, write=False).retryable:  # such as a token's rate limit
-                        response = reported
-                step = attempts.responded(response)
-                return response if isinstance(step, Accept) else step
+        async def send(origin: str, link: Link) -> Response:
+            url, headers = request.url(origin), request.current_headers()
+            return await send_with(request.method, url, request.body, headers, link=link)
 
-        has_other_node = only is None and len(self.nodes.endpoints) > 1
-        total_s = deadline - (begun.sent_at if begun else clock())
-        timeouts = _timeouts(attempts, request, deadline, total_s, pace, has_other_node=has_other_node)
-        return await fail_over(
-            attempt,
-            attempts,
-            timeouts,
-            self.nodes,
-            to_leader=to_leader,
-            only=only,
-            begun=(begun.origin, begun.sent_at) if begun else None,
-        )
+        async def judge(attempt: Attempt, response: Response) -> Step:
+            nonlocal request, refitted_at
+            is_result = response.status < 300 or response.status in _NEGATIVE_RESULTS
+            if is_result and mode.hedges and purpose is not Purpose.WAIT and request.needs_quorum:
+                self.nodes.note_result(attempt.origin, attempt.link.started_at, clock())
+            self._note_response(response)
+            if response.status == HTTPStatus.BAD_REQUEST and request.can_ask_for_less:
+                if attempt.link.started_at < refitted_at:
+                    return REPEAT
+                timeout_s = min(policy.attempt_s, policy.deadline - clock())
+                reported = await self._get_limits(attempt.origin, timeout_s)
+                if reported.status == HTTPStatus.OK:
+                    self._limits.note(reported.json(), clock())
+                    if (fitted := request.within(self._limits)) != request:
+                        request, refitted_at = fitted, clock()
+                        return REPEAT
+                elif problem_of(reported, write=False).retryable:  # such as a token's rate limit
+                    response = reported
+            return attempts.responded(response)
+
+        first = first or Attempt.in_task(policy.only or self.nodes.choose(to_leader=mode.to_leader), send)
+        response, _ = await Failover(request.method, send, judge, attempts, policy, self.nodes).run(first)
+        return response
 
     async def _get_limits(self, origin: str, timeout_s: float) -> Response:
         url = Request("GET", "/v1/limits").url(origin)
         return await self.connections.request("GET", url, b"", {}, fresh=False, timeout_s=timeout_s)
-
-    async def _open_at(
-        self,
-        attempts: Attempts,
-        request: Request,
-        origin: str,
-        timeout_s: float,
-        *,
-        body: AsyncIterator[bytes] | None = None,
-        waits: bool = False,
-    ) -> Stream | Again | Fail:
-        """Like `open_once`, but raises NoResponse."""
-        url = request.url(origin)
-        response = await self.connections.open(
-            request.method, url, body, request.headers, waits=waits, timeout_s=timeout_s
-        )
-        if isinstance(response, aiohttp.ClientResponse):
-            self.has_reached_a_node = True
-            return Stream(response, origin)
-        self._note_response(response)
-        return attempts.unsuccessful(response)
 
     def _note_response(self, response: Response) -> None:
         self.has_reached_a_node = True
         leader = origin_of(response.headers.get("raftkv-leader", ""))
         if leader is not None and leader != self.nodes.leader:
             self.nodes.note_leader(leader, asyncio.get_running_loop().time())
-
-
-class IdempotencyKeys:
-    """The two parts of a client's automatic idempotency keys, `<client id>/<number>`."""
-
-    def __init__(self, connections: Connections) -> None:
-        self._connections = connections
-        self._client_id = secrets.token_hex(8)
-        self._pid = os.getpid()  # of the process that has chosen the id
-        self._numbers = KeyNumbers()
-        self._waiters: deque[asyncio.Future[int]] = deque()  # for a number, oldest first
-        self._is_shared = False  # The program has reserved a number, which it may use again at any time.
-
-    @property
-    def client_id(self) -> str:
-        """The prefix of the idempotency keys. A forked process gets a new one, or the cluster would mistake
-        its writes for retries of its parent's, and drop them."""
-        if self._pid != os.getpid():
-            self._pid, self._client_id = os.getpid(), secrets.token_hex(8)
-        return self._client_id
-
-    @property
-    def acknowledged(self) -> int:
-        """The number up to which the cluster may discard the responses."""
-        return 0 if self._is_shared else self._numbers.acknowledged
-
-    async def take(self, deadline: float) -> int:
-        """Reserves a number until `release`. Raises Unavailable if none is free by the deadline."""
-        loop = self._connections.adopt_loop()
-        if self._numbers.free():
-            return self._numbers.take()
-        waiter: asyncio.Future[int] = loop.create_future()
-        self._waiters.append(waiter)
-        try:
-            async with asyncio.timeout_at(deadline):
-                return await waiter
-        except (TimeoutError, asyncio.CancelledError) as error:
-            if not waiter.cancelled():  # It got its number in the same iteration of the loop.
-                self.release(waiter.result())
-            if isinstance(error, TimeoutError):
-                raise deadline_exceeded() from None
-            raise
-
-    def release(self, number: int) -> None:
-        self._numbers.done(number)
-        while self._waiters and self._numbers.free():
-            waiter = self._waiters.popleft()
-            if not waiter.done() and not waiter.get_loop().is_closed():
-                waiter.set_result(self._numbers.take())
-
-    @asynccontextmanager
-    async def reserve_number(self, deadline: float) -> AsyncIterator[int]:
-        """Lends a number to the program until the block ends. Raises like `take`."""
-        self._is_shared = True
-        number = await self.take(deadline)
-        try:
-            yield number
-        finally:
-            self.release(number)
 
 
 class Mixin:
@@ -515,20 +510,27 @@ def requests_of(client: Mixin) -> Requests:
     return client._requests
 
 
-def _timeouts(
-    attempts: Attempts, request: Request, deadline: float, total_s: float, pace: Pace, *, has_other_node: bool
-) -> Timeouts:
+def _policy(
+    request: Request, mode: _Mode, only: str | None, *, called_at: float, started_at: float, deadline: float
+) -> Policy:
     """Chooses the timeout of a request's first attempt, and how much time its last one needs."""
-    if attempts.repeatable and attempts.patient:
-        first_s = ATTEMPT_SECONDS_FIRST + request.wait_s + len(request.body) / SLOW_LINK_BYTES_PER_S
+    if mode.retries and (mode.hedges or not mode.writes):
+        attempt_s = ATTEMPT_SECONDS_FIRST + request.wait_s + len(request.body) / SLOW_LINK_BYTES_PER_S
+        if not mode.hedges:  # Its late response would be lost, so it waits longer if it can afford to.
+            attempt_s = max(attempt_s, min(attempt_s + ANSWER_SECONDS, (deadline - started_at) / 2))
     else:
-        first_s = TIMEOUT_SECONDS_MAX  # No attempt can follow one that times out, so it gets all the time.
-    if pace is Pace.PROMPT and has_other_node:
-        first_s = min(first_s, total_s / 2)  # A paused node must not use up a short timeout.
+        attempt_s = math.inf  # No attempt can follow one that times out, so it gets all the time.
     # An unknown outcome does less harm with an idempotency key, so such a write keeps trying for longer.
-    needed_s = BACKOFF_SECONDS_MAX if attempts.is_unapplied_write and attempts.repeatable else ANSWER_SECONDS
-    needed_s = min(needed_s, total_s / 4)  # Most of a short timeout stays available for retries.
-    return Timeouts(deadline=deadline, pace=pace, attempt_s=first_s, needed_s=needed_s)
+    needed_s = BACKOFF_SECONDS_MAX if mode.writes and mode.hedges else ANSWER_SECONDS
+    return Policy(
+        deadline=deadline,
+        pace=mode.pace,
+        attempt_s=attempt_s,
+        hedges=mode.hedges,
+        only=only,
+        queued_s=started_at - called_at,
+        needed_s=min(needed_s, (deadline - called_at) / 4),  # Most of a short timeout is left for retries.
+    )
 
 
 def _checked_timeout(timeout_s: float) -> float:

@@ -19,6 +19,8 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from enum import Enum, auto
+from functools import partial
 from typing import Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -32,13 +34,23 @@ from raftkv.net.resolver import Resolver
 READ_BYTES_MAX: Final = 96 << 10
 SPARE_FILES_MAX: Final = 64  # the file descriptors that long waits leave to the rest of the process
 SPARE_FILES_DIVISOR: Final = 16  # Under a low limit on open files, they leave this fraction instead.
+RENEWAL_FILES_DIVISOR: Final = 4  # Other calls leave this fraction of the spare descriptors to renewals.
+
+
+class Purpose(Enum):
+    """What a connection is used for. Each purpose has its own, so a renewal finds its connection idle, and
+    never waits to connect behind a burst of other requests."""
+
+    CALL = auto()
+    RENEWAL = auto()
+    WAIT = auto()  # It lasts until something happens, as a watch or a long poll does.
 
 
 class Pool(NamedTuple):
     """A kind of connection. Each has a session of its own."""
 
     fresh: bool  # Each connection serves one request.
-    waits: bool  # It serves long waits, which must not take over the idle connections of other requests.
+    purpose: Purpose
 
 
 def open_session(
@@ -99,17 +111,31 @@ def restore_original_errors(session: aiohttp.ClientSession) -> None:
         session.trace_configs.append(tracing)
 
 
+def is_instrumented(session: aiohttp.ClientSession) -> bool:
+    """Whether a tracing library observes the session's requests. Such libraries either add hooks to every
+    session, as OpenTelemetry does, or wrap the method that sends a request."""
+    send = getattr(type(session), "_request", None)
+    is_wrapped = hasattr(send, "__wrapped__") or getattr(send, "__module__", "") != "aiohttp.client"
+    return is_wrapped or bool(session.trace_configs)
+
+
 class Link:
-    """Records whether an attempt got a connection. Until then, no node can have received the request."""
+    """The progress of one HTTP request. Its times are on the event loop's clock."""
 
-    is_queued = False  # whether it is waiting for other requests of its client to end
-    established = False
+    established = False  # Until it has a connection, no node can have received the request.
     credentials: Credentials | None = None  # what the request was sent with
-    body: aiohttp.StreamReader | None = None  # once the response has begun
 
-    @property
-    def received_bytes(self) -> int:
-        return getattr(self.body, "total_bytes", 0)
+    def __init__(self) -> None:
+        self._clock = asyncio.get_running_loop().time
+        self.start()
+
+    def start(self) -> None:
+        """The sending task calls this again, because a busy loop's delay is not the node's silence."""
+        self.started_at = self.active_at = self._clock()
+
+    def note_progress(self) -> None:
+        """Records that a part of the response has arrived."""
+        self.active_at = self._clock()
 
 
 # The link of the request that this task is making. aiohttp connects within the caller's task.
@@ -126,9 +152,9 @@ def open_files_max() -> int:
     return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 
 
-def _socket_for_long_wait(address: tuple[Any, ...]) -> socket.socket:
-    """Fails as if the process were out of file descriptors while a few are left. Otherwise watches could take
-    the last one, and a lock would be lost because its renewal can't connect.
+def _open_socket(purpose: Purpose, address: tuple[Any, ...]) -> socket.socket:
+    """Fails as if the process were out of file descriptors while a few are left. Otherwise watches or slow
+    calls could take the last one, and a lock would be lost because its renewal can't connect.
 
     A new descriptor has the lowest number that is free, so all those below it are in use.
     """
@@ -136,6 +162,8 @@ def _socket_for_long_wait(address: tuple[Any, ...]) -> socket.socket:
     created = socket.socket(family, kind, protocol)
     limit = open_files_max()
     spare = min(SPARE_FILES_MAX, limit // SPARE_FILES_DIVISOR)
+    if purpose is Purpose.CALL:
+        spare //= RENEWAL_FILES_DIVISOR
     if created.fileno() >= limit - spare:
         created.close()
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
@@ -155,14 +183,14 @@ class _Connector(aiohttp.TCPConnector):
         super().__init__(
             limit=0,
             force_close=pool.fresh,
-            socket_factory=_socket_for_long_wait if pool.waits else None,
+            socket_factory=None if pool.purpose is Purpose.RENEWAL else partial(_open_socket, pool.purpose),
             ssl=ssl,
             resolver=cast(AbstractResolver, resolver),
             use_dns_cache=False,
         )
         self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()  # by protocol
         self._own_loop = asyncio.get_running_loop()
-        self._turn_to_connect = asyncio.Lock()
+        self._connect_lock = asyncio.Lock()
         _connectors.add(self)
 
     @property
@@ -188,7 +216,7 @@ class _Connector(aiohttp.TCPConnector):
     async def _create_connection(self, *arguments: Any, **options: Any) -> Any:
         """Starts one connection per loop iteration. If hundreds started at once, each would wait for all the
         others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together."""
-        async with self._turn_to_connect:
+        async with self._connect_lock:
             await asyncio.sleep(0)
         return await super()._create_connection(*arguments, **options)
 

@@ -21,8 +21,7 @@ from raftkv.client.durations import Duration
 from raftkv.client.encoding import idempotency_text
 from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
 from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail
-from raftkv.client.transport.connections import Connections, NoResponse, Span
-from raftkv.client.transport.failover import back_off
+from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
 from raftkv.system.threads import in_thread
 
@@ -116,7 +115,7 @@ async def upload(
         progress = attempt.progress()
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
-        await back_off(step.delay_s, progress.deadline)
+        await asyncio.sleep(min(step.delay_s, progress.deadline - loop.time()))
     raise attempts.out_of_time()
 
 
@@ -175,7 +174,7 @@ class _Attempt:
         try:
             async with self._timeout:
                 return await connections.request(
-                    request.method, url, self._body(), request.headers, fresh=True, span=Span.TRANSFER
+                    request.method, url, self._body(), request.headers, fresh=True
                 )
         except (NoResponse, TimeoutError) as failure:
             if self._file_error is not None:

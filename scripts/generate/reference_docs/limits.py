@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from raftkv.api.ledger import WATCHES_PER_SLOT
 from raftkv.api.token_slots import TOKENS_KEPT
-from raftkv.client.transport import connections, requests
+from raftkv.client.retry import IN_FLIGHT_MAX
+from raftkv.client.transport import requests
 from raftkv.config.durations import format_duration
 from raftkv.config.kinds import MEMBERS_MAX, format_size
 from raftkv.config.limits import (
@@ -225,12 +226,13 @@ SECTIONS = {
                 format_duration(requests.TIMEOUT_SECONDS_MAX),
             ),
             (
-                "Concurrent short-lived requests per client. Additional requests are queued.",
-                connections.BRIEF_REQUESTS_MAX,
+                "Concurrent reads and other short-lived requests per client. Additional requests are queued.",
+                requests.BRIEF_REQUESTS_MAX,
             ),
+            ("Concurrent writes per client. Additional writes are queued.", IN_FLIGHT_MAX),
             (
                 "Concurrent watch creation requests per client. Additional requests are queued.",
-                connections.STARTING_WATCHES_MAX,
+                requests.STARTING_WATCHES_MAX,
             ),
             ("Queued calls per `Replica`.", QUEUED_CALLS_MAX),
         ]

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.client import watching
 from raftkv.client.responses import Compacted, Response, deadline_exceeded
-from raftkv.client.transport.failover import Nodes
+from raftkv.client.transport.nodes import Nodes
 from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Change, OpenWatch, Watching, follow
 from raftkv.model import Item

@@ -20,7 +20,7 @@ from raftkv.client.retry import CUT_OFF
 from raftkv.client.transport.connections import NoResponse
 from raftkv.client.transport.requests import requests_of
 
-N1, N2 = "http://127.0.0.1:1", "http://127.0.0.1:2"  # Nothing connects to them.
+N1, N2, N3 = (f"http://127.0.0.1:{port}" for port in (1, 2, 3))  # Nothing connects to them.
 NEVER_S = 3600.0
 
 
@@ -113,6 +113,21 @@ class Nodes:
         except TimeoutError:
             raise NoResponse(CUT_OFF, connected=True) from None
         return response
+
+
+class Network:
+    """Like `Nodes`, with full control of each attempt: `serve(attempt, link)` returns its response."""
+
+    def __init__(self, serve: Callable[..., Coroutine], *endpoints: str, **options: Any) -> None:
+        self.client = Client(endpoints or (N1,), **options)
+        self.attempts: list[Attempt] = []
+        self._serve = serve
+        requests_of(self.client).connections.request = self._request
+
+    async def _request(self, method, url, body, headers, *, link, **_) -> Response:
+        self.attempts.append(Attempt(now_s(), method, url, body, dict(headers)))
+        link.established = True
+        return await self._serve(self.attempts[-1], link)
 
 
 class Body:

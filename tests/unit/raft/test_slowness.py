@@ -292,4 +292,3 @@ async def test_the_client_takes_a_response_that_comes_after_its_next_attempt(
         await getattr(client, call)(*(() if call == "status" else ("1",)))
         attempts[-1].set()
         assert len(attempts) >= 2
-        assert client._requests.connections.overdue == 0

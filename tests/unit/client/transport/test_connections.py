@@ -1,10 +1,10 @@
-"""Which of several open attempts counts, how a stream is cut into lines, and who may use a client."""
+"""How a failure is reported, how a stream is cut into lines, and who may use a client."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
-from contextlib import closing, nullcontext, suppress
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest import mock
 
@@ -13,76 +13,13 @@ import pytest
 from yarl import URL
 
 from raftkv.client import Client
-from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF
 from raftkv.client.transport import connections
-from raftkv.client.transport.connections import Connections, NoResponse, Race, read_lines
+from raftkv.client.transport.connections import Connections, NoResponse, read_lines
 from raftkv.client.transport.sessions import Link
 from raftkv.net.resolver import Resolver
-from tests.unit.client.virtual import N1, NEVER_S, Body, in_virtual_time, now_s, ok
+from tests.unit.client.virtual import N1, Body, in_virtual_time
 from tests.unit.fake_node import Drop, FakeNode, Reply
-
-BROKEN = NoResponse("broken", connected=True)
-
-
-class Scripted(Connections):
-    """Each attempt gets the next of `script`: its seconds, and its response or error."""
-
-    def __init__(self, *script: tuple[float, Response | Exception]) -> None:
-        super().__init__({}, None)
-        self._script = list(script)
-        self.links: list[Link] = []
-
-    async def request(self, *_: object, link: Link, **__: object) -> Response:
-        seconds, outcome = self._script.pop(0)
-        link.established, link.body = True, Body()
-        self.links.append(link)
-        with suppress(asyncio.CancelledError) if seconds == NEVER_S else nullcontext():  # It ends just then.
-            await asyncio.sleep(seconds)
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
-
-
-def attempt(race: Race, timeout_s: float = 1):
-    return race.request("GET", URL(N1), b"", {}, timeout_s=timeout_s)
-
-
-@pytest.mark.parametrize(
-    ("late", "counts"), [(ok(late=True), True), (Response(503, {}, b""), False), (BROKEN, False)]
-)
-@in_virtual_time
-async def test_a_late_response_counts_unless_it_is_a_failure(late, counts: bool) -> None:
-    with closing(Race(Scripted((2, late), (2, ok())), deadline=9)) as race:
-        with pytest.raises(NoResponse, match=CUT_OFF):
-            await attempt(race)
-        assert await attempt(race, timeout_s=5) == (late if counts else ok())
-
-
-@pytest.mark.parametrize(("arrives_for_s", "gives_up_at_s"), [(0, 1), (2, 3), (99, 5)])
-@in_virtual_time
-async def test_a_response_that_keeps_arriving_is_awaited_until_the_deadline(arrives_for_s, gives_up_at_s):
-    nodes = Scripted((999, ok()))
-    for second in range(arrives_for_s):
-        grow = lambda size=second + 1: setattr(nodes.links[0].body, "total_bytes", size)  # noqa: E731
-        asyncio.get_running_loop().call_later(second + 0.5, grow)
-    with closing(Race(nodes, deadline=5)) as race, pytest.raises(NoResponse):
-        await attempt(race)
-    assert now_s() == gives_up_at_s
-
-
-@in_virtual_time
-async def test_overdue_attempts_are_bounded_and_their_streams_are_closed(monkeypatch, caplog) -> None:
-    monkeypatch.setattr(connections, "OVERDUE_MAX", 2)
-    large = Response(200, {}, b"", stream=Body())
-    nodes = Scripted((NEVER_S, large), (NEVER_S, ok()), (NEVER_S, BROKEN), (999, ok()), (0, ok()))
-    with closing(Race(nodes, deadline=9)) as race:
-        for _ in range(4):
-            with pytest.raises(NoResponse):
-                await attempt(race)
-        assert (nodes.overdue, await attempt(race)) == (2, ok())
-    await asyncio.sleep(1)
-    assert (nodes.overdue, large.stream.closed, caplog.messages) == (0, True, [])
 
 
 @pytest.mark.parametrize(
@@ -106,7 +43,7 @@ async def test_only_a_large_value_is_left_to_the_caller_to_read(headers: list[st
         response = await nodes.request("GET", URL(node.url), b"", {}, fresh=False, link=link)
         assert (response.stream is not None) == (len(headers) == 2)
         assert response.body or await response.stream.read() == b"value"
-        assert (link.established, link.received_bytes) == (True, 5)
+        assert link.established
         await nodes.close()
 
 
@@ -160,6 +97,7 @@ async def test_a_lookup_asks_for_the_nodes_name_unless_the_client_is_closed(monk
 
 def test_a_client_moves_to_another_loop_only_once_its_own_is_closed(monkeypatch) -> None:
     monkeypatch.setattr(connections, "open_session", lambda headers, tls, resolver, pool: (resolver,))
+    monkeypatch.setattr(connections, "is_instrumented", lambda session: False)
     monkeypatch.setattr(connections, "close_session", close := mock.AsyncMock())
     nodes = Connections({}, None)
 

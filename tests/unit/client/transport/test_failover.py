@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+from contextlib import nullcontext, suppress
 from random import Random
 
 import pytest
-from yarl import URL
 
-from raftkv.client import Client, Unavailable
+from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable
 from raftkv.client.responses import Response
 from raftkv.client.transport import requests
-from raftkv.client.transport.connections import NoResponse, Race
-from raftkv.client.transport.failover import AVOIDED_S, Nodes, Pace, Timeouts
+from raftkv.client.transport.connections import NoResponse
+from raftkv.client.transport.nodes import AVOIDED_S, Nodes
 from tests.unit.client import virtual
-from tests.unit.client.virtual import N1, N2, in_virtual_time, now_s, ok, refusal
+from tests.unit.client.virtual import N1, N2, N3, NEVER_S, Body, Network, in_virtual_time, now_s, ok, refusal
 from tests.unit.fake_node import Drop, FakeNode, Reply, Silence, written
 
 
@@ -44,7 +43,7 @@ async def test_writes_avoid_a_leader_that_does_not_respond() -> None:
 
 def test_such_a_leader_is_tried_again_later() -> None:
     nodes = Nodes(("http://n1", "http://n2"))
-    nodes.note_silence("http://n2", 100.0)
+    nodes.avoid("http://n2", 100.0)
     nodes.note_leader("http://n2", 100.0 + AVOIDED_S)
     assert nodes.choose(to_leader=True) == "http://n2"
 
@@ -118,20 +117,20 @@ async def test_a_caller_that_times_out_by_itself_gets_past_a_paused_node(
         assert len(paused.requests) == before
 
 
-@pytest.mark.parametrize(("before_s", "after_s"), [(2.5, 5), (15, 20), (20, 20), (35, 35)])
-def test_silence_doubles_the_timeout_up_to_a_limit_and_never_shortens_it(
-    before_s: float, after_s: float
-) -> None:
-    timeouts = Timeouts(deadline=100, pace=Pace.PROMPT, attempt_s=before_s)
-    timeouts.double()
-    assert timeouts.next_s(now=0) == after_s
-
-
-@pytest.mark.parametrize(("now", "timeout_s"), [(0, 2.5), (6, 2), (9, 1)])
-def test_an_urgent_request_saves_half_of_its_time_until_the_last_attempt(
-    now: float, timeout_s: float
-) -> None:
-    assert Timeouts(deadline=10, pace=Pace.URGENT, attempt_s=2.5, needed_s=1).next_s(now) == timeout_s
+@pytest.mark.parametrize(
+    ("call", "sent_at_s"),
+    [
+        (lambda client: client.get("k", timeout_s=60), [0, 2.5, 7.5, 17.5, 37.5, 57.5]),
+        (lambda client: client.keep_lease("1", timeout_s=4), [0, 2, 3]),
+    ],
+    ids=["the timeout doubles up to a limit", "a renewal saves half of its time"],
+)
+@in_virtual_time
+async def test_the_schedule_of_attempts_at_a_silent_node(call, sent_at_s: list[float]) -> None:
+    nodes = virtual.Nodes(None)
+    with pytest.raises(Unavailable):
+        await call(nodes.client)
+    assert [attempt.at_s for attempt in nodes.attempts] == pytest.approx(sent_at_s, rel=0.03)
 
 
 @pytest.mark.parametrize(("timeout_s", "rule"), [(0, "positive"), (-1, "positive"), (101, "at most 100")])
@@ -140,39 +139,138 @@ def test_an_invalid_timeout_is_rejected_with_the_rule_that_it_breaks(timeout_s: 
         Client("http://127.0.0.1:8400", timeout_s=timeout_s)
 
 
-class SilentNode:
-    """Stands in for a client's connections. An attempt gets no response, and perhaps no connection."""
-
-    def __init__(self, *, accepts: bool, has_room: bool) -> None:
-        self._accepts, self._has_room = accepts, has_room
-        self.attempt: asyncio.Task | None = None
-        self.overdue = 0
-
-    async def request(self, *_: object, link, **__: object) -> None:
-        self.attempt, link.established = asyncio.current_task(), self._accepts
-        await asyncio.Event().wait()
-
-    def reserve_overdue(self) -> bool:
-        self.overdue += self._has_room
-        return self._has_room
-
-    def release_overdue(self, count: int) -> None:
-        self.overdue -= count
+WRITTEN = ok({"raftkv-leader": N1}, revision=7)
+FORBIDDEN = refusal(403, "forbidden")
+REFUSED = NoResponse("refused", connected=False)
 
 
-@pytest.mark.parametrize("accepts", [False, True])
-@pytest.mark.parametrize("has_room", [False, True])
-async def test_an_overdue_attempt_stays_open_only_if_it_counts_as_sent(accepts: bool, has_room: bool) -> None:
-    """Otherwise a write that has failed as not applied could still happen."""
-    node = SilentNode(accepts=accepts, has_room=has_room)
-    with closing(Race(node, deadline=0)) as race:
-        with pytest.raises(NoResponse) as failure:
-            await race.request("PUT", URL("http://127.0.0.1/"), b"", {}, timeout_s=0)
-        assert failure.value.connected == accepts
-        assert (not node.attempt.cancelling()) == (node.overdue == 1) == (accepts and has_room)
+def cluster(*nodes: tuple[float, Response | Exception], **options: object) -> Network:
+    """Each node has a latency, and a response or an error."""
+    by_url = dict(zip((N1, N2, N3), nodes, strict=False))
 
-    await asyncio.wait([node.attempt])
-    assert (node.attempt.cancelled(), node.overdue) == (True, 0)
+    async def serve(attempt, _link) -> Response:
+        outcome = await asyncio.sleep(*by_url[attempt.node])
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    return Network(serve, *by_url, random=Random(1), **options)
+
+
+@pytest.mark.parametrize(("late", "revision"), [(ok(revision=1), 1), (NO_LEADER, 7), (REFUSED, 7)])
+@in_virtual_time
+async def test_a_late_response_counts_unless_it_is_a_failure(late, revision: int) -> None:
+    assert await cluster((3, late), (2, WRITTEN)).client.revision() == revision
+
+
+@in_virtual_time
+async def test_a_slow_leader_keeps_the_writes_if_its_followers_are_slower() -> None:
+    nodes = cluster((0.35, WRITTEN), (0.7, WRITTEN), (0.7, WRITTEN), timeout_s=0.58)
+    for _ in range(20):
+        await nodes.client.put("k", "")
+    with suppress(TimeoutError):  # An early cancellation says nothing about the leader either.
+        await asyncio.wait_for(nodes.client.put("k", ""), 0.2)
+    assert nodes.client.leader == N1
+    assert {attempt.node for attempt in nodes.attempts[-15:]} == {N1}, "the usual latency causes duplicates"
+
+
+@pytest.mark.parametrize("first", [(NEVER_S, WRITTEN), (0, REFUSED)], ids=["paused", "dead"])
+@in_virtual_time
+async def test_a_call_gets_past_two_bad_nodes_and_the_next_call_skips_them(first) -> None:
+    nodes = cluster(first, (NEVER_S, WRITTEN), (0.1, WRITTEN), timeout_s=2)
+    for _ in range(2):
+        await nodes.client.put("k", "")
+    assert [attempt.node for attempt in nodes.attempts] == [N1, N2, N3, N3]
+
+
+@in_virtual_time
+async def test_a_call_does_not_return_to_the_paused_leader_during_the_election() -> None:
+    async def serve(attempt, _link) -> Response:
+        return await asyncio.sleep(
+            NEVER_S if attempt.node == N1 else 0, WRITTEN if now_s() > 3 else NO_LEADER
+        )
+
+    await Network(serve, N1, N2, N3).client.put("k", "")
+    assert now_s() <= 3.5
+
+
+@pytest.mark.parametrize(("stale", "node"), [(False, N1), (True, N2)])
+@in_virtual_time
+async def test_one_slow_call_does_not_move_the_client_off_a_working_node(stale: bool, node: str) -> None:
+    async def serve(attempt, _link) -> Response:
+        return await asyncio.sleep(NEVER_S if attempt.url.name == "slow" else 0.01, ok({"etag": "1"}))
+
+    client = Network(serve, N1, N2).client
+    slow = asyncio.create_task(asyncio.wait_for(client.get("slow"), 1))
+    while not slow.done():
+        await client.get("fast", stale=stale)
+    assert (type(slow.exception()), client.node) == (TimeoutError, node)
+
+
+@pytest.mark.parametrize(("first_s", "error"), [(3, BadRequest), (NEVER_S, OutcomeUnknown)])
+@pytest.mark.parametrize("second_s", [0, 3])
+@in_virtual_time
+async def test_a_rejection_is_final_once_every_attempt_has_a_response(first_s, second_s, error) -> None:
+    with pytest.raises(error):
+        await cluster((first_s, FORBIDDEN), (second_s, FORBIDDEN)).client.put("k", "")
+
+
+@pytest.mark.parametrize(("connect_s", "error"), [(0.6, None), (0.9, OutcomeUnknown), (1.1, Unavailable)])
+@in_virtual_time
+async def test_a_slow_connection_is_awaited_and_decides_the_outcome(connect_s: float, error) -> None:
+    async def serve(_attempt, link) -> Response:
+        link.established = False
+        link.established = await asyncio.sleep(connect_s, True)
+        sent.append(link)
+        return await asyncio.sleep(0.3, WRITTEN)
+
+    sent: list[object] = []
+    with pytest.raises(error) if error else nullcontext():
+        await Network(serve, N1, N2, timeout_s=1).client.put("k", "")
+    await asyncio.sleep(9)
+    assert len(sent) == (error is not Unavailable)
+
+
+@pytest.mark.parametrize(("arrives_for_s", "sent_at_s"), [(0, [0, 2.5]), (2, [0, 4.5]), (99, [0])])
+@in_virtual_time
+async def test_silence_counts_from_the_last_byte_of_a_response(arrives_for_s: int, sent_at_s) -> None:
+    async def serve(_attempt, link) -> None:
+        for _ in range(arrives_for_s):
+            await asyncio.sleep(1)
+            link.note_progress()
+        await asyncio.sleep(NEVER_S)
+
+    nodes = Network(serve, timeout_s=6)
+    with pytest.raises(Unavailable):
+        await nodes.client.get("k")
+    assert [*(each.at_s for each in nodes.attempts), now_s()] == pytest.approx([*sent_at_s, 6], abs=0.03)
+
+
+@in_virtual_time
+async def test_open_attempts_are_bounded_and_their_streams_are_closed() -> None:
+    async def serve(_attempt, _link) -> Response:
+        streams.append(stream := Body())
+        counts.append(sum(not each.closed for each in streams))
+        with suppress(asyncio.CancelledError):  # The response arrives just as the attempt is abandoned.
+            await asyncio.sleep(NEVER_S)
+        return Response(200, {}, b"", stream)
+
+    streams, counts = [], []
+    with pytest.raises(Unavailable):
+        await Network(serve, timeout_s=50).client.get("k")
+    await asyncio.sleep(1)
+    assert counts == [1, 2, 3, 3, 3]
+    assert all(stream.closed for stream in streams)
+
+
+@pytest.mark.parametrize("first", [(NEVER_S, WRITTEN), (0, REFUSED), (0, NO_LEADER)])
+@in_virtual_time
+async def test_a_poll_makes_one_attempt_and_the_next_goes_to_another_node(first) -> None:
+    sender = requests.requests_of(cluster(first, (9, WRITTEN)).client)
+    request = requests.Request("POST", "/", wait_s=9)
+    with pytest.raises(Unavailable):
+        await sender.poll(request, sender.deadline())
+    assert await sender.poll(request, sender.deadline()) == WRITTEN
 
 
 async def test_requests_name_every_predecessor_that_a_node_has_named() -> None:

@@ -1,4 +1,4 @@
-"""Calls that share a flight keep their own outcomes, whatever happens to the flight."""
+"""Calls that share a batch keep their own outcomes, whatever happens to the batch."""
 
 from __future__ import annotations
 
@@ -8,35 +8,39 @@ import json
 import msgspec
 import pytest
 
-from raftkv.client import OutcomeUnknown, Unavailable, Written
+from raftkv.client import BadRequest, OutcomeUnknown, Unavailable, Written
 from raftkv.client.responses import Response
 from raftkv.client.transport import pipelining
 from raftkv.client.transport.connections import NoResponse
 from raftkv.client.transport.requests import requests_of
-from tests.unit.client.virtual import Nodes, in_virtual_time, now_s, ok, refusal
+from tests.unit.client.virtual import NEVER_S, Nodes, in_virtual_time, now_s, ok, refusal
 
+LINES = Response(200, {"content-type": "application/x-ndjson"}, b"")
 ALONE = ok({"raftkv-multiplex": "1"}, revision=1)
 
 
 class Multiplexing(Nodes):
-    """A flight connects after `connect_s`, and after `flight_s` has the outcome `failure`, or succeeds."""
+    """A batch connects after `connect_s`, and after `batch_s` has the outcome `failure`, or succeeds."""
 
-    def __init__(self, *later: Response | None, connect_s=0.0, flight_s=0.0, failure=None) -> None:
+    def __init__(self, *later: Response | None, connect_s=0.0, batch_s=0.0, failure=None) -> None:
         super().__init__(ALONE, *later)
-        self.flights: list[list[dict]] = []
-        self._connect_s, self._flight_s, self._failure = connect_s, flight_s, failure
+        self.probe = 0.0, LINES  # its latency and its response
+        self.batches: list[list[dict]] = []
+        self._connect_s, self._batch_s, self._failure = connect_s, batch_s, failure
         requests_of(self.client).connections.multiplex = self._multiplex
 
-    async def _multiplex(self, url, body, headers, *, calls, link, on_lines) -> Response:
+    async def _multiplex(self, url, body, headers, *, link, on_lines) -> Response:
+        if not (calls := len(json.loads(body)["requests"])):
+            return await asyncio.sleep(*self.probe)
         await asyncio.sleep(self._connect_s)
         link.established = True
-        self.flights.append(json.loads(body)["requests"])
-        await asyncio.sleep(self._flight_s)
+        self.batches.append(json.loads(body)["requests"])
+        await asyncio.sleep(self._batch_s)
         if isinstance(self._failure, Exception):
             raise self._failure
         for index in range(0 if self._failure else calls):
             on_lines({}, msgspec.json.encode({"index": index, "status": 200, "body": b'{"revision":2}'}))
-        return self._failure or ok()
+        return self._failure or LINES
 
     async def put(self, *timeouts_s: float) -> list[type]:
         if not self.attempts:
@@ -46,25 +50,25 @@ class Multiplexing(Nodes):
 
 
 @in_virtual_time
-async def test_concurrent_calls_share_flights_and_none_waits() -> None:
+async def test_concurrent_calls_share_batches_and_none_waits() -> None:
     asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
     nodes = Multiplexing()
     assert {*await nodes.put(*[9] * (2 * pipelining.CALLS_MAX + 1))} == {Written}
-    assert (list(map(len, nodes.flights)), len(nodes.attempts), now_s()) == ([pipelining.CALLS_MAX] * 2, 2, 0)
+    assert (list(map(len, nodes.batches)), len(nodes.attempts), now_s()) == ([pipelining.CALLS_MAX] * 2, 2, 0)
 
 
 @in_virtual_time
 async def test_a_call_that_is_reported_as_not_sent_is_never_sent() -> None:
     nodes = Multiplexing(connect_s=1)
     assert await nodes.put(0.5, 9, 9) == [Unavailable, Written, Written]
-    assert [call["target"] for flight in nodes.flights for call in flight] == ["/v1/kv/k1", "/v1/kv/k2"]
+    assert [call["target"] for batch in nodes.batches for call in batch] == ["/v1/kv/k1", "/v1/kv/k2"]
 
 
-@pytest.mark.parametrize("flight_s", [1, 4])
+@pytest.mark.parametrize("batch_s", [1, 4])
 @in_virtual_time
-async def test_each_call_has_its_own_deadline_and_a_late_response_counts(flight_s: float) -> None:
-    nodes = Multiplexing(None, flight_s=flight_s)
-    assert (await nodes.put(0.5, 9), now_s()) == ([OutcomeUnknown, Written], flight_s)
+async def test_each_call_has_its_own_deadline_and_a_late_response_counts(batch_s: float) -> None:
+    nodes = Multiplexing(None, batch_s=batch_s)
+    assert (await nodes.put(0.5, 9), now_s()) == ([OutcomeUnknown, Written], batch_s)
 
 
 @pytest.mark.parametrize(
@@ -80,20 +84,22 @@ async def test_each_call_has_its_own_deadline_and_a_late_response_counts(flight_
     ],
 )
 @in_virtual_time
-async def test_a_failed_flight_is_retried_under_the_same_keys_and_doubt_remains(failure, error) -> None:
+async def test_a_failed_batch_is_retried_under_the_same_keys_and_may_have_been_applied(
+    failure, error
+) -> None:
     nodes = Multiplexing(refusal(503, "no_leader", retryable=True), failure=failure)
     assert await nodes.put(1, 1) == [error, error]
-    keys = {call["headers"]["Idempotency-Key"] for call in nodes.flights[0]}
+    keys = {call["headers"]["Idempotency-Key"] for call in nodes.batches[0]}
     assert {each.headers["Idempotency-Key"] for each in nodes.attempts[1:]} == keys
 
 
 @in_virtual_time
-async def test_a_proxy_that_rejects_flights_gets_fewer_and_fewer() -> None:
+async def test_a_proxy_that_rejects_batches_gets_fewer_and_fewer() -> None:
     nodes = Multiplexing(failure=Response(404, {}, b""))
     for _ in range(16):
         assert await nodes.put(9, 9) == [Written, Written]
         await asyncio.sleep(1)
-    assert len(nodes.flights) == len([0, 1, 3, 7, 15])
+    assert len(nodes.batches) == len([0, 1, 3, 7, 15])
 
 
 @in_virtual_time
@@ -101,3 +107,56 @@ async def test_a_call_survives_the_cancellation_of_all_other_tasks() -> None:
     nodes, own = Multiplexing(), asyncio.current_task()
     asyncio.get_running_loop().call_soon(lambda: [task.cancel() for task in asyncio.all_tasks() - {own}])
     assert (await nodes.client.put("a", "")).revision == 1
+
+
+@pytest.mark.parametrize(
+    "probe",
+    [
+        (0, Response(503, {}, b"")),
+        (0, Response(200, {"content-type": "text/html"}, b"<p>")),
+        (NEVER_S, LINES),
+    ],
+    ids=["503", "catch-all page", "silence"],
+)
+@in_virtual_time
+async def test_no_call_is_entrusted_to_a_proxy_that_does_not_forward_batches(probe) -> None:
+    nodes = Multiplexing(refusal(403, "forbidden"))
+    nodes.probe = probe
+    assert (await nodes.put(9, 9), nodes.batches) == ([BadRequest, BadRequest], [])
+    assert now_s() <= 0.25
+
+
+@in_virtual_time
+async def test_a_slow_probe_serves_later_calls() -> None:
+    nodes = Multiplexing()
+    nodes.probe = 1, LINES
+    for count in range(2):
+        assert (await nodes.put(0.5, 0.5), len(nodes.batches)) == ([Written, Written], count)
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(("individual_s", "batches"), [(0, 1), (3, 2)])
+@in_virtual_time
+async def test_a_slow_batch_pauses_pipelining_only_if_individual_requests_are_faster(individual_s, batches):
+    nodes = Multiplexing(batch_s=3)
+    nodes.delay_s = individual_s
+    for _ in range(2):
+        assert await nodes.put(9, 9) == [Written, Written]
+    assert len(nodes.batches) == batches
+
+
+@in_virtual_time
+async def test_a_slow_call_holds_only_its_own_slot() -> None:
+    async def answer_all_but_the_first(url, body, headers, *, link, on_lines) -> Response:
+        link.established, calls = True, json.loads(body)["requests"]
+        for index in range(1, len(calls)):
+            on_lines({"etag": "1"}, msgspec.json.encode({"index": index, "status": 200}))
+        return await asyncio.sleep(NEVER_S if calls else 0, LINES)
+
+    nodes = Multiplexing(None)
+    requests_of(nodes.client).connections.multiplex = answer_all_but_the_first
+    await nodes.put()
+    for _ in range(100):
+        _, *fast = (asyncio.create_task(nodes.client.get("k")) for _ in range(pipelining.CALLS_MAX))
+        await asyncio.gather(*fast)
+    assert now_s() == 0

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client import Client, ClientError, Unavailable, retry
+from raftkv.client import Client, ClientError, Unavailable
 from raftkv.client.responses import Response
-from raftkv.client.transport import requests
+from raftkv.client.transport import idempotency, requests
 from raftkv.client.transport.requests import Request, json_request, requests_of
 from tests.unit.client.virtual import N1, N2, Nodes, in_virtual_time, now_s, ok, refusal, virtual_runner
 
@@ -93,7 +93,7 @@ async def test_separate_silences_do_not_add_up(between: str) -> None:
 
 
 def test_writes_wait_for_a_free_number_on_each_loop_until_their_deadline(monkeypatch) -> None:
-    monkeypatch.setattr(retry, "IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(requests, "IN_FLIGHT_MAX", 1)
     nodes = Nodes(ok(revision=1))
     nodes.delay_s = 1
 
@@ -113,7 +113,7 @@ def test_a_forked_child_has_its_own_idempotency_keys(monkeypatch: pytest.MonkeyP
     """Otherwise its writes would count as retries of its parent's, and be dropped."""
     client = Client(N1)
     parents = client.client_id
-    monkeypatch.setattr(requests, "os", SimpleNamespace(getpid=lambda: -1))
+    monkeypatch.setattr(idempotency, "os", SimpleNamespace(getpid=lambda: -1))
     assert parents != client.client_id == client.client_id
 
 

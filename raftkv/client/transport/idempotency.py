@@ -1,0 +1,68 @@
+"""A client's automatic idempotency keys, which have the form `<sequence>/<number>`.
+
+The cluster remembers a limited window of each sequence (`KeyNumbers`), so one slow write can fill it. Later
+writes then use another sequence instead of waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from raftkv.client.responses import deadline_exceeded
+from raftkv.client.retry import BACKOFF_SECONDS_FIRST, KeyNumbers
+
+
+class KeySequence(KeyNumbers):
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.name = name
+        self.is_shared = False  # The program has reserved a number, which it may use again at any time.
+
+
+class IdempotencyKeys:
+    def __init__(self) -> None:
+        self._pid: int | None = None  # the process that has named the sequences
+        self._sequences: list[KeySequence] = []
+        self._own_sequences()
+
+    @property
+    def client_id(self) -> str:
+        """The name of the first sequence, and a prefix of the others."""
+        return self._own_sequences()[0].name
+
+    def free_sequence(self) -> KeySequence:
+        """Returns a sequence that has a free number. Each full one has a write in progress, so the slots
+        limit how many there are."""
+        sequences = self._own_sequences()
+        for sequence in sequences:
+            if sequence.free():
+                return sequence
+        sequences.append(KeySequence(f"{self.client_id}-{len(sequences)}"))
+        return sequences[-1]
+
+    @asynccontextmanager
+    async def reserve_number(self, deadline: float) -> AsyncIterator[int]:
+        """Lends a number of the first sequence to the program until the block ends. Raises Unavailable if
+        none is free by the deadline. It polls, because only a deprecated method needs it."""
+        sequence = self._own_sequences()[0]
+        sequence.is_shared = True
+        while not sequence.free():
+            if asyncio.get_running_loop().time() >= deadline:
+                raise deadline_exceeded()
+            await asyncio.sleep(BACKOFF_SECONDS_FIRST)
+        number = sequence.take()
+        try:
+            yield number
+        finally:
+            sequence.done(number)
+
+    def _own_sequences(self) -> list[KeySequence]:
+        """A forked process gets new ones, or the cluster would mistake its writes for retries of its
+        parent's, and drop them."""
+        if self._pid != os.getpid():
+            self._pid, self._sequences = os.getpid(), [KeySequence(secrets.token_hex(8))]
+        return self._sequences
