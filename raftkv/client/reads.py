@@ -31,6 +31,7 @@ from raftkv.client.responses import (
     BadRequest,
     Item,
     NotFound,
+    Problem,
     Response,
     StreamCut,
     Value,
@@ -152,7 +153,7 @@ class Reads(Mixin):
             try:
                 result = (await self._requests.query(request, deadline)).json()
             except BadRequest as error:
-                if not count or not (error.problem.code == "body_too_large" or "read less" in str(error)):
+                if not count or not _is_too_large(error.problem):
                     raise
                 count = len(group) // 2
                 continue
@@ -417,6 +418,13 @@ class Reads(Mixin):
 
     def _reader(self, key: str, query: Query, response: Response, timeout_s: Duration | None) -> ValueReader:
         return ValueReader(self._requests, Request("GET", *at_key(key, query)), response, timeout_s)
+
+
+def _is_too_large(problem: Problem) -> bool:
+    """Whether a transaction or its response exceeds a limit of the node."""
+    if problem.code == "body_too_large" or problem.fields.get("cause") == "response_too_large":
+        return True
+    return problem.detail.endswith("read less in one transaction")  # Nodes before 0.8.0 send no cause.
 
 
 def _freshness(

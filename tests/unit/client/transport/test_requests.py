@@ -141,3 +141,20 @@ async def test_a_lock_name_that_a_proxy_would_alter_is_in_the_path_only_for_olde
         "/v1/locks/-?key=%2Fjobs",
         "/v1/locks/%2Fjobs",
     ]
+
+
+@pytest.mark.parametrize(
+    ("fields", "count"),
+    [
+        ({"cause": "response_too_large"}, 3),
+        ({"detail": "the text of 0.7.0; read less in one transaction"}, 3),
+        ({"detail": "the key 'read less' is invalid"}, 1),
+    ],
+)
+@in_virtual_time
+async def test_get_many_splits_only_a_request_whose_response_is_too_large(fields: dict, count: int) -> None:
+    rejection = Response(400, {"content-type": "application/problem+json"}, ok(**fields).body)
+    nodes = Nodes(rejection, ok(responses=[None], revision=1))
+    with suppress(ClientError):
+        await nodes.client.get_many(["a", "b"])
+    assert len(nodes.attempts) == count
