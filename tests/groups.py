@@ -8,7 +8,6 @@ pytest -m soak    what the expression selects. Soak tests run in no other way
 
 from __future__ import annotations
 
-from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -17,7 +16,6 @@ import pytest
 from tests import needs, seeds
 
 TESTS = Path(__file__).parent
-REPETITIVE_STEP = 3  # Of a test marked `repetitive`, the cases in between count as `soak`.
 
 # The tests in these places start processes, so they count as `slow` without a marker. The first group does
 # not even import them, because some use large packages that `scripts/test` does not install.
@@ -45,12 +43,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # so that `-m` sees the markers that are added here
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
-    cases = Counter[tuple[Path, str]]()
     for item in items:
-        if item.get_closest_marker("repetitive") and not item.get_closest_marker("soak"):
-            if cases[item.path, item.originalname] % REPETITIVE_STEP:
-                item.add_marker(pytest.mark.soak)
-            cases[item.path, item.originalname] += 1
         for fixture in needs.OF_FIXTURES.keys() & item.fixturenames:
             item.add_marker(pytest.mark.needs(*needs.OF_FIXTURES[fixture]))
         if _is_slow_path(item.path) or _needs_of(item) - needs.COMMON:

@@ -2,8 +2,7 @@
 
     simulation   scripts/campaigns/simulate.py with 3 and 5 nodes: membership changes, the whole program, and
                  watches and leases in turn
-    planted-bugs tests/sim: the simulations must find each bug that is planted for them, and pass the
-                 episodes that CI leaves out
+    planted-bugs tests/sim: the simulations must find each bug that is planted for them
     exhaustive   tests/exhaustive: the model checker of elections and membership changes, with deeper bounds
     backups      scripts/campaigns/simulate.py --backups: restores from a faulty store, without any disk
     checks       tests/campaigns/backup_checks.py: the tools for backups must agree about damaged stores

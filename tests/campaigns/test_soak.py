@@ -1,7 +1,6 @@
 """Each campaign of `scripts/soak` runs for a moment, so that none breaks unnoticed."""
 
 import random
-import re
 import shlex
 import subprocess
 from collections import Counter
@@ -100,9 +99,7 @@ def test_the_manual_says_what_each_campaign_checks():
 
 def test_every_soak_test_belongs_to_a_campaign():
     paths = {ROOT / word for each in CAMPAIGNS.values() for word in each.command(random.Random(0), 0, 0.0)}
-    files = {
-        file
-        for file in ROOT.glob("tests/**/test_*.py")
-        if re.search(r"mark\.(soak|repetitive)", file.read_text())
-    } - {ROOT / __file__}
+    files = {file for file in ROOT.glob("tests/**/test_*.py") if "mark.soak" in file.read_text()} - {
+        ROOT / __file__
+    }
     assert [file for file in files if paths.isdisjoint({file, *file.parents})] == []

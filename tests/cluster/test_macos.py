@@ -16,7 +16,6 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
-@pytest.mark.soak
 def test_no_module_needs_a_name_that_python_lacks_on_macos() -> None:
     args = [
         "--platform",

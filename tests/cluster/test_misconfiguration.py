@@ -372,7 +372,6 @@ async def reported_problems(client: Client) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)
-@pytest.mark.repetitive
 async def test_check_identifies_the_misconfiguration(site: Site, mistake: Mistake) -> None:
     mistake.make(site)
     if mistake.check:
@@ -398,7 +397,6 @@ async def test_check_identifies_the_misconfiguration(site: Site, mistake: Mistak
 
 
 @pytest.mark.parametrize("change", HARMLESS)
-@pytest.mark.repetitive
 async def test_everything_works_and_every_check_passes(
     site: Site, change: str, caplog: pytest.LogCaptureFixture
 ) -> None:

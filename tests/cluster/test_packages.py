@@ -12,7 +12,6 @@ RECORDS = 1000
 
 
 @pytest.mark.needs("apt-cache")
-@pytest.mark.soak
 def test_package_index_sample_survives_leader_kills(tmp_path: Path) -> None:
     index = packages.read_index(RECORDS)
     output: list[str] = []

@@ -65,7 +65,6 @@ def test_restore_from_ceph_after_losing_all_disks(tmp_path: Path, ceph: Ceph) ->
 
 
 @pytest.mark.needs("apt-cache")
-@pytest.mark.soak
 def test_restore_from_s3_after_losing_all_disks(tmp_path: Path, s3: S3Server) -> None:
     end_to_end(s3.new_url(), tmp_path)
 

@@ -87,7 +87,6 @@ def send_examples(
     ],
     indirect=["node"],
 )
-@pytest.mark.repetitive
 def test_nothing_fails_and_every_status_is_described(node: LocalCluster, who: str) -> None:
     token = {"admin": node.token, "nobody": None, "stranger": WRONG_TOKEN}[who]
     headers = {} if token is None else {"Authorization": f"Bearer {token}"}

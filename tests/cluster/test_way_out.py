@@ -182,7 +182,6 @@ def undisturbed_neighbour(cluster: DeployedCluster) -> Iterator[None]:
     "seed", [pytest.param(seed, marks=[pytest.mark.soak] * bool(seed)) for seed in SEEDS]
 )
 @pytest.mark.parametrize("limit", ["keys", "bytes", "cluster"])
-@pytest.mark.repetitive
 def test_a_team_gets_out_of_a_full_quota(cluster, team, tmp_path, limit: str, seed: int) -> None:
     rng = random.Random(f"{limit} {seed}")
     with cluster.client() as admin, cluster.client(team) as client, undisturbed_neighbour(cluster):

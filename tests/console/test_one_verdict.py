@@ -197,7 +197,6 @@ def check_console(page: Page, expected: Verdict) -> None:
 
 
 @pytest.mark.parametrize("name", FAULTS)
-@pytest.mark.repetitive
 def test_all_tools_agree_on_every_node(
     name: str, operator: Operator, open_page: OpenPage, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,7 +94,6 @@ def check_only_the_console_writes(page, url, port, client):
 
 
 @pytest.mark.parametrize("url", ["cookie", "basic"], indirect=True)
-@pytest.mark.repetitive
 def test_a_login_proxy_under_a_sub_path(nodes, url, port, client, open_page):
     page = open_page(
         url, ignore_https_errors=True, http_credentials={"username": "anna", "password": "secret"}

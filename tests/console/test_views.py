@@ -187,7 +187,6 @@ VIEWS: dict[str, tuple[dict[str, str], Callable[[Page, SyncClient], None]]] = {
 
 
 @pytest.mark.parametrize("name", VIEWS)
-@pytest.mark.repetitive
 def test_axe_finds_no_violations(
     nodes: LocalCluster, client: SyncClient, open_page: OpenPage, name: str
 ) -> None:

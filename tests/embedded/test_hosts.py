@@ -87,7 +87,6 @@ def test_uvicorn_workers_share_objects(raftkv_node, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
-@pytest.mark.repetitive
 def test_a_process_pool_returns_errors_and_lets_the_node_restart(tmp_path: Path, method: str) -> None:
     run("-W", "ignore::DeprecationWarning", "-m", "tests.embedded.hosted.pool", method, tmp_path)
 

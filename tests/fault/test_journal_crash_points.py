@@ -102,7 +102,6 @@ def test_kill_at_every_operation_loses_nothing_acknowledged(seed: int) -> None:
 
 @pytest.mark.parametrize("power_cut", [True, False])
 @pytest.mark.slow
-@pytest.mark.repetitive
 def test_a_crash_at_every_operation_of_recovery_loses_nothing_acknowledged(power_cut: bool) -> None:
     for number, attempt in crashed_runs(4):
         if power_cut:

@@ -72,7 +72,6 @@ def check_restart(directory: Path, output: str, states: Sequence[State], where: 
 
 @pytest.mark.needs("strace")
 @pytest.mark.parametrize("call", CALLS)
-@pytest.mark.repetitive
 def test_sigkill_at_every_call_loses_nothing_acknowledged(
     call: str, calls: Counter[str], states: list[State], tmp_path: Path
 ) -> None:

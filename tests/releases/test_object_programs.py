@@ -126,7 +126,6 @@ def run(
 
 @pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("version", "theme"), [(each, theme) for each in THEMES for theme in THEMES[each]])
-@pytest.mark.repetitive
 def test_an_upgrade_changes_no_result(node: Node, host_of, version: str, theme: str, count: int) -> None:
     release = next(release for release in RELEASES if release.version == version)
     old, new = host_of(checkout(release)), host_of(TODAY)

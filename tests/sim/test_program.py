@@ -71,7 +71,6 @@ def first_seed(wanted: Callable[[Shape], object]) -> int:
 
 
 @pytest.mark.parametrize(("nodes", "seeds"), [(3, 6), (5, 3)])
-@pytest.mark.repetitive
 def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
     result = simulate("--program", "--nodes", str(nodes), "--seeds", str(seeds))
 
@@ -82,7 +81,6 @@ def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if name not in ("faults", "members")])
-@pytest.mark.repetitive
 def test_rare_scenario_breaks_no_guarantee(name: str) -> None:
     result = simulate("--program", "--seed", str(first_seed(scenario(name))))
 
@@ -101,7 +99,6 @@ def test_rare_scenario_breaks_no_guarantee(name: str) -> None:
     ],
     ids=" ".join,
 )
-@pytest.mark.repetitive
 def test_unfit_nodes_and_planned_work_break_no_guarantee(words: tuple[str, ...]) -> None:
     result = simulate("--program", "--seed", str(first_seed(plot(*words))))
 

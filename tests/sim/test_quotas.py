@@ -24,7 +24,7 @@ MUTANTS = {
 }
 
 
-@pytest.mark.parametrize("seeds_min", [3, pytest.param(30, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds_min", [10, pytest.param(30, marks=pytest.mark.soak)])
 def test_usage_equals_a_recount_and_no_quota_is_exceeded(seeds_min: int) -> None:
     """Only about one seed in five installs a snapshot, so the sweep goes on until it has seen everything."""
     refusals = (f"{kind} refused" for kind in ("Put", "Transaction", "GrantOwnedLease", "OwnedClaim"))

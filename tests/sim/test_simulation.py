@@ -36,7 +36,6 @@ def test_no_seed_violates_an_invariant(nodes: int, seeds: int) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "start", "seeds"), [(3, 0, 17), (5, 8, 10)])
-@pytest.mark.repetitive
 def test_no_seed_violates_an_invariant_during_membership_changes(nodes: int, start: int, seeds: int) -> None:
     result = simulate("--members", "--nodes", str(nodes), "--start", str(start), "--seeds", str(seeds))
 

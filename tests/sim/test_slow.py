@@ -20,7 +20,6 @@ def test_every_bug_can_be_planted(mutant: Mutant) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--read-lease", "--nodes", "5", "--start", "9")], ids=["3", "5"])
-@pytest.mark.repetitive
 def test_every_episode_makes_progress_without_a_false_alarm(options: tuple[str, ...]) -> None:
     result = simulate("--program", "--slow", "--seeds", str(len(EPISODES)), *options)
 

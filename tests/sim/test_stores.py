@@ -36,7 +36,6 @@ EXPECTED_VIOLATIONS = {
 
 
 @pytest.mark.parametrize("episode", [*EPISODES, *BACKUP_EPISODES, *DAMAGE_EPISODES])
-@pytest.mark.repetitive
 def test_an_episode_loses_nothing(episode: str) -> None:
     seed = next(seed for seed in itertools.count() if Story.of(seed).episodes == (episode,))
 
