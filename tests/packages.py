@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from importlib.metadata import distributions
 from pathlib import Path
 
@@ -21,8 +21,18 @@ def pytest_load_initial_conftests() -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
     """Only some tests need the other packages, so their absence doesn't prevent a run."""
-    if exitstatus and (advice := _advice(PROJECT["optional-dependencies"]["test"])):
+    if exitstatus and (advice := _advice(requirements_of("test"))):
         terminalreporter.write_line(advice, red=True)
+
+
+def requirements_of(extra: str) -> Iterator[str]:
+    """Yields the requirements of an extra, including those of the extras that it refers to."""
+    for requirement in PROJECT["optional-dependencies"][extra]:
+        if included := re.fullmatch(r"raftkv\[(.*)\]", requirement):
+            for other in included[1].split(","):
+                yield from requirements_of(other)
+        else:
+            yield requirement
 
 
 def _advice(requirements: Iterable[str]) -> str | None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -48,12 +47,11 @@ def test_the_ends_of_each_range_work(resolution: str, tmp_path: Path) -> None:
         )
 
     versions, python = tmp_path / "versions.txt", tmp_path / "venv/bin/python"
-    tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["test"]
     uv("venv", "--python", sys.executable, tmp_path / "venv")
     options = ("--python", python, *WHEELS_ONLY)
     wanted = ("pyproject.toml", "--extra=otel", "--extra=s3", f"--resolution={resolution}")
     uv("pip", "compile", *options, *wanted, "--no-annotate", "--output-file", versions)
-    uv("pip", "install", *options, "--requirements", versions, "--editable", ".", *tools)
+    uv("pip", "install", *options, "--requirements", versions, "--editable", ".[test]")
 
     # Old libraries use what has since been deprecated, which harms no user.
     command = [python, "-m", "pytest", "-q", "--tb=short", "-Wdefault::DeprecationWarning"]

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from tests.packages import requirements_of
+
 ROOT = Path(__file__).parents[3]
 LOCKS = ROOT / "scripts" / "requirements"
 
@@ -19,8 +21,8 @@ EXTRAS = PYPROJECT["project"]["optional-dependencies"]
 GROUPS = PYPROJECT["dependency-groups"]
 REQUIREMENTS = {
     "node": [*NODE, *EXTRAS["otel"], *EXTRAS["s3"]],
-    "test": [*NODE, *EXTRAS["otel"], *EXTRAS["s3"], *EXTRAS["test"], *EXTRAS["bench"]],
-    "dev": [*NODE, *(each for extra in EXTRAS.values() for each in extra if each != "raftkv[test]")],
+    "test": [*NODE, *requirements_of("test")],
+    "dev": [*NODE, *requirements_of("dev")],
     "install": [*GROUPS["install"], *PYPROJECT["build-system"]["requires"]],
     "image": GROUPS["image"],
     "compile": GROUPS["compile"],
