@@ -30,8 +30,8 @@ def non_voters_wait_for(index: str) -> Mutant:
 @pytest.mark.parametrize(
     "bounds",
     [
-        Bounds(voters=2),
-        *(pytest.param(bounds, marks=pytest.mark.slow) for bounds in (Bounds(), FOUR_VOTERS)),
+        Bounds(),  # Each of these two is needed to detect the loss of one half of the rule for non-voters.
+        FOUR_VOTERS,
         *(pytest.param(bounds, marks=pytest.mark.soak) for bounds in DEEP),
     ],
     ids=str,
