@@ -54,7 +54,8 @@ def main() -> None:
     for line in (*sorted(findings), *sorted(failures)):
         print(line)
     if not findings and not failures:
-        print("no known vulnerability")
+        print("No Debian package has a pending security update, and no Python package has a PyPI advisory.")
+    print("This scan does not detect vulnerabilities that Debian has not fixed in its security archive.")
     sys.exit(EXIT_VULNERABLE if findings else EXIT_NOT_CHECKED if failures else 0)
 
 

@@ -271,6 +271,16 @@ def test_unchecked_packages_are_not_reported_as_safe(
     assert f"NOT CHECKED: {index} did not respond" in capsys.readouterr().out
 
 
+def test_a_scan_without_findings_states_what_it_cannot_detect(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(vulnerabilities, "vulnerable_in_debian", lambda _: [])
+    (tmp_path / "bill.json").write_text(json.dumps({"components": BILL["components"][1:]}))
+    monkeypatch.setattr("sys.argv", ["vulnerabilities", str(tmp_path / "bill.json")])
+    with pytest.raises(SystemExit) as caught:
+        vulnerabilities.main()
+    assert caught.value.code == 0
+    assert "Debian has not fixed" in capsys.readouterr().out
+
+
 def test_only_a_package_with_a_newer_version_is_out_of_date() -> None:
     planned = """\
 Inst libssl3 [3.0.17-1~deb12u1] (3.0.22-1~deb12u2 Debian-Security:12/oldstable-security [amd64])
