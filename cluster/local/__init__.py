@@ -8,6 +8,7 @@ processes.py        finds and stops the processes of a data directory, for `raft
 notices.py          repeats the nodes' warnings about backups on the terminal
 ports.py            finds free ports, and the owners of ports in use
 data_directory.py   saves the cluster's settings between runs of `raftkv up`
+backup_settings.py  does the same for its backup store
 """
 
 from cluster.local.nodes import LocalCluster, NodeFailed, get

@@ -1,8 +1,7 @@
 """The lock and the saved settings in a local cluster's data directory.
 
 Members record each other's addresses when the cluster forms. So the settings that decide those addresses are
-saved in DATA_DIR/up.json, and a later `raftkv up` starts the same cluster without any flags. The
-backup store is saved in DATA_DIR/backups.json, so that a restart doesn't end the backups.
+saved in DATA_DIR/up.json, and a later `raftkv up` starts the same cluster without any flags.
 """
 
 from __future__ import annotations
@@ -177,42 +176,6 @@ def warn_if_auth_is_open(data_dir: Path) -> None:
         )
 
 
-class Backups(NamedTuple):
-    """Where a local cluster backs up, and the absolute path of its key file, if it has one."""
-
-    url: str
-    key_file: str | None
-    has_key: bool  # from that file, or from RAFTKV_BACKUP_KEY, which is never saved
-
-    @classmethod
-    def of(cls, url: str, key_file: Path | None) -> Backups:
-        has_key = bool(key_file or os.environ.get("RAFTKV_BACKUP_KEY"))
-        return cls(url, None if key_file is None else str(key_file.absolute()), has_key)
-
-
-def save_backups(data_dir: Path, backups: Backups | None) -> None:
-    if backups is None:
-        (data_dir / "backups.json").unlink(missing_ok=True)
-    else:
-        _save(data_dir / "backups.json", backups._asdict() | {"data_dir": str(data_dir.resolve())})
-
-
-def saved_backups(data_dir: Path) -> Backups | None:
-    """Returns None for a directory that was copied, whose cluster must stay out of the original's store."""
-    record = data_dir / "backups.json"
-    try:
-        known = json.loads(record.read_text())
-        applies = has_members(data_dir) and known["data_dir"] == str(data_dir.resolve())
-        key_file = known["key_file"] and str(known["key_file"])
-        return Backups(str(known["url"]), key_file, bool(known.get("has_key"))) if applies else None
-    except FileNotFoundError:
-        return None
-    except (ValueError, KeyError, TypeError) as error:
-        raise click.ClickException(
-            f"{record} is unreadable ({error}). Delete it, and pass --snapshots."
-        ) from error
-
-
 def has_members(data_dir: Path) -> bool:
     """Whether a node has started in the directory, or was restored into it."""
     return any(data_dir.glob("*/identity.json"))
@@ -265,3 +228,8 @@ def data_dir_on_port(port: int) -> Path | None:
 def own_store(data_dir: Path) -> Path:
     """Returns the directory that holds a local cluster's values and backups, unless it has another store."""
     return data_dir.absolute() / "store"
+
+
+def has_offloaded_values(data_dir: Path) -> bool:
+    """Whether the directory's own store holds values, so that the nodes can't run without it."""
+    return (own_store(data_dir) / "objects").is_dir()

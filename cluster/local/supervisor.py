@@ -18,7 +18,7 @@ import shlex
 import signal
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
@@ -82,8 +82,11 @@ class Supervisor:
         self._interrupts = 0  # The first Ctrl-C stops the nodes in order, and the second kills them.
         self._nodes = {name: _NodeState() for name in cluster.names}
 
-    def run(self) -> int:
-        """Runs until a signal arrives, or every node is permanently down. Returns the exit code."""
+    def run(self, on_ready: Callable[[], None] = lambda: None) -> int:
+        """Runs until a signal arrives, or every node is permanently down. Returns the exit code.
+
+        Calls `on_ready` when the cluster first becomes ready.
+        """
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
         signal.signal(signal.SIGCONT, self._retry_failed_nodes)
@@ -93,10 +96,14 @@ class Supervisor:
         try:
             if self._caller is not None:
                 self._wait_ready()
+                on_ready()
                 self._caller.release(self._cluster.data_dir / "up.log")
             while not self._stop.wait(POLL_SECONDS):
                 self._supervise()
+                was_ready = self._announcer.has_been_ready
                 self._announcer.report_changes(self._cluster.statuses())
+                if self._announcer.is_ready and not was_ready:
+                    on_ready()
                 if all(node.phase is _Phase.GIVEN_UP for node in self._nodes.values()):
                     report("all nodes have failed; see above")
                     return 1
@@ -243,7 +250,7 @@ class Announcer:
         self._leader: str | None = None
         self._term = 0
         self.is_ready = False  # holds until a node dies, or there is no leader
-        self._has_been_ready = False
+        self.has_been_ready = False
         self._unready_since = time.monotonic()
         self._waits_for: dict[str, str] = {}  # by the name of a node that is not ready
         self._other_tokens = f"this cluster has other tokens: put yours into {cluster.token_path}"
@@ -285,7 +292,7 @@ class Announcer:
 
     def _report_leader(self, leader: str | None, term: int) -> None:
         self._leader, self._term = leader, term
-        if self._has_been_ready or not self._brief:
+        if self.has_been_ready or not self._brief:
             report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
         pid = self._cluster.pid(leader) if leader else None
         with contextlib.suppress(FileNotFoundError):  # The directory was moved or deleted.
@@ -307,12 +314,12 @@ class Announcer:
         # The examples need the leader's pid, but the nodes may have elected it after the last poll.
         if ready == len(self._cluster.names) and self._leader is not None:
             self.is_ready = True
-            if not self._has_been_ready:
+            if not self.has_been_ready:
                 self._notices.show("backups_stopped")
             report(f"ready: {ready} of {ready} nodes")
-            if not (self._brief and self._has_been_ready):
+            if not (self._brief and self.has_been_ready):
                 self.print_usage()
-            self._has_been_ready = True
+            self.has_been_ready = True
 
     def _report_wait(self, name: str, reason: str) -> None:
         if self._brief and time.monotonic() - self._unready_since < STUCK_SECONDS:

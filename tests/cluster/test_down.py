@@ -76,6 +76,7 @@ def test_life_of_a_detached_cluster(port: int, has_proc: bool, monkeypatch: pyte
     node = pid_of(port)
     assert "already running" in detach("--snapshots", "backup")
     assert "but not with --values-in-store" in detach("--values-in-store", code=1)
+    assert "but not with --no-snapshots" in detach("--no-snapshots", code=1)
     assert "formed without TLS" in refused("--detach", "--tls")
 
     shutil.copytree(DATA, "copy", ignore=shutil.ignore_patterns("reserve", "*.tmp"))
@@ -211,3 +212,16 @@ def test_settings_that_lead_to_another_cluster_are_pointed_out(
     _warn_of_other_cluster(Layout(tmp_path, nodes=3, base_port=9400))
     printed = capsys.readouterr().err
     assert warning in printed if warning else not printed
+
+
+def test_a_failed_start_does_not_replace_the_saved_backup_settings(port: int) -> None:
+    Path("keys").write_text("ab" * 32)
+    options = ("--snapshots", "kept", "--backup-key-file", "keys")
+    detach(*options)
+    down()
+    detach("--snapshots", "mistyped", "--backup-key-file", "missing", code=1)
+    detach()
+    assert "already running" in detach(*options)
+    down()
+    detach("--no-snapshots")
+    assert "already running" in detach("--no-snapshots")

@@ -64,6 +64,13 @@ def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) 
     with walk_in_checkout(directory) as walk:
         walk.run_page((ROOT / "docs/ceph.md").read_text())
         assert (directory / "raftkv-ceph/created").exists()
+        without_the_flag = page(
+            "unset RAFTKV_CEPH_CONF RAFTKV_CEPH_KEYRING",
+            "scripts/up --detach --data-dir ceph-data",
+            "raftkv backup create",
+            "raftkv down --data-dir ceph-data",
+        )
+        walk.run_page(without_the_flag)
         assert list(directory.glob("raftkv-ceph/run/*.pid")) == []  # Each stays until its daemon has exited.
 
 

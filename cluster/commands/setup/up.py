@@ -6,10 +6,13 @@ The nodes are `raftkv serve` processes. `cluster/local/` starts and supervises t
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
 import time
+from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -17,18 +20,17 @@ import click
 from cluster.commands.arguments import Number
 from cluster.local import LocalCluster
 from cluster.local.background import continue_in_background
+from cluster.local.backup_settings import choose_backups, save_backups, warn_of_missing_key
 from cluster.local.data_directory import (
     DEFAULT_DATA_DIR,
     NODES_MAX,
-    Backups,
     command_for,
     has_members,
+    has_offloaded_values,
     leave_auth_open,
     locked,
     own_store,
     refuse_taken_ports,
-    save_backups,
-    saved_backups,
     settle_shape,
     warn_if_auth_is_open,
 )
@@ -175,29 +177,39 @@ def up(
             refuse_etcd_directory(data_dir)
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
-    if values_in_store:
-        serve_arguments = ("--values-in-store", *serve_arguments)
-    if backup_key_file is not None:
-        serve_arguments = ("--backup-key-file", str(backup_key_file), *serve_arguments)
     if detach and restore_from is None and has_members(data_dir) and supervisors_in(data_dir):
         shape = settle_shape(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
         with LocalCluster(data_dir, **shape._asdict()) as running:
-            _wait_for_running(running, ("--snapshots", snapshots) if snapshots else (), serve_arguments)
+            wanted = [*_store_options(snapshots, backup_key_file, values_in_store), serve_arguments]
+            _wait_for_running(running, wanted, no_snapshots=no_snapshots and not values_in_store)
         return
     caller = continue_in_background() if detach else None
     with locked(data_dir):
         shape = settle_shape(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
         refuse_taken_ports(data_dir, shape)
-        overridden = no_snapshots or any(word.split("=")[0] == "--snapshots" for word in serve_arguments)
-        saved = None if overridden else saved_backups(data_dir)
-        if saved and snapshots in (None, saved.url):
-            if snapshots is None and saved.url != own_store(data_dir).as_uri():  # That one is found below.
-                click.echo(f"Backups go to {saved.url}, as before. --no-snapshots stops them.", err=True)
-                snapshots = saved.url
-            if saved.key_file and not (backup_key_file or os.environ.get("RAFTKV_BACKUP_KEY")):
-                backup_key_file = Path(saved.key_file)
-                serve_arguments = ("--backup-key-file", saved.key_file, *serve_arguments)
-        store = snapshots or own_store(data_dir).as_uri()
+        passed_on = {word.split("=")[0] for word in serve_arguments}
+        backups = choose_backups(
+            data_dir,
+            url=snapshots,
+            key_file=backup_key_file,
+            needs_store=values_in_store,
+            reuses_store=not no_snapshots and "--snapshots" not in passed_on,
+        )
+        if backups and backups.key_file:
+            backup_key_file = Path(backups.key_file)
+        if backups and passed_on.isdisjoint({"--snapshots", "--backup-key-file"}):
+            warn_of_missing_key(data_dir, backups)
+        if backups and no_snapshots:
+            click.echo(
+                f"raftkv: warning: tiered storage needs {backups.url}, so --no-snapshots is ignored.",
+                err=True,
+            )
+        store = backups.url if backups else own_store(data_dir).as_uri()
+        # A mistyped option must not replace settings that work, so they are saved once the nodes are ready.
+        # A new cluster has none to lose, and may be interrupted before that.
+        save = partial(save_backups, data_dir, None if "--snapshots" in passed_on else backups)
+        if not has_members(data_dir):
+            save()
         if restore_from is not None:
             layout = shape.layout(data_dir)
             has_tokens = _restore(
@@ -206,21 +218,14 @@ def up(
             if has_tokens and auth is None:
                 leave_auth_open(data_dir)
         warn_if_auth_is_open(data_dir)
-        # Values that an earlier run has put into its store must stay readable without the flag.
-        has_stored_values = (own_store(data_dir) / "objects").is_dir()
-        uses_store = snapshots is not None or values_in_store or has_stored_values
-        backups = Backups.of(store, backup_key_file) if uses_store and not overridden else None
-        if saved and backups and not any(word.startswith("--backup-key-file") for word in serve_arguments):
-            _warn_of_missing_key(saved, backups)
-        save_backups(data_dir, backups)
-        if uses_store:
-            serve_arguments = ("--snapshots", store, *serve_arguments)
+        options = _store_options(store if backups else None, backup_key_file, values_in_store)
         with LocalCluster(
             data_dir,
             nodes=shape.nodes,
             base_port=shape.base_port,
-            extra_args=serve_arguments,
-            env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": ""},  # These may name another cluster's stores.
+            extra_args=[*chain(*options), *serve_arguments],
+            # The user's values of the first two variables may name another cluster's stores.
+            env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": "", **(backups.variables if backups else {})},
             tls=shape.tls,
             auth=shape.auth,
         ) as local:
@@ -229,14 +234,26 @@ def up(
             _warn_of_other_cluster(local)
             brief = detach or sys.stdout.isatty()
             notices = BackupNotices(data_dir)
-            code = Supervisor(local, values_in_store=values_in_store, brief=brief, caller=caller).run()
+            supervisor = Supervisor(local, values_in_store=values_in_store, brief=brief, caller=caller)
+            code = supervisor.run(on_ready=save)
             notices.show("backup_incomplete")
         if after_stop:
             subprocess.run(after_stop, shell=True, check=False)
         sys.exit(code)
 
 
-def _wait_for_running(cluster: LocalCluster, *wanted_options: tuple[str, ...]) -> None:
+def _store_options(url: str | None, key_file: Path | None, values_in_store: bool) -> list[tuple[str, ...]]:
+    """Returns the options of `raftkv serve`, each with its value. An option that is not set is empty."""
+    return [
+        ("--snapshots", url) if url else (),
+        ("--backup-key-file", str(key_file.absolute())) if key_file else (),
+        ("--values-in-store",) if values_in_store else (),
+    ]
+
+
+def _wait_for_running(
+    cluster: LocalCluster, wanted_options: list[tuple[str, ...]], *, no_snapshots: bool
+) -> None:
     """Waits until a cluster that another `raftkv up` supervises is ready, and has these options."""
     data_dir = cluster.data_dir
     send(supervisors_in(data_dir), signal.SIGCONT)  # It then starts the nodes that it has given up on.
@@ -252,25 +269,18 @@ def _wait_for_running(cluster: LocalCluster, *wanted_options: tuple[str, ...]) -
                     f"the cluster was started earlier, but {name} is not ready. {end_of_log(cluster, name)}"
                 )
             time.sleep(POLL_SECONDS)
-    for options in map(" ".join, filter(None, wanted_options)):
-        if not any(f" {options} " in f"{node.command} " for node in nodes_in(data_dir).values()):
-            raise click.ClickException(
-                f"the cluster is already running, but not with {options}. Stop it first, with "
-                f"`{command_for('down', data_dir)}`."
-            )
+    commands = " ".join(f"{node.command} " for node in nodes_in(data_dir).values())
+    missing = [each for each in map(" ".join, filter(None, wanted_options)) if f" {each} " not in commands]
+    if no_snapshots and re.search(" --snapshots[ =]", commands) and not has_offloaded_values(data_dir):
+        missing.append("--no-snapshots")
+    if missing:
+        raise click.ClickException(
+            f"the cluster is already running, but not with {' '.join(missing)}. Stop it first, with "
+            f"`{command_for('down', data_dir)}`."
+        )
     _warn_of_other_cluster(cluster)
     click.echo(f"The cluster in {data_dir} is already running, and all its nodes are ready.")
     Announcer(cluster, brief=True, detached=True).print_usage()
-
-
-def _warn_of_missing_key(before: Backups, now: Backups) -> None:
-    if before.has_key and not now.has_key:
-        result = "fail" if now.url == before.url else "not be encrypted"
-        click.echo(
-            f"raftkv: warning: the last run had a backup key, but this one has none, so backups to {now.url} "
-            f"will {result}. Pass --backup-key-file, or set RAFTKV_BACKUP_KEY.",
-            err=True,
-        )
 
 
 def _warn_of_other_cluster(layout: Layout) -> None:
