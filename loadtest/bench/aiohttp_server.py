@@ -1,8 +1,9 @@
-"""A dict behind `aiohttp.web`: the least that a read could cost if raftkv were built on that framework.
+"""A dict behind `aiohttp.web.Server`, the framework's low-level server, which has no router or middleware.
 
 python -m loadtest.bench.aiohttp_server HOST PORT
 """
 
+import asyncio
 import sys
 
 import uvloop
@@ -11,16 +12,17 @@ from aiohttp import web
 values: dict[str, bytes] = {}
 
 
-async def get(request: web.Request) -> web.Response:
-    return web.Response(body=values[request.match_info["key"]])
-
-
-async def put(request: web.Request) -> web.Response:
-    values[request.match_info["key"]] = await request.read()
+async def handle(request: web.BaseRequest) -> web.Response:
+    if request.method == "GET":
+        return web.Response(body=values[request.path])
+    values[request.path] = await request.read()
     return web.Response()
 
 
+async def serve(host: str, port: int) -> None:
+    server = await asyncio.get_running_loop().create_server(web.Server(handle, access_log=None), host, port)
+    await server.serve_forever()
+
+
 if __name__ == "__main__":
-    app = web.Application()
-    app.add_routes([web.get("/v1/kv/{key:.+}", get), web.put("/v1/kv/{key:.+}", put)])
-    web.run_app(app, host=sys.argv[1], port=int(sys.argv[2]), access_log=None, loop=uvloop.new_event_loop())
+    uvloop.run(serve(sys.argv[1], int(sys.argv[2])))

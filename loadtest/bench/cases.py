@@ -18,6 +18,7 @@ GRPC: Final = "raftkv, gRPC"
 # A second cluster of that build. It and all other builds of raftkv are compared with `GRPC`.
 CONTROL: Final = "control"
 INTERPRETED: Final = "interpreted"
+INTERPRETED_HTTP: Final = "interpreted, HTTP"
 ETCD: Final = "etcd"
 NATS: Final = "NATS KV"
 ZOOKEEPER: Final = "ZooKeeper"
@@ -40,7 +41,7 @@ IDLE: Final = "idle"
 FAILOVER: Final = "failover"
 VALUE_BYTES: Final = 128
 
-Operation = Literal["put", "get", "stale", "update"]
+Operation = Literal["put", "get", "stale", "uncached", "update"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,7 @@ class Requests:
             "put": "put",
             "get": "linearizable get",
             "stale": "stale get",
+            "uncached": "stale get with a unique Request-Id",  # This header bypasses the header cache.
             "update": f"compare-and-put of {self.value_bytes // 1000} KB",
         }[self.operation]
         if self.operation != "update" and self.value_bytes != VALUE_BYTES:
@@ -88,8 +90,11 @@ CPU_CASES: Final = (
     Requests("update", 192, (GRPC, ETCD), value_bytes=2000, turn_s=0.3),
     Requests("get", 192, (GRPC, ETCD)),
 )
-FRAMEWORK: Final = Requests("stale", 192, (HTTP, AIOHTTP))
-REQUEST_CASES: Final = (*RATE_CASES, *CPU_CASES, FRAMEWORK)
+FRAMEWORK_CASES: Final = (
+    Requests("stale", 192, (HTTP, INTERPRETED_HTTP, AIOHTTP)),
+    Requests("uncached", 192, (HTTP, INTERPRETED_HTTP, AIOHTTP)),
+)
+REQUEST_CASES: Final = (*RATE_CASES, *CPU_CASES, *FRAMEWORK_CASES)
 
 
 def combinations(
@@ -226,8 +231,9 @@ def other_builds(results: Results, case: Requests) -> list[str]:
 
 def comparisons(results: Results, case: Requests) -> list[Comparison]:
     """Returns the ratios that the manual shows for this case."""
-    if case in (*CPU_CASES, FRAMEWORK):
-        return [Comparison(case.name, CPU, *case.sides)]
+    if case in (*CPU_CASES, *FRAMEWORK_CASES):
+        *ours, peer = case.sides
+        return [Comparison(case.name, CPU, side, peer) for side in ours]
     builds = [against_compiled(case, RATE, build) for build in other_builds(results, case)]
     return [against_fastest_peer(results, case), *builds]
 

@@ -229,11 +229,10 @@ class Raftkv(EtcdApi):
         *,
         is_deployed: bool = False,
     ) -> None:
-        super().__init__(
-            name,
-            {name: "grpc"} | ({cases.HTTP: "http"} if name == cases.GRPC else {}),
-            is_deployed=is_deployed,
-        )
+        protocols = {name: "grpc"}
+        if http_side := {cases.GRPC: cases.HTTP, cases.INTERPRETED: cases.INTERPRETED_HTTP}.get(name):
+            protocols[http_side] = "http"
+        super().__init__(name, protocols, is_deployed=is_deployed)
         self._python = python
         self.environment = {
             "RAFTKV_SECRET": secrets.token_hex(32),

@@ -55,7 +55,8 @@ def _headlines(results: Results) -> str:
     )
     sustained = _ratio(results, cases.against_etcd(cases.SUSTAINED.name, RATE))
     rows.append(["put, 64 clients, sustained", *_rates(results, cases.SUSTAINED, (GRPC, *PEERS)), sustained])
-    table = markdown(["Requests per second", "raftkv", *PEERS, "Ratio to the fastest other system"], rows)
+    ratio = "Median per-round ratio to the fastest other system (95% interval)"
+    table = markdown(["Requests per second", "raftkv", *PEERS, ratio], rows)
     return (
         f"{table}\n\nEach system has three nodes and syncs every write. {results.about.machine}.\n"
         "Only the last row has TLS, authentication and snapshots; the others are short bursts.\n"
@@ -139,11 +140,17 @@ def _cpu(results: Results) -> str:
 
 
 def _framework(results: Results) -> str:
-    case = cases.FRAMEWORK
-    (comparison,) = cases.comparisons(results, case)
-    times = (_median(results, case.name, CPU, side, _time) for side in case.sides)
-    headings = ["CPU time per request", *case.sides, f"Ratio to {cases.AIOHTTP}"]
-    return markdown(headings, [[case.name, *times, _ratio(results, comparison)]])
+    rows = [
+        [
+            case.name,
+            "compiled" if each.side == HTTP else "interpreted",
+            *(_median(results, case.name, CPU, side, _time) for side in (each.side, each.other)),
+            _ratio(results, each),
+        ]
+        for case in cases.FRAMEWORK_CASES
+        for each in cases.comparisons(results, case)
+    ]
+    return markdown(["CPU time per request", "Build", "raftkv", cases.AIOHTTP, "Ratio to aiohttp.web"], rows)
 
 
 def _builds(results: Results) -> str:

@@ -195,7 +195,8 @@ def requests(run: Run, clusters: Sequence[Cluster], deadline: float, selected: S
 def _sides(case: Requests, clusters: Sequence[Cluster]) -> Iterator[tuple[str, Cluster]]:
     for cluster in clusters:
         for side in cluster.protocols:
-            if side in case.sides or (isinstance(cluster, Raftkv) and case in cases.HEADLINES):
+            is_build = isinstance(cluster, Raftkv) and side == cluster.name
+            if side in case.sides or (is_build and case in cases.HEADLINES):
                 yield side, cluster
 
 

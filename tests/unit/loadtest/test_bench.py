@@ -27,6 +27,7 @@ SPEEDS = {
     GRPC: 4,
     CONTROL: 4,
     cases.INTERPRETED: 3,
+    cases.INTERPRETED_HTTP: 3,
     ETCD: 1,
     NATS: 2,
     ZOOKEEPER: 2.5,

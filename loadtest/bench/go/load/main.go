@@ -158,6 +158,11 @@ func requestOf(l load, client int, s store, value []byte) request {
 			number++
 			return getExpecting(ctx, s, storedKey(number, len(value)), l.Operation == "stale", len(value))
 		}
+	case "uncached":
+		return func(ctx context.Context) error {
+			number++
+			return s.(httpStore).getWithID(ctx, storedKey(number, len(value)), fmt.Sprint(client, "-", number))
+		}
 	case "update":
 		return s.(etcdStore).updater(fmt.Sprintf("own-%04d", client), value)
 	}

@@ -66,6 +66,14 @@ func (s httpStore) get(ctx context.Context, key string, stale bool) ([]byte, err
 	return s.send(ctx, http.MethodGet, key, nil)
 }
 
+func (s httpStore) getWithID(ctx context.Context, key, id string) error {
+	url := "http://" + s.endpoint + "/v1/kv/" + key + "?consistency=stale"
+	request := must(http.NewRequestWithContext(ctx, http.MethodGet, url, nil))
+	request.Header.Set("Request-Id", id)
+	_, err := contentOf(s.client.Do(request))
+	return err
+}
+
 func (s httpStore) send(ctx context.Context, method, target string, body []byte) ([]byte, error) {
 	url := "http://" + s.endpoint + "/v1/kv/" + target
 	return contentOf(s.client.Do(must(http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body)))))
