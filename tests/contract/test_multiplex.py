@@ -7,8 +7,10 @@ import json
 import pytest
 
 from raftkv.api import turns
+from raftkv.config.limits import Limits
 from raftkv.rest.keyspace.multiplex import BYTES_MAX
 from raftkv.service.kv_service import LONG_BYTES
+from tests.contract.conftest import start_node
 from tests.contract.plain import Http, Reply
 from tests.contract.test_data_access import admin, http_with, node, shop
 
@@ -52,3 +54,27 @@ async def test_the_number_of_keys_in_a_forbidden_lock_has_no_effect(admin: Http,
     writes = [f"PUT shop/a?lock={name}&token=1" for name in ("hr", "none")]
     assert statuses(await multiplex(shop, *writes)) == [403, 403]
     assert statuses(await multiplex(admin, *writes)) == [None, 412]
+
+
+@pytest.mark.parametrize("header", [("Idempotency-Key", "k"), ("If-Match", '"9"'), ("If-None-Match", "*")])
+async def test_an_outer_header_that_would_not_protect_a_write_is_rejected(http: Http, name, header) -> None:
+    reply = await multiplex(http, f"GET {name}", f"POST {name}?op=incr", outer=dict([header]))
+    assert (reply.status, reply.json["outcome"]) == (400, "not_applied")
+    assert (await http("GET", f"/v1/kv/{name}")).status == 404
+
+
+async def test_an_outer_idempotency_key_is_accepted_if_a_retry_is_safe(shop: Http) -> None:
+    key = {"Idempotency-Key": "k"}
+    assert statuses(await multiplex(shop, "GET shop/a", outer=key)) == [404]
+    for _ in range(2):
+        assert statuses(await multiplex(shop, "POST shop/a?op=incr", outer=key, headers=key)) == [200]
+    assert (await shop("GET", "/v1/kv/shop/a")).body == b"1"
+
+
+async def test_a_lower_body_limit_applies() -> None:
+    node = await start_node(Limits(body_bytes_max=1024))
+    fits, exceeds = [
+        await node.http("POST", "/v1/multiplex", b'{"requests": []}'.ljust(size)) for size in (1024, 1025)
+    ]
+    await node.close()
+    assert (fits.status, exceeds.status, exceeds.json["flag"]) == (200, 413, "--body-bytes-max")

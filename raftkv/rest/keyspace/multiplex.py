@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Annotated, Final, Literal, Protocol, get_args
 
@@ -21,14 +22,17 @@ import msgspec
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.reader import Reader
 from raftkv.api.request import Endpoint, Request, Streamed, key_of, refuse_media_type
+from raftkv.api.routes import CONDITION_HEADERS
+from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError, RateLimited
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.content import CLAIMS
+from raftkv.wire.parsing import body_too_large
 from raftkv.wire.request_head import PERSISTENT, REQUEST_LINE, Head
 from raftkv.wire.responses import JSON, NDJSON, Response, encode_lines, fields_of
 
 REQUESTS_MAX: Final = 64  # They start in one iteration of the event loop, which they must not block.
-BYTES_MAX: Final = 512 << 10  # of the body, and separately of the values that are returned
+BYTES_MAX: Final = 512 << 10  # This limits the body, and separately the values that are returned.
 
 HeaderName = Literal[
     "Accept-Encoding", "Content-Type", "Idempotency-Key", "If-Match", "If-None-Match", "Raftkv-Acknowledged"
@@ -70,11 +74,13 @@ class Server(Protocol):
 
 async def multiplex(server: Server, request: Request) -> Response | Streamed:
     refuse_media_type(request, JSON)
-    data = await request.body.read(BYTES_MAX, _too_large)
+    limits = request.limits
+    data = await request.body.read(min(BYTES_MAX, limits.body_bytes_max), partial(_too_large, limits))
     try:
         body = _decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadRequest(f"body: {error}; expected requests with method, target, headers and body") from error
+    _reject_ignored_headers(request, body.requests)
     connection = _InnerConnection(server, request)
     connection.start_all(body.requests)
     # From here on nothing may fail with a status, which would claim that no request has run.
@@ -84,7 +90,21 @@ async def multiplex(server: Server, request: Request) -> Response | Streamed:
     return Streamed(Response(200, content_type=NDJSON), connection.lines_from(first))
 
 
-def _too_large(size: int | None) -> RaftkvError:
+def _reject_ignored_headers(outer: Request, requests: list[InnerRequest]) -> None:
+    """Rejects a header that promises protection, because inner requests don't inherit it. Deriving their
+    idempotency keys would not help: a declined request is sent again alone, without that key."""
+    needs_key = (each.method != "GET" and "Idempotency-Key" not in each.headers for each in requests)
+    for name in (*CONDITION_HEADERS, "Idempotency-Key"):
+        if name in outer.headers and (name in CONDITION_HEADERS or any(needs_key)):
+            raise BadRequest(
+                f"header {name}: it does not apply to the requests in the body; set it in the headers of "
+                "each request instead"
+            )
+
+
+def _too_large(limits: Limits, size: int | None) -> RaftkvError:
+    if limits.body_bytes_max < BYTES_MAX:
+        return body_too_large(limits, size)
     return BadRequest(f"body: it has more than {BYTES_MAX} bytes; send large values in their own requests")
 
 
@@ -104,8 +124,8 @@ class _InnerConnection:
         self.slot_use = connection.slot_use
         self._inherited = {name: text for name, text in outer.headers.items() if name not in _NOT_INHERITED}
         self._last_head: tuple[object, Head] | None = None  # Consecutive reads have the same headers.
-        self._value_bytes = 0  # that the started requests are expected to return
-        self._running: dict[Request, int] = {}  # with their indexes
+        self._value_bytes = 0  # The started requests are expected to return this much.
+        self._running: dict[Request, int] = {}  # Each maps to its index in the body.
         self._ready: list[_Line] = []
         self._has_lines = asyncio.Event()
 
