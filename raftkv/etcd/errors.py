@@ -10,6 +10,7 @@ raised on the leader.
 from __future__ import annotations
 
 from enum import IntEnum
+from http import HTTPStatus
 from typing import Final, NamedTuple
 
 import msgspec
@@ -179,6 +180,9 @@ _CODES: Final[dict[str, Code]] = {
     "key_too_large": Code.INVALID_ARGUMENT,
     "headers_too_large": Code.INVALID_ARGUMENT,
     "unsupported_media_type": Code.INVALID_ARGUMENT,
+    "idempotency_mismatch": Code.INVALID_ARGUMENT,
+    "foreign_origin": Code.PERMISSION_DENIED,
+    "wrong_host": Code.PERMISSION_DENIED,
     "too_many_leases": Code.RESOURCE_EXHAUSTED,
     "too_many_tokens": Code.RESOURCE_EXHAUSTED,
     "too_many_roles": Code.RESOURCE_EXHAUSTED,
@@ -231,4 +235,6 @@ def render_etcd_error(request: Request, response: Response) -> Response:
         return response
     code, message = response_status(request, response)
     body = {"error": message, "code": int(code), "message": message}
-    return Response(HTTP_STATUS[code], encode_json(body), JSON, response.headers, response.close)
+    # No gRPC code stands for a wrong host name, which has the same status in both APIs.
+    status = response.status if response.status == HTTPStatus.MISDIRECTED_REQUEST else HTTP_STATUS[code]
+    return Response(status, encode_json(body), JSON, response.headers, response.close)

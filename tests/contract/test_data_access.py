@@ -14,7 +14,7 @@ import pytest
 from raftkv.config.limits import Limits
 from raftkv.etcd.api import etcd_api
 from raftkv.wire.parsing import parse_timeout
-from tests.contract.conftest import Node
+from tests.contract.conftest import Node, start_node
 from tests.contract.large_values import LARGE, FaultyBucket, large_node
 from tests.contract.plain import Http, Reply
 from tests.contract.test_audit import TOKENS_ON, start, stop_and_read_log
@@ -122,3 +122,19 @@ async def test_a_handler_that_asks_for_too_much_gets_only_what_it_has_opened(
         await admin("PUT", f"/v1/kv/{key}", b"")
     monkeypatch.setattr("raftkv.rest.keyspace.ranges.ListedRange.bounds", lambda *_: (b"", None))
     assert [item["key"] for item in (await shop("GET", "/v1/kv?prefix=shop/")).json["items"]] == ["shop/a"]
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Origin": "https://other.example", "Sec-Fetch-Site": "cross-site"}, 403),
+        ({"Host": "other.example", "Origin": "http://other.example"}, 421),
+        ({"Idempotency-Key": "used"}, 400),
+    ],
+)
+async def test_the_gateway_does_not_report_a_rejection_as_a_server_error(headers, status) -> None:
+    node = await start_node(Limits(), other=etcd_api())
+    first = await node.http("POST", "/v3/kv/put", b'{"key": "YQ=="}', {"Idempotency-Key": "used"})
+    second = await node.http("POST", "/v3/kv/put", b'{"key": "Yg=="}', headers)
+    await node.close()
+    assert (first.status, second.status, node.service.machine.keys) == (200, status, 1)
