@@ -9,7 +9,7 @@ The two belong together, because authorization finds the keys that the audit log
 After a wait, `Request.recheck_rights` repeats the checks of the route and of the latest operation, if the
 token's rights have changed.
 
-A request that was relayed is audited by the leader. A denial is audited by `Admission.audit_denial`.
+A request that was relayed is audited by the leader. A denial is audited by `audit_denial`.
 
 Two checks depend on replicated state. A lease has no owner: whoever may write all of its keys may use it, so
 `permit_lease` looks those keys up. And a follower authorizes a write against its own state, which may be
@@ -27,7 +27,7 @@ from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
 from raftkv.api.authentication import Admission
 from raftkv.api.request import KeyAccess, Request, guarded_key
-from raftkv.errors import Forbidden
+from raftkv.errors import Forbidden, RaftkvError
 from raftkv.kv.operations import Command, EndLease, Get, Put
 from raftkv.service.kv_service import KVService
 
@@ -143,6 +143,12 @@ def audit_request(request: Request, status: int) -> None:
             target=request.audit_target or (request.path_argument or b"").decode("ascii", "replace"),
         )
     audit_keys(request, status)
+
+
+def audit_denial(request: Request, error: RaftkvError) -> None:
+    """Records the error if it is a denial. The pipeline does this for an error that becomes the response, so
+    a handler must do it for one that it reports within a stream."""
+    request.admission.audit_denial(request.caller, request.log_name, error, request.request_id)
 
 
 def audit_keys(request: Request, status: int) -> None:

@@ -48,6 +48,7 @@ from typing import Any, Final, Protocol, cast
 from raftkv.api import turns, writes
 from raftkv.api.authentication import Admission
 from raftkv.api.authorization import (
+    audit_denial,
     audit_keys,
     audit_request,
     authorize_route,
@@ -107,6 +108,7 @@ from raftkv.wire.responses import JSON, Response, encode_json
 
 log = logging.getLogger("raftkv.http")
 
+CLIENT_CLOSED: Final = 499  # The audit log has this status for a request without a response, as nginx does.
 PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost more time than it saves.
 HISTORY_POLL_S: Final = 0.01  # between checks of `_awaits_history`
 
@@ -172,6 +174,7 @@ class Pipeline(RequestPipeline):
             if method == b"OPTIONS":
                 return Response(204, fields=PREFLIGHT)
         response: Response | Streamed
+        has_begun = False
         try:
             if method is not None:
                 await self._route(request, method.decode(), ops=ops)
@@ -180,8 +183,11 @@ class Pipeline(RequestPipeline):
             if not ops and request.route.access != "open":
                 authorize_route(request)
             _begin_span(request, self.requests.spans)
+            has_begun = True
             response = await _serve_or_relay(request, self.relay)
-        except ConnectionError:
+        except (ConnectionError, asyncio.CancelledError):
+            if has_begun:  # It may have written already, and a client must not escape the audit by leaving.
+                audit_request(request, CLIENT_CLOSED)
             raise
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
             response = error_response(request, error)
@@ -530,7 +536,7 @@ def error_response(request: Request, error: Exception) -> Response:
         kind = InternalErrorOnWrite if write else InternalError
         error = kind(f"internal error; see request id {request.request_id} in this node's log")
     error.bare()  # A frame of its traceback may refer to it, and that cycle would keep the body.
-    request.pipeline.admission.audit_denial(request.caller, request.log_name, error, request.request_id)
+    audit_denial(request, error)
     leader_url = request.service.leadership.leader_url
     body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)
     return Response(

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from raftkv.access.caller import Caller
 from raftkv.api import turns
 from raftkv.api.authentication import Admission
-from raftkv.api.authorization import permit, permit_another
+from raftkv.api.authorization import audit_denial, permit, permit_another
 from raftkv.api.request import KeyAccess, Request
 from raftkv.errors import Forbidden
 from raftkv.kv import record
@@ -82,7 +82,11 @@ class Reader:
     def watch(self, start: Key, end: Key | None) -> WatchedRange:
         """Opens one of the many watches of a stream. It leaves `Request.permitted` to the stream."""
         access = _ReadRange(start, end)
-        permit_another(self._request, access)
+        try:
+            permit_another(self._request, access)
+        except Forbidden as error:
+            audit_denial(self._request, error)
+            raise
         return WatchedRange(self._request.admission, self._request.caller, access, (start, end))
 
     def before_write(self, key: Key) -> Record | None:

@@ -12,13 +12,17 @@ from pathlib import Path
 import pytest
 
 from raftkv.config.limits import Limits
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.api import etcd_api
+from raftkv.etcd.methods import OBSERVE, WATCH
 from raftkv.wire.parsing import parse_timeout
 from tests.contract.conftest import Node, start_node
 from tests.contract.large_values import LARGE, FaultyBucket, large_node
-from tests.contract.plain import Http, Reply
+from tests.contract.plain import Http, Reply, request
 from tests.contract.test_audit import TOKENS_ON, start, stop_and_read_log
 from tests.contract.tokens import install_token, make_token
+from tests.etcd.peers import Caller
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -138,3 +142,22 @@ async def test_the_gateway_does_not_report_a_rejection_as_a_server_error(headers
     second = await node.http("POST", "/v3/kv/put", b'{"key": "Yg=="}', headers)
     await node.close()
     assert (first.status, second.status, node.service.machine.keys) == (200, status, 1)
+
+
+async def test_a_claim_is_audited_if_its_client_disconnects(node: Node, shop: Http) -> None:
+    await post(shop, "/v1/locks/shop/l", ttl=600)
+    async with shop.connect() as connection:
+        connection.send(request("POST", "/v1/locks/shop/l", shop.headers, b'{"lease": "7", "wait": 30}'))
+        await until(lambda: node.service.machine.get(b"shop/l/7"))
+    await until(lambda: not node.api.requests_in_flight and not node.service.watches.count)
+    assert (await stop_and_read_log(node))[-1][1:] == (["shop/l/7"], ["shop/l/"], 499)
+
+
+async def test_a_denial_within_a_stream_is_audited(node: Node) -> None:
+    caller = Caller(node.api.port, install_token(make_token(), node).text)
+    watch = pb.WatchRequest(create_request={"key": b"hr/a"})
+    await caller.first(WATCH, watch, pb.WatchResponse)
+    await caller.first_json("/v3/watch", watch)
+    await caller.first(OBSERVE, pb.LeaderRequest(name=b"hr"), pb.LeaderResponse)
+    await caller.close()
+    assert node.api.admission.audit.denials == {"forbidden": 3}

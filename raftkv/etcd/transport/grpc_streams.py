@@ -15,11 +15,11 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from raftkv.api.authorization import audit_keys
+from raftkv.api.authorization import audit_denial, audit_keys
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.reader import Reader, WatchedRange
 from raftkv.api.request import Request
-from raftkv.errors import BadRequest, NotLeader, RaftkvError
+from raftkv.errors import BadRequest, Forbidden, NotLeader, RaftkvError
 from raftkv.etcd.errors import Code, Status, grpc_status, response_status
 from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from raftkv.etcd.methods import OBSERVE, WATCH
@@ -162,7 +162,11 @@ class StreamingCalls:
             payload = message
         request = await self._open(stream)
         request.touched = request.admission.begin_audit(request.route, None, {})
-        leaders = locks.observe(request, _decode(LeaderRequest, payload))
+        try:
+            leaders = locks.observe(request, _decode(LeaderRequest, payload))
+        except Forbidden as error:
+            audit_denial(request, error)
+            raise
         audit_keys(request, 200)
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
@@ -203,6 +207,9 @@ async def _renew_batch(request: Request, batch: list[bytes]) -> list[bytes]:
         responses = await leases.keep_alive_batch(request, requests)
     except NotLeader:
         return []
+    except Forbidden as error:
+        audit_denial(request, error)
+        raise
     return [grpc.framed(message.SerializeToString()) for message in responses]
 
 

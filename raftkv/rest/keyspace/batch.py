@@ -26,7 +26,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from raftkv.api import turns
-from raftkv.api.authorization import audit_operation, check_auditable, permit
+from raftkv.api.authorization import audit_denial, audit_operation, check_auditable, permit
 from raftkv.api.reader import Reader
 from raftkv.api.request import Request, Streamed, refuse_media_type
 from raftkv.api.writes import check_level, fence_of, prepare
@@ -175,7 +175,7 @@ class BatchRunner:
         try:
             keys = await turns.range_turn(request, operation)
         except RaftkvError as error:
-            request.admission.audit_denial(request.caller, request.log_name, error, request.request_id)
+            audit_denial(request, error)
             self._window.add_response(_error_line(request, error))
             return
         turns.charge(request, keys=keys)
@@ -203,7 +203,7 @@ class BatchRunner:
                 check_auditable(request, operation)
             return line if operation is line.operation else replace(line, operation=operation)
         except RaftkvError as error:
-            admission.audit_denial(request.caller, request.log_name, error, request.request_id)
+            audit_denial(request, error)
             return error
 
     def _check_deadline(self) -> Deadline:
