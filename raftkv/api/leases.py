@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from typing import Final
 
 from raftkv.api import turns
 from raftkv.api.authorization import permit, permit_lease, permit_renewal
@@ -15,6 +16,8 @@ from raftkv.kv.operations import EndLease, Fenced, GrantLease, GrantOwnedLease, 
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.kv.prefixes import prefix_end
 from raftkv.service.locks import Acquired, LockRequest, WaitingClient, acquire
+
+NO_SUCH_INDEX: Final = (1 << 63) - 1  # No lease is granted at this index of the log.
 
 
 def random_lease_id() -> int:
@@ -35,11 +38,15 @@ async def grant(request: Request, ttl_ms: int, requested_id: int) -> LeaseGrante
 async def revoke(request: Request, lease: int) -> LeaseEnded:
     """With authentication, the leader serves this, since it must authorize and audit the lease's current
     keys. Without, it is a write like any other."""
+    command = requested = EndLease(lease)
     if request.admission.guard is not None:
-        permit(request, EndLease(lease))
-        await leader_read(request)
+        permit(request, requested)
+        entry = (await leader_read(request)).leases.get(lease)
         permit_lease(request, lease, ends=True)
-    result = await write(request, EndLease(lease))
+        # Another team's write that is still in flight may create a lease with this id, which was not checked.
+        # The command is proposed even for a missing lease, because it may be a retry with a stored outcome.
+        command = EndLease(lease, granted=NO_SUCH_INDEX if entry is None else entry.granted)
+    result = await write(request, command, requested=requested)
     assert isinstance(result, LeaseEnded)
     return result
 

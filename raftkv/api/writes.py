@@ -60,7 +60,6 @@ async def write(
     if key is not None and attempt:
         key = b"%b\0%d" % (key, attempt)
     extra = b"" if conditions is None else conditions.fingerprint
-    caller = request.caller
     if key is None or size_bytes <= HASHED_BYTES_MAX:
         command = prepare(request, command, key, extra=extra, requested=requested)
     else:
@@ -71,9 +70,8 @@ async def write(
         command = await choose_revision(request, command, conditions.revisions)
     scanned = await turns.range_turn(request, command)
     request.recheck_rights()  # Any of the steps above may have waited.
-    if request.caller is not caller:
-        for lease in leases_used_by(command):
-            permit_lease(request, lease)
+    for lease in leases_used_by(command):  # Its keys may have changed too, or this node may lead by now.
+        permit_lease(request, lease)
     applied = await request.service.write(
         command,
         deadline=request.deadline,

@@ -3,6 +3,7 @@ further cases with random requests."""
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 from collections.abc import AsyncIterator
@@ -161,3 +162,32 @@ async def test_a_denial_within_a_stream_is_audited(node: Node) -> None:
     await caller.first(OBSERVE, pb.LeaderRequest(name=b"hr"), pb.LeaderResponse)
     await caller.close()
     assert node.api.admission.audit.denials == {"forbidden": 3}
+
+
+async def test_a_revocation_spares_a_lease_that_is_granted_after_its_check(node, admin, shop) -> None:
+    node.consensus.hold()
+    claim = asyncio.create_task(post(admin, "/v1/locks/hr", ttl=600, lease="7"))
+    await until(lambda: node.consensus.proposed)
+    revocation = asyncio.create_task(shop("DELETE", "/v1/leases/7"))
+    await until(lambda: len(node.consensus.proposed) == 2)
+    node.consensus.release()
+    assert ((await claim).status, (await revocation).status) == (200, 404)
+    assert node.service.machine.get(b"hr/7") is not None
+
+
+async def test_a_retried_revocation_gets_its_stored_response(shop: Http) -> None:
+    await post(shop, "/v1/locks/shop/l", ttl=600, lease="7")
+    for _ in range(2):
+        assert (await shop("DELETE", "/v1/leases/7", None, {"Idempotency-Key": "k"})).json["deleted"] == 1
+
+
+@pytest.mark.interpreted
+async def test_a_lease_is_checked_again_after_a_write_has_waited(admin, shop, monkeypatch) -> None:
+    async def attach_meanwhile(*_: object) -> int:
+        monkeypatch.undo()
+        await admin("PUT", "/v1/kv/hr/a?lease=7", b"")
+        return 0
+
+    await post(admin, "/v1/leases", ttl=600, id="7")
+    monkeypatch.setattr("raftkv.api.turns.range_turn", attach_meanwhile)
+    assert (await shop("DELETE", "/v1/leases/7")).status == 403
