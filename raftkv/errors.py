@@ -42,6 +42,7 @@ class RaftkvError(Exception):
     """
 
     code: ClassVar[str] = "internal"
+    cause: ClassVar[str | None] = None  # It tells apart errors that were released with the same code.
     outcome: ClassVar[Outcome] = "not_applied"
     retryable: ClassVar[bool] = False
     settled = False
@@ -63,6 +64,12 @@ class BadRequest(RaftkvError):
     """The request is malformed. The message says which part, which value, and what is allowed."""
 
     code = "bad_request"
+
+
+class ResponseTooLarge(BadRequest):
+    """A transaction would return too much. Its client can split it."""
+
+    cause = "response_too_large"
 
 
 class LimitExceeded(RaftkvError):

@@ -230,7 +230,8 @@ class Problem(msgspec.Struct, omit_defaults=True):
     the outcome holds for every attempt with the same Idempotency-Key. `current` is the key's mod_revision, or
     0 if it does not exist. `oldest_revision` is the oldest that can still be read. `token` is the fencing
     token of the lock's holder, or 0 if it is free, and `holder` is the holder's value. `quota` names the
-    quota that the request would have exceeded.
+    quota that the request would have exceeded. `cause` refines `code`: it is `response_too_large` if a
+    transaction would return too much data.
     """
 
     type: str
@@ -251,6 +252,7 @@ class Problem(msgspec.Struct, omit_defaults=True):
     token: int | None = None
     holder: str | None = None
     quota: str | None = None
+    cause: str | None = None
 
 
 def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, write: bool) -> Problem:
@@ -268,6 +270,7 @@ def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, writ
         outcome=error.outcome if states_outcome else None,
         settled=error.settled or None,
         leader=leader_url,
+        cause=error.cause,
     )
     if isinstance(error, LimitExceeded):
         body.limit, body.size, body.flag = error.limit, error.size, error.flag
@@ -349,7 +352,7 @@ def _refusal(result: Result) -> RaftkvError | None:
                 f"{limit:,} keys; use smaller ranges"
             )
         case TooMuchToRead(limit=limit):
-            return errors.BadRequest(
+            return errors.ResponseTooLarge(
                 f"nothing was applied: the transaction would return more than {limit:,} bytes of values; "
                 "read less in one transaction"
             )

@@ -14,12 +14,14 @@ import pytest
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import GetRange, Put
+from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from raftkv.wire.body import Body
+from raftkv.wire.problems import refusal
 from tests.contract.conftest import Node
-from tests.contract.plain import Reply
+from tests.contract.plain import Reply, multi_get_request
 
 MIB = 1 << 20
 LARGE = b"x" * MIB
@@ -160,3 +162,15 @@ async def test_one_owner_of_idempotency_keys_leaves_room_for_others(node: Node) 
         await write("modest", number)
     with pytest.raises(Overloaded):
         await write("greedy", accepted)
+
+
+async def test_an_oversized_response_has_a_typed_cause(node) -> None:
+    await node.http("PUT", "/v1/kv/a", bytes(1 << 20))
+    problem = (await node.http.raw(multi_get_request(["a"] * 100))).json
+    assert (problem["status"], problem["code"], problem["cause"]) == (
+        400,
+        "bad_request",
+        "response_too_large",
+    )
+    assert refusal(TooMuchToRead(what="bytes", limit=1)).cause == "response_too_large"
+    assert "cause" not in (await node.http("POST", "/v1/txn", b"{}")).json

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.errors import Overloaded, RaftkvError, ResponseTooLarge
 from raftkv.kv.idempotency import terms_of
 from raftkv.kv.operations import Command, Idempotency, Put, RangeTransaction, RenewLeases
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming, Sizes
@@ -267,8 +267,8 @@ def size_of(commands: Sequence[Command]) -> int:
     return sum([command.size_bytes for command in commands])
 
 
-def response_too_large(limit: int) -> BadRequest:
-    return BadRequest(
+def response_too_large(limit: int) -> ResponseTooLarge:
+    return ResponseTooLarge(
         f"nothing was applied: the response would have more than {limit:,} bytes of keys and values "
         "(--list-bytes-max, or --write-bytes-in-flight-max for the etcd API), or, before all members are "
         f"upgraded, its ranges have more than {RANGE_KEYS_MAX:,} keys; read less in one transaction"
