@@ -27,7 +27,7 @@ from raftkv.client import (
     parse_endpoints,
     tls_context,
 )
-from raftkv.client.environment import DEFAULT_HOSTS, in_context, token_of
+from raftkv.client.environment import DEFAULT_HOSTS, ignored_token_warning, in_context, token_of
 from raftkv.errors import ConfigError
 
 # All options share it, because each new `click.Path` searches the disk for a translation of its name.
@@ -45,6 +45,7 @@ class _Given:
     options: dict[str, str] = field(default_factory=dict)  # the text of those in `_CLUSTER_OPTIONS`
     tls_files: dict[str, Path] = field(default_factory=dict)  # by the name of their option
     token_file: Path | None = None
+    has_warned: bool = False  # A command may build several clients.
 
 
 def _given(ctx: click.Context) -> _Given:
@@ -209,6 +210,8 @@ def client_settings() -> dict[str, Any]:
     try:
         # No option takes the token itself, because other users can read a command line.
         token = token_of(given.variables, given.token_file)
+        if ctx is None or not ctx.resilient_parsing:  # Shell completion must print nothing.
+            _warn_if_token_is_ignored(given, token)
         settings: dict[str, Any] = {} if token is None else {"token": token}
         if files:
             tls = tls_context(files.get("ca_file"), files.get("cert_file"), files.get("key_file"))
@@ -216,3 +219,12 @@ def client_settings() -> dict[str, Any]:
     except (ConfigError, ValueError) as error:
         raise click.UsageError(str(error)) from None
     return settings
+
+
+def _warn_if_token_is_ignored(given: _Given, token: str | Path | None) -> None:
+    variables = dict(os.environ)
+    if "token_file" in given.options:  # Every option overrides its own variable, which surprises nobody.
+        variables.pop("RAFTKV_TOKEN_FILE", None)
+    if not given.has_warned and (warning := ignored_token_warning(variables, token)):
+        given.has_warned = True
+        click.echo(f"raftkv: warning: {warning}", err=True)

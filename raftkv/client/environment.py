@@ -103,6 +103,21 @@ def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Pa
     return file
 
 
+def ignored_token_warning(variables: Mapping[str, str], used: str | Path | None) -> str | None:
+    """Returns a warning if the environment names a token, but `token_of` has chosen another. The user may
+    expect the permissions of a restricted token, and get those of an administrator."""
+    text, file = variables.get("RAFTKV_TOKEN", "").strip(), variables.get("RAFTKV_TOKEN_FILE")
+    if isinstance(used, str):
+        return None
+    if text and (used is None or text != read_token(used)):
+        ignored = "RAFTKV_TOKEN is ignored, because a token file or a context takes precedence"
+    elif file and (used is None or os.path.realpath(file) != os.path.realpath(used)):
+        ignored = "RAFTKV_TOKEN_FILE is ignored, because a context takes precedence"
+    else:
+        return None
+    return f"{ignored}; using {'no token' if used is None else f'the token in {used}'}"
+
+
 def endpoints_of(variables: Mapping[str, str], scheme: str) -> tuple[str, ...]:
     """Raises ValueError if the endpoints or the context are invalid."""
     text = in_context(variables).get("RAFTKV_ENDPOINTS")
