@@ -42,7 +42,7 @@ class RaftkvError(Exception):
     """
 
     code: ClassVar[str] = "internal"
-    cause: ClassVar[str | None] = None  # It tells apart errors that were released with the same code.
+    cause: str | None = None  # It tells apart errors that were released with the same code.
     outcome: ClassVar[Outcome] = "not_applied"
     retryable: ClassVar[bool] = False
     settled = False
@@ -69,7 +69,9 @@ class BadRequest(RaftkvError):
 class ResponseTooLarge(BadRequest):
     """A transaction would return too much. Its client can split it."""
 
-    cause = "response_too_large"
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.cause = "response_too_large"  # A follower rebuilds an error from its code and instance fields.
 
 
 class LimitExceeded(RaftkvError):

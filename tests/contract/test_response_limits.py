@@ -15,6 +15,8 @@ from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.kv.operations import GetRange, Put
 from raftkv.kv.operations.transaction import TooMuchToRead
+from raftkv.raft.messages import ForwardRejected
+from raftkv.raft.requests.forwarding import _error_of
 from raftkv.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
@@ -172,5 +174,7 @@ async def test_an_oversized_response_has_a_typed_cause(node) -> None:
         "bad_request",
         "response_too_large",
     )
-    assert refusal(TooMuchToRead(what="bytes", limit=1)).cause == "response_too_large"
+    error = refusal(TooMuchToRead(what="bytes", limit=1))
+    on_follower = _error_of(ForwardRejected(1, 0, 1, error.code, str(error), vars(error)))
+    assert error.cause == on_follower.cause == "response_too_large"
     assert "cause" not in (await node.http("POST", "/v1/txn", b"{}")).json
