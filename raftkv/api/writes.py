@@ -60,6 +60,7 @@ async def write(
     if key is not None and attempt:
         key = b"%b\0%d" % (key, attempt)
     extra = b"" if conditions is None else conditions.fingerprint
+    checked_in = request.service.machine.applied_index, request.service.leads
     if key is None or size_bytes <= HASHED_BYTES_MAX:
         command = prepare(request, command, key, extra=extra, requested=requested)
     else:
@@ -70,8 +71,9 @@ async def write(
         command = await choose_revision(request, command, conditions.revisions)
     scanned = await turns.range_turn(request, command)
     request.recheck_rights()  # Any of the steps above may have waited.
-    for lease in leases_used_by(command):  # Its keys may have changed too, or this node may lead by now.
-        permit_lease(request, lease)
+    if (request.service.machine.applied_index, request.service.leads) != checked_in:
+        for lease in leases_used_by(command):
+            permit_lease(request, lease)
     applied = await request.service.write(
         command,
         deadline=request.deadline,
