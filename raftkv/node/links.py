@@ -119,7 +119,7 @@ class Links:
             engine=lambda: None if self._running is None else self._running.engine,
             on_fatal=on_fatal,
         )
-        self.succession = Succession(disk.path, disk.verdict, executors, on_fatal)
+        self.succession = Succession(disk.path, disk.verdict, executors, on_fatal, members)
         self.tunnel = Tunnel(
             send=lambda peer, segment: self.transport.send_segment(peer, segment),
             round_trip_s=lambda peer: self.transport.round_trip_s(peer) or 0.0,
@@ -151,8 +151,12 @@ class Links:
 
     def start(self) -> None:
         """Starts dialing peers and forming the cluster. The transport must already be listening."""
-        self.transport.set_members(self.known.dialed)
+        self.transport.set_members(self._dialed())
         self._act(self._forming.start())
+
+    def _dialed(self) -> tuple[Member, ...]:
+        members = self.known.dialed
+        return (*members, *self.succession.also_dialed(self.known.committed, members))
 
     def attach(self, engine: Engine) -> None:
         """Passes all events to `engine` from now on, beginning with the connections that exist already."""
@@ -176,7 +180,7 @@ class Links:
 
     def tick(self) -> None:
         if self._addresses.postponed_until is not None:
-            self._addresses.update(self.known.dialed)
+            self._addresses.update(self._dialed())
         if self._running is None:
             self._log_waiting()
         else:
@@ -223,7 +227,7 @@ class Links:
         if self._running is not None:
             self._adopt_membership(self._running.engine)
         self._on_members()
-        self._addresses.update(self.known.dialed)
+        self._addresses.update(self._dialed())
         committed = self.known.committed
         if committed is not None:
             self._act(self._forming.membership_committed(committed))
@@ -273,6 +277,8 @@ class Links:
                 has_leader=core.leader is not None,
                 reached=(self._name, *self.known.reached),
             )
+        if self.known.member(peer) is None:
+            return  # It is expected to reject this node.
         if self.succession.abstains:  # Its verdict will explain more than the refusal.
             self.known.refused(peer, refused)
         elif not self.succession.is_replaced:

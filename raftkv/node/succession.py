@@ -18,6 +18,10 @@ that address. A call from the new cluster proves nothing, since a copy may have 
 While it listens, a node takes no part in elections. Otherwise old machines that return together would elect a
 leader, and take that for proof that they are the original.
 
+An operator may also recover a second survivor while the first is down. Neither result has the other as a
+member, so a recovered cluster also dials its configured members that have not joined it. If two such clusters
+meet, both apply the same order (`_is_superseded`), and exactly one stops.
+
 The verdict is kept in the data directory. Otherwise a replaced node would serve whenever its successor
 restarts, and an original would take the copy for its successor at its own next start.
 """
@@ -26,6 +30,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,9 +39,10 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import ClusterReplaced, Fatal
-from raftkv.model import Membership, Predecessor
+from raftkv.model import Member, Membership, Predecessor
 from raftkv.node.threads import Executors
 from raftkv.peers.admission import Hello
+from raftkv.peers.identity import draw_id
 from raftkv.raft.core.quorum import majority
 from raftkv.system.clock import now_s
 from raftkv.system.sync import replace_file
@@ -76,7 +82,9 @@ class Succession:
         verdict: Verdict | None,
         executors: Executors,
         on_fatal: Callable[[Fatal], None],
+        configured: Iterable[Member] = (),
     ) -> None:
+        self._not_joined = {member.name: member for member in configured}
         self.has_had_leader = False
         self._directory = directory
         self._verdict = verdict
@@ -95,12 +103,24 @@ class Succession:
         """Whether this node must stay out of elections, because its cluster may have been replaced."""
         return self._doubt is not None and now_s() - self._doubt.renewed_at < CALL_REMEMBERED_S
 
+    def also_dialed(self, own: Membership | None, dialed: Iterable[Member]) -> tuple[Member, ...]:
+        """Returns the configured members at whose addresses a second recovery could run. One that has been
+        among the `dialed` members is excluded, because it was removed on purpose."""
+        if own is None or not _was_recovered(own):
+            return ()
+        for member in dialed:
+            self._not_joined.pop(member.name, None)
+        return tuple(self._not_joined.values())
+
     def on_dialed(
         self, own: Membership, name: str, found: Hello, *, has_leader: bool, reached: Iterable[str] = ()
     ) -> None:
         """Call this whenever the node that responds at the address of the member `name` rejects this one.
         `reached` are the members that this node is connected to, and itself."""
         predecessor, member = _predecessor(found.membership, own.cluster), own.member(name)
+        expected = member or self._not_joined.get(name)
+        if expected and found.membership and not self.is_replaced and _is_superseded(own, found.membership):
+            self._record(Verdict(found.cluster, expected.peer, is_replaced=True))
         # A member without a recorded disk has never run, so nobody can have taken its place.
         if predecessor is None or member is None or not own.instance(name):
             return
@@ -167,6 +187,38 @@ def load_verdict(directory: Path) -> Verdict | None:
     return verdict
 
 
+def draw_recovered_id() -> str:
+    """Returns a cluster ID whose second half is the Unix time in milliseconds, to order recoveries by."""
+    return f"{draw_id()[:16]}{int(time.time() * 1000):016x}"
+
+
+def _was_recovered(membership: Membership) -> bool:
+    return bool(membership.predecessors) and membership.predecessors[0].abandoned
+
+
+def _is_superseded(own: Membership, other: Membership) -> bool:
+    """Whether `own` is a recovered cluster that must stop for another replacement of the same data."""
+    ancestors = {each.cluster for each in own.predecessors}
+    other_ancestors = {each.cluster for each in other.predecessors}
+    if not _was_recovered(own) or other.cluster in (own.cluster, *ancestors):
+        return False
+    if other_ancestors.isdisjoint((own.cluster, *ancestors)):
+        return False
+    if _was_recovered(other):
+        return own.cluster in other_ancestors or _precedence(own) < _precedence(other)
+    # A restored cluster may be an undeclared copy. It prevails only over a recovery that has not gained a
+    # second voter, and only if it expects a member of its own at that voter's address.
+    voters = [member for member in own.members if member.name in own.voters]
+    return len(voters) == 1 and any(member.peer == voters[0].peer for member in other.members)
+
+
+def _precedence(membership: Membership) -> tuple[int, int, str]:
+    """The cluster to which the operator has added more voters prevails, or else the later recovery."""
+    suffix = int(membership.cluster[16:], 16)
+    recovered_at_ms = suffix if suffix < 1 << 48 else 0  # Releases before 0.8.0 drew random IDs.
+    return len(membership.voters), recovered_at_ms, membership.cluster
+
+
 def _predecessor(membership: Membership | None, cluster: str) -> Predecessor | None:
     predecessors = () if membership is None else membership.predecessors
     return next((each for each in predecessors if each.cluster == cluster), None)
@@ -175,7 +227,7 @@ def _predecessor(membership: Membership | None, cluster: str) -> Predecessor | N
 def _replaced_error(directory: Path, verdict: Verdict) -> ClusterReplaced:
     return ClusterReplaced(
         f"this node's cluster was replaced by cluster {verdict.cluster}, which was recovered or restored "
-        f"from it and runs at {verdict.address}. The data in {directory} is untouched, and may contain "
+        f"and runs at {verdict.address}. The data in {directory} is untouched, and may contain "
         "writes that are missing from the new cluster. To use this machine again, move the directory away, "
         "add a member to the new cluster (raftkv member add …), and start it with --join. To go back to this "
         f"cluster instead, stop the new one and delete {directory / FILE}"

@@ -165,3 +165,41 @@ def test_only_a_recent_call_of_a_predecessor_is_reported(tmp_path, monkeypatch):
     assert node.running_predecessor == f"n1 at 10.0.0.1:8401, of cluster {OLD}"
     monkeypatch.setattr(succession, "now_s", lambda: 100.0 + succession.CALL_REMEMBERED_S)
     assert not node.running_predecessor
+
+
+def replacement(time_ms, members, *ancestors, recovered=True):
+    predecessors = tuple(Predecessor(each, recovered) for each in ancestors or (OLD,))
+    return replace(
+        membership_of(f"{9 - time_ms % 10:016x}{time_ms:016x}", members), predecessors=predecessors
+    )
+
+
+FIRST = replacement(1, MEMBERS[:1])
+
+
+@pytest.mark.parametrize(
+    ("other", "stopped"),
+    [
+        (replacement(2, MEMBERS[1:2]), ["first"]),
+        (replacement(0, MEMBERS[1:]), ["first"]),
+        (replacement(0, MEMBERS[1:2], FIRST.cluster, OLD), ["first"]),
+        (replacement(1 << 60, MEMBERS[1:2]), ["other"]),
+        (replacement(2, MEMBERS, recovered=False), ["first"]),
+        (replacement(2, MEMBERS[1:], recovered=False), []),
+        (replacement(2, MEMBERS[1:], OTHER), []),
+    ],
+    ids=["later", "more voters", "descendant", "older release", "restore", "staging", "unrelated"],
+)
+def test_only_one_replacement_of_a_cluster_continues(tmp_path, other, stopped):
+    def stops(own, name, found):
+        node = Succession(tmp_path, None, SimpleNamespace(run=lambda *_: None), print, MEMBERS)
+        node.on_dialed(own, name, replace(hello(found.cluster), membership=found), has_leader=True)
+        return node.is_replaced
+
+    assert ["first"] * stops(FIRST, "n2", other) + ["other"] * stops(other, "n1", FIRST) == stopped
+
+
+def test_a_recovered_cluster_dials_configured_members_until_they_have_joined(tmp_path):
+    node = Succession(tmp_path, None, None, print, MEMBERS)
+    assert node.also_dialed(OWN, MEMBERS[:1]) == ()
+    assert node.also_dialed(FIRST, MEMBERS[:2]) == node.also_dialed(FIRST, MEMBERS[:1]) == (MEMBERS[2],)
