@@ -4,6 +4,7 @@ restore.py          writes the data directories of a new cluster
 etcd_snapshot.py    a file of `etcdctl snapshot save` as the source of a restore
 values.py           copies and fetches the values that a backup only refers to
 survivors.py        counts the keys and leases that a restored cluster will have
+later_writes.py     finds the members and backups that are ahead of a surviving disk
 drill.py            restores into scratch nodes, and compares them with the backup
 comparison.py       the differences between two states, and the writes that revert them
 node_snapshots.py   reads a snapshot through a node, instead of from a store

@@ -18,11 +18,15 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
+import msgspec
+
+from cluster.backups.later_writes import Position
 from raftkv.client import Client, ClientError
 from raftkv.client.transport.requests import requests_of
 from raftkv.model import Member
 from raftkv.net.addresses import Address, parse_address, port_of
 from raftkv.node.copies import Original
+from raftkv.node.salvage import LogEnd
 from raftkv.peers import handshake
 from raftkv.raft.core.quorum import majority
 
@@ -36,6 +40,8 @@ class Answers:
     unclear: dict[str, str] = field(default_factory=dict)  # why each of these, which run, did not say
     leaderless: list[str] = field(default_factory=list)  # These run, and have none.
     failures: dict[str, str] = field(default_factory=dict)  # how the others are gone
+    successors: list[str] = field(default_factory=list)  # These now run a cluster created from the old one.
+    positions: dict[str, Position] = field(default_factory=dict)
 
     def may_hide_leader(self, voters: Collection[str]) -> bool:
         """Whether those that did not say could have a leader. A minority that survives has none."""
@@ -69,9 +75,14 @@ async def _ask(member: Member, cluster: str, tls: ssl.SSLContext, answers: Answe
             runs = any(await asyncio.gather(*signs_of_life))
             (answers.unclear if runs else answers.failures)[name] = str(error)
             return
+        if cluster in alive.headers.get("raftkv-predecessors", "").split():
+            answers.successors.append(name)
+            return
         if cluster.encode() not in alive.body:
             answers.failures[name] = f"the server at {url} is not a member of this cluster"
             return
+        if (revision := alive.headers.get("raftkv-revision", "")).isdecimal():
+            answers.positions[name] = Position(int(revision), _log_end(alive.body))
         try:
             if await _has_leader(client, url):
                 answers.serving.append(name)
@@ -79,6 +90,14 @@ async def _ask(member: Member, cluster: str, tls: ssl.SSLContext, answers: Answe
                 answers.leaderless.append(name)
         except ClientError as error:
             answers.unclear[name] = str(error)
+
+
+def _log_end(body: bytes) -> LogEnd | None:
+    with suppress(msgspec.DecodeError):
+        match msgspec.json.decode(body):
+            case {"log_end": {"term": int(term), "index": int(index)}}:
+                return LogEnd(term, index)
+    return None
 
 
 async def _has_leader(client: Client, url: str) -> bool:

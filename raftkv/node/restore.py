@@ -61,6 +61,7 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import write_snapshot
 
 NEW_DISK = "lost+found"  # the only entry in an empty ext4 file system
+OLD_DATA = "old-data-"  # `install.sh --set-aside` moves a node's files to a subdirectory with this prefix.
 PREDECESSORS_MAX = 4  # They are sent in each handshake, whose size is limited.
 
 Revisions = Literal["auto", "short", "long"]  # see `choose_revisions`
@@ -119,7 +120,7 @@ def restore(
             adopt(directory, name, membership)
             if copy_of is not None:
                 mark_as_copy(directory, copy_of)
-            _hand_over(directory, owners[directory])
+            set_owner(directory, owners[directory])
         for name, claimant in claimants.items():
             claim(name, claimant)
         for directory in directories.values():
@@ -192,7 +193,9 @@ def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:
             f"{directory} contains a restore that did not finish: remove the directory, and those of the "
             "other members, and restore again"
         )
-    if not directory.is_dir() or any(path.name != NEW_DISK for path in directory.iterdir()):
+    if not directory.is_dir() or any(
+        path.name != NEW_DISK and not path.name.startswith(OLD_DATA) for path in directory.iterdir()
+    ):
         raise BadRequest(
             f"{directory} is not empty: a restore creates a new cluster and overwrites nothing. To continue "
             "with the existing data, start it without a restore. Otherwise specify another directory, or "
@@ -204,7 +207,7 @@ def _nearest_existing(path: Path) -> Path:
     return next(each for each in (path, *path.absolute().parents) if each.exists())
 
 
-def _hand_over(directory: Path, owner: os.stat_result) -> None:
+def set_owner(directory: Path, owner: os.stat_result) -> None:
     if owner.st_uid == 0 or os.geteuid() != 0:
         return
     with suppress(PermissionError):  # Root may lack that capability in a container, or on a network share.

@@ -15,6 +15,7 @@ the deployment stops no voter (`is_safe_to_skip`).
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -30,9 +31,11 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.failures import describe, exit_on_error, fail
 from cluster.commands.members.member_option import member_option, parse_members
+from cluster.diagnosis.old_members import ask_old_members
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
 from raftkv.client.responses import transient
 from raftkv.model import Member
+from raftkv.node.copies import Original
 
 POLL_INTERVAL_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
 # How long to wait for a silent cluster if it is safe to change nothing. An election takes about a second.
@@ -177,6 +180,15 @@ list remain learners. To make one a voter, run `raftkv member promote` first."""
     metavar="NAME=RAFT,URL",
     help="Node that is currently running, for use with --best-effort. Repeat for each node.",
 )
+@click.option(
+    "--recovering",
+    default="",
+    envvar="RAFTKV_RECOVERING",
+    show_envvar=True,
+    metavar="CLUSTER",
+    help="ID of a cluster that the deployment recovers from a loss of quorum, for use with --best-effort. "
+    "The command fails if that cluster has a leader. Otherwise its members need not match the list.",
+)
 @yes_option
 @connection_options
 def reconcile(
@@ -184,6 +196,7 @@ def reconcile(
     within_s: float,
     best_effort: bool,
     running: tuple[Member, ...],
+    recovering: str,
     yes: bool,
     endpoints: tuple[str, ...],
     timeout_s: float,
@@ -206,7 +219,11 @@ def reconcile(
         return
 
     def may_skip(reported: Reported) -> bool:
-        return best_effort and is_safe_to_skip(reported, members, running)
+        return best_effort and is_safe_to_skip(() if recovering else reported, members, running)
+
+    if recovering and _awaits_recovery(Original(recovering, running)) and may_skip(()):
+        click.echo(f"cluster {recovering} has no leader: the recovery can begin")
+        return
 
     with SyncClient(endpoints, timeout_s=timeout_s, **settings) as client:
         if sys.stdin.isatty():
@@ -225,6 +242,17 @@ def reconcile(
                 click.echo(ADVICE, err=True)
                 fail(error)
             click.echo(f"raftkv: {describe(error)}: left unchanged", err=True)
+
+
+def _awaits_recovery(old: Original) -> bool:
+    """Whether the old cluster is known to have no leader and no successor. Fails if it has a leader."""
+    answers = asyncio.run(ask_old_members(old, client_settings().get("tls")))
+    if answers.serving:
+        raise click.ClickException(
+            f"cluster {old.cluster} has a leader, according to {', '.join(sorted(answers.serving))}, so it "
+            "must not be recovered. Nothing was changed. In the Helm chart, clear recover.cluster"
+        )
+    return bool(answers.leaderless) and not answers.successors
 
 
 def _confirm_removals(client: SyncClient, desired: Sequence[Member], *, yes: bool) -> None:

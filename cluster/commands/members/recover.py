@@ -5,21 +5,26 @@ because the survivors are no majority: they may lack committed entries, and they
 entries were committed.
 
 The new cluster stops the old one, so the claim that the majority is lost is checked first. If the old cluster
-still serves, the result is only a copy (`raftkv/node/copies.py`).
+still serves, the result is only a copy (`raftkv/node/copies.py`). The disk is also compared with the
+running members and the backups (`cluster/backups/later_writes.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import click
 
+from cluster.backups import later_writes
 from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import new_store_url, open_store
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
+from cluster.commands.arguments import Duration, Number
 from cluster.commands.backups.restore import config_option, copy_option, explain_copy, print_serve_commands
 from cluster.commands.backups.store_options import (
     backup_key_option,
@@ -32,15 +37,16 @@ from cluster.commands.backups.store_options import (
 from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option
 from cluster.commands.wording import report
-from cluster.diagnosis.old_members import Answers, ask_old_members
+from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.restore.moments import text_of
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, ClusterReplaced, Fatal
 from raftkv.model import Member
 from raftkv.node.copies import Original
-from raftkv.node.in_place import old_data_in, set_aside
+from raftkv.node.in_place import old_data_in, put_back, set_aside
 from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
-from raftkv.peers.identity import draw_id
+from raftkv.node.succession import draw_recovered_id, load_verdict
+from raftkv.raft.core.quorum import majority
 from raftkv.values.objects import Objects
 
 _WARNING = """\
@@ -53,7 +59,7 @@ the archived log (see `raftkv backup restore`)."""
 @click.command(
     epilog="""\b
 Example, after two of three machines are lost. On the third, with its node stopped:
-  raftkv cluster recover --unsafe --in-place --config /etc/raftkv/raftkv.toml
+  raftkv cluster recover --unsafe --strict --in-place --config /etc/raftkv/raftkv.toml
   raftkv serve --config /etc/raftkv/raftkv.toml
 Then add two new machines, and start their nodes with --join:
   raftkv member add n2 --peer 10.0.0.4:8401 --client-url http://10.0.0.4:8400 --auto-promote
@@ -68,9 +74,9 @@ To test recovery on a stopped learner's machine, using different ports:
 )
 @copy_option
 @config_option(
-    lambda config: {"sources": [config.data_dir], "members": [config.member]},
+    lambda config: {"sources": [config.data_dir], "members": [config.member], "mirror": config.mirror},
     help="Recover the member defined in this `raftkv serve` configuration file. The file provides --from, "
-    "--data-dir, --member, --snapshots and the encryption keys.",
+    "--data-dir, --member, --snapshots, --mirror and the encryption keys.",
 )
 @click.option(
     "--in-place",
@@ -82,7 +88,28 @@ To test recovery on a stopped learner's machine, using different ports:
     "--assume-lost",
     is_flag=True,
     help="Continue even if a process is listening at an old member's address and its status cannot be "
-    "determined.",
+    "determined, if a majority is running but cannot elect a leader, or if the cluster was already replaced.",
+)
+@click.option(
+    "--strict",
+    is_flag=True,
+    help="Fail instead of printing a warning if a running member or the backup has later writes than the "
+    "disk, if starting this node would restore the quorum, or if the disk records an earlier recovery.",
+)
+@click.option(
+    "--accept-loss",
+    type=Number(min=0),
+    metavar="REVISION",
+    help="Discard the later writes that --strict reported, up to this revision. Implies --strict.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=Duration(0, 3600),
+    default="0s",
+    show_default=True,
+    metavar="DURATION",
+    help="Time to wait for old members that do not respond, in case they are only restarting.",
 )
 @click.option(
     "--from",
@@ -120,6 +147,12 @@ To test recovery on a stopped learner's machine, using different ports:
     metavar="URL",
     help="Read offloaded values only from this backup store, such as a mirror at the standby site.",
 )
+@click.option(
+    "--mirror",
+    default="",
+    metavar="URL",
+    help="Mirror of the old cluster's backup store. Like --snapshots, it is checked for later writes.",
+)
 @skip_lost_option
 @short_revisions_option
 @backup_key_option
@@ -130,11 +163,15 @@ def recover(
     copy: bool,
     in_place: bool,
     assume_lost: bool,
+    strict: bool,
+    accept_loss: int | None,
+    wait_s: float,
     sources: tuple[Path, ...],
     data_dir: Path,
     members: tuple[Member, ...],
     snapshots: str,
     values_from: str,
+    mirror: str,
     skip_lost: bool,
     short_revisions: bool,
 ) -> None:
@@ -147,7 +184,7 @@ def recover(
 
     Before recovering, the command contacts the old members at their client URLs. If they still have a leader,
     the new cluster is created as a copy. This check does not require a token, but it does require --cert-file
-    if the members use mutual TLS.
+    if the members use mutual TLS. The command also reports any running member or backup with later writes.
     """
     directories = {member.name: data_dir / member.name for member in members}
     if len(members) == 1:
@@ -160,7 +197,8 @@ def recover(
         raise click.UsageError(
             "--in-place needs one --member, a --data-dir that is also a --from, and no --copy"
         )
-    with exit_on_refusal():
+    strict = strict or accept_loss is not None
+    with exit_on_refusal(), _undone_if_rejected(data_dir) if in_place else nullcontext():
         if not in_place:
             for directory in directories.values():
                 refuse_unless_empty(directory)
@@ -168,9 +206,17 @@ def recover(
         best = _choose_disk([read_salvaged(old_data_in(source), keys) for source in sources])
         machine = best.recovered.machine
         old = Original(best.recovered.cluster, best.recovered.source_members)
-        copy = copy or _still_serves(old, best.voters, assume_lost=assume_lost, in_place=in_place)
+        answers = Answers() if copy else _wait_for_answers(old, directories.keys(), wait_s)
+        copy = copy or _still_serves(answers, best.voters, assume_lost=assume_lost, in_place=in_place)
         values = Destination(snapshots and new_store_url(snapshots), skip_lost)
-        cluster = draw_id()
+        if not copy:
+            later = [
+                *later_writes.on_members(best, answers.positions),
+                *later_writes.in_backups(best, (values.url, values_from, mirror), keys.keys, _warn),
+            ]
+            objections = [] if assume_lost else [*_safer_alternatives(best, answers, directories.keys())]
+            _confirm([*objections, *_unaccepted_loss(best, later, accept_loss)], strict=strict)
+        cluster = draw_recovered_id()
         if has_values(machine):
             _copy_values(best, cluster, values, keys.keys, source_url=values_from, is_copy=copy)
         choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
@@ -205,9 +251,30 @@ def recover(
         click.echo("Keep the old data directories until you have checked the new cluster.")
 
 
-def _still_serves(old: Original, voters: Sequence[str], *, assume_lost: bool, in_place: bool = False) -> bool:
-    """Asks the old members, and prints what follows. Raises BadRequest if their answers leave it open."""
-    answers = _ask(old)
+@contextmanager
+def _undone_if_rejected(data_dir: Path) -> Iterator[None]:
+    """An earlier attempt may have been interrupted, and the old member can't start until that is undone."""
+    try:
+        yield
+    except BadRequest:
+        put_back(data_dir)
+        raise
+
+
+def _wait_for_answers(old: Original, stopped: Collection[str], wait_s: float) -> Answers:
+    """Asks until the answers rule out a recovery, all members but the `stopped` ones run, or time is up."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        is_last = time.monotonic() >= deadline
+        answers = _ask(old)
+        silent = {*answers.failures, *answers.unclear}.difference(stopped)
+        if is_last or answers.serving or answers.successors or not silent:
+            return answers
+        time.sleep(RETRY_SECONDS)
+
+
+def _still_serves(answers: Answers, voters: Sequence[str], *, assume_lost: bool, in_place: bool) -> bool:
+    """Whether the old cluster or its successor is in use. Raises BadRequest if the answers leave it open."""
     if in_place and answers.serving:
         raise BadRequest(
             f"the majority is not lost: {', '.join(sorted(answers.serving))} still have a leader. Nothing "
@@ -221,6 +288,14 @@ def _still_serves(old: Original, voters: Sequence[str], *, assume_lost: bool, in
             err=True,
         )
         return True
+    if answers.successors and not assume_lost:
+        replaced = f"this cluster was already replaced by the one at {', '.join(sorted(answers.successors))}"
+        if in_place:
+            raise BadRequest(
+                f"{replaced}. Nothing was changed. Add this node to that cluster, or stop that cluster first"
+            )
+        _warn(f"{replaced}. The new cluster will be only a copy")
+        return True
     leaderless = dict.fromkeys(answers.leaderless, "it runs, but has no leader")
     for name, failure in sorted((answers.failures | leaderless | answers.unclear).items()):
         click.echo(f"asked {name}: {failure}", err=True)
@@ -231,19 +306,64 @@ def _still_serves(old: Original, voters: Sequence[str], *, assume_lost: bool, in
             "machine, and specify --cert-file if it requires a client certificate. To rehearse, add --copy. "
             "To replace that cluster, stop its nodes, or add --assume-lost"
         )
-    click.echo(
-        "raftkv: warning: no old member appears to be serving, so the new cluster will stop those that "
-        "connect to it. If this is a rehearsal, don't start it: recover again with --copy",
-        err=True,
-    )
     return False
+
+
+def _safer_alternatives(disk: Salvaged, answers: Answers, own_names: Collection[str]) -> Iterator[str]:
+    running = set(answers.leaderless).intersection(disk.voters)
+    if running and len(running.union(own_names).intersection(disk.voters)) >= majority(len(disk.voters)):
+        yield (
+            f"the majority is not lost: this node and {', '.join(sorted(running))} form a quorum, so start "
+            "this node again. If they can't elect a leader, add --assume-lost"
+        )
+    try:
+        load_verdict(disk.directory)
+    except ClusterReplaced:
+        yield (
+            "this node has stopped because its cluster was already replaced. Add it to the new cluster. If "
+            "that cluster is permanently lost too, add --assume-lost"
+        )
+    except Fatal as error:
+        _warn(str(error))
+
+
+def _unaccepted_loss(
+    disk: Salvaged, later: Sequence[later_writes.LaterWrites], accepted: int | None
+) -> Iterator[str]:
+    if not later:
+        return
+    best_first = sorted(later, key=lambda each: each.revision, reverse=True)
+    latest = best_first[0].revision
+    if accepted is not None and latest <= accepted:
+        click.echo(f"accepted: the loss of later writes, up to revision {latest}")
+        return
+    yield (
+        f"this disk ends at revision {disk.recovered.machine.revision}, and is missing later writes:\n"
+        + "".join(f"  {each.description}\n" for each in best_first)
+        + f"Use the first of these sources instead. To discard those writes, add --accept-loss {latest}"
+    )
+
+
+def _confirm(objections: Sequence[str], *, strict: bool) -> None:
+    if objections and strict:
+        raise BadRequest("\n".join((*objections, "Nothing was changed.")))
+    for objection in objections:
+        _warn(objection)
+    _warn(
+        "no old member appears to be serving, so the new cluster will stop those that connect to it. If this "
+        "is a rehearsal, don't start it: recover again with --copy"
+    )
+
+
+def _warn(text: str) -> None:
+    click.echo(f"raftkv: warning: {text}", err=True)
 
 
 def _ask(old: Original) -> Answers:
     try:
         tls = client_settings().get("tls")
     except click.UsageError as error:  # A context's files may have been lost with the cluster.
-        click.echo(f"raftkv: warning: connecting without a client certificate: {error.message}", err=True)
+        _warn(f"connecting without a client certificate: {error.message}")
         tls = None
     return asyncio.run(ask_old_members(old, tls))
 

@@ -28,10 +28,13 @@ CONTACT_POLL_S = 0.1
 
 
 async def livez(request: Request) -> Response:
-    checks = {"loop": "it responds"}
-    if request.query.get("verbose", False):  # lets other members notice a URL that leads to another cluster
-        checks["cluster"] = request.service.consensus.status().cluster_id
-    return _healthy(request, checks)
+    if not request.query.get("verbose", False):
+        return _healthy(request, {})
+    # The ID reveals a URL that leads to another cluster. `cluster recover`, which may have no token, compares
+    # the end of the log with that of its disk.
+    status = request.service.consensus.status()
+    log_end = schemas.LogEnd(term=status.journal.last_term, index=status.journal.last_index)
+    return _healthy(request, {"loop": "it responds", "cluster": status.cluster_id}, log_end)
 
 
 async def readyz(request: Request) -> Response:
@@ -92,11 +95,13 @@ async def startupz(request: Request) -> Response:
     return _healthy(request, {"started": "recovered, and a member of its cluster"})
 
 
-def _healthy(request: Request, checks: dict[str, str]) -> Response:
+def _healthy(request: Request, checks: dict[str, str], log_end: schemas.LogEnd | None = None) -> Response:
     """`checks` has the detail of each check, by its name."""
     body: schemas.Health = {"status": "ok"}
     if request.query.get("verbose", False):
         body["checks"] = [{"name": name, "ok": True, "detail": detail} for name, detail in checks.items()]
+    if log_end is not None:
+        body["log_end"] = log_end
     return json_response(200, body)
 
 

@@ -21,9 +21,17 @@ class Check(TypedDict):
     detail: str
 
 
+class LogEnd(TypedDict):
+    """Last entry in the node's log, which may not be committed."""
+
+    term: Annotated[Count, doc("Term of the entry.", 3)]
+    index: Annotated[Count, doc("Index of the entry.", 1042)]
+
+
 class Health(TypedDict):
     status: Literal["ok"]
     checks: NotRequired[Annotated[list[Check], doc("Present if ?verbose=true.")]]
+    log_end: NotRequired[Annotated[LogEnd, doc("Present in /livez if ?verbose=true.")]]
 
 
 class Room(TypedDict):

@@ -1,0 +1,135 @@
+"""`cluster recover` reports alternatives that lose less, and the chart's hook spares a healthy cluster."""
+
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from cluster.backups.later_writes import Position, in_backups
+from cluster.commands.members import reconcile, recover
+from cluster.diagnosis.old_members import Answers
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.model import Member
+from raftkv.node.in_place import set_aside
+from raftkv.node.restore import restore
+from raftkv.node.salvage import LogEnd, read_salvaged
+from raftkv.peers.identity import load_or_create
+from tests.unit.backup_samples import CLUSTER, TERM, Source
+from tests.unit.cluster.commands.test_cli import run
+
+MEMBERS = [Member(f"n{n}", f"127.0.0.1:{n}1", f"http://127.0.0.1:{n}0") for n in range(1, 6)]
+N1 = "n1=127.0.0.1:11,http://127.0.0.1:10"
+
+
+class Survivor:
+    """The disk of one of five members. Like the backup, it ends at entry 4. Entry 5 is a no-op."""
+
+    def __init__(self, directory):
+        self.source = Source(directory, bucket=DirectoryBucket(directory / "store"))
+        self.newest = self.source.archive(4)
+        self.disk = directory / "n1"
+        restore(self.source.recover(), {"n1": self.disk}, MEMBERS, cluster=CLUSTER)
+        self.ask = Mock(return_value=Answers())
+
+    def recover(self, *flags, rejected=False):
+        where = (f"--from={self.disk}", f"--data-dir={self.disk}", f"--snapshots={self.source.store.url}")
+        result = run("cluster", "recover", "--unsafe", "--in-place", "--member", N1, *where, *flags)
+        assert result.exit_code == (2 if rejected else 0), result.output
+        assert (load_or_create(self.disk, "n1").identity.cluster == CLUSTER) == rejected
+        return result.stderr
+
+
+@pytest.fixture
+def survivor(tmp_path, monkeypatch):
+    survivor = Survivor(tmp_path)
+    monkeypatch.setattr(recover, "_ask", survivor.ask)
+    monkeypatch.setattr(recover, "RETRY_SECONDS", 0)
+    return survivor
+
+
+def test_a_later_backup_stops_the_recovery_until_its_whole_loss_is_accepted(survivor):
+    survivor.source.add(survivor.newest, 9)
+    own, later = (survivor.source.machine(index).revision for index in (4, 9))
+    message = survivor.recover("--strict", rejected=True)
+    assert f"ends at revision {own}," in message
+    assert f"the backup has revision {later}:" in message
+    survivor.recover(f"--accept-loss={later - 1}", rejected=True)
+    survivor.recover(f"--accept-loss={later}")
+
+
+def test_without_strict_a_later_snapshot_is_only_reported(survivor):
+    assert f"the backup has revision {survivor.source.publish(9).revision}:" in survivor.recover()
+
+
+def test_a_backup_that_only_has_another_election_does_not_stop_it(survivor):
+    survivor.source.add(survivor.newest, 5)
+    survivor.recover("--strict")
+
+
+def test_a_lost_store_does_not_stop_it(survivor, tmp_path):
+    (tmp_path / "store").rename(tmp_path / "gone")
+    assert f"{tmp_path}/store" in survivor.recover("--strict")
+    assert not (tmp_path / "store").exists()
+
+
+def test_the_mirror_is_compared_if_the_store_is_lost(survivor, tmp_path):
+    survivor.source.add(survivor.newest, 9)
+    mirror = (tmp_path / "store").rename(tmp_path / "mirror")
+    survivor.recover("--strict", f"--mirror={mirror}", rejected=True)
+
+
+def test_uncommitted_entries_do_not_hide_the_writes_of_a_later_leader(survivor):
+    deposed = replace(read_salvaged(survivor.disk), last=LogEnd(TERM - 1, 4), committed=3)
+    assert in_backups(deposed, [survivor.source.store.url], (), print)
+
+
+@pytest.mark.parametrize(
+    ("position", "is_later"),
+    [
+        (Position(1, LogEnd(TERM, 6)), True),
+        (Position(1, LogEnd(TERM, 4)), False),
+        (Position(1, LogEnd(TERM - 1, 9)), False),
+        (Position(99, None), True),
+        (Position(1, None), False),
+    ],
+)
+def test_a_member_with_a_later_log_is_the_better_source(survivor, position, is_later):
+    survivor.ask.return_value = Answers(leaderless=["n2"], positions={"n2": position})
+    assert ("recover from n2" in survivor.recover("--strict", rejected=is_later)) == is_later
+
+
+@pytest.mark.parametrize("answers", [Answers(leaderless=["n2", "n3"]), Answers(successors=["n2"])])
+def test_a_possible_quorum_or_a_successor_stops_it(survivor, answers):
+    survivor.ask.return_value = answers
+    survivor.recover("--strict", rejected=True)
+    survivor.recover("--strict", "--assume-lost")
+
+
+def test_a_disk_that_has_met_a_successor_is_not_recovered(survivor):
+    (survivor.disk / "successor.json").write_text('{"cluster": "b", "address": "c", "is_replaced": true}')
+    assert "already replaced" in survivor.recover("--strict", rejected=True)
+
+
+def test_it_waits_for_members_that_are_restarting(survivor):
+    survivor.ask.side_effect = [Answers(failures={"n2": "refused"}), Answers(serving=["n2"])]
+    survivor.recover("--wait=1h", rejected=True)
+
+
+def test_a_rejection_after_an_interruption_leaves_the_old_member(survivor):
+    set_aside(survivor.disk)
+    survivor.ask.return_value = Answers(serving=["n2"])
+    survivor.recover(rejected=True)
+    assert read_salvaged(survivor.disk).last == (TERM, 4)
+
+
+@pytest.mark.parametrize(
+    ("state", "code", "reconciles"),
+    [("serving", 1, False), ("leaderless", 0, False), ("successors", 0, True)],
+)
+def test_the_hook_changes_members_only_after_the_recovery(monkeypatch, state, code, reconciles):
+    monkeypatch.setattr(reconcile, "ask_old_members", AsyncMock(return_value=Answers(**{state: ["n1"]})))
+    monkeypatch.setattr(reconcile.Reconciliation, "run", change := Mock())
+    result = run(
+        "member", "reconcile", "--best-effort", "--member", N1, "--running", N1, "--recovering", CLUSTER
+    )
+    assert (result.exit_code, change.called) == (code, reconciles)
