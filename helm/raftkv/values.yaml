@@ -195,13 +195,18 @@ restore:
   # Restore a copy that runs alongside the original cluster, for example for staging or a recovery test. The copy
   # requires a different release name or namespace.
   copy: false
+  # Render a Job that tests this restore without changing any volume. Use it with
+  # `helm template --show-only templates/restore-drill.yaml`.
+  drill: false
 
 recover:
   # ID of the cluster to recover after a permanent loss of quorum. A new cluster is created from the surviving volume.
   cluster: ""
   # Ordinal of the pod with the surviving volume, such as 2 for kv-raftkv-2.
   survivor: 0
-  # Additional arguments for `raftkv cluster recover`, such as --skip-lost-values.
+  # A request for a recovery is decided only once. To repeat a rejected request, change this number.
+  attempt: 0
+  # Additional arguments for `raftkv cluster recover`, such as --accept-loss=REVISION or --skip-lost-values.
   extraArgs: []
 
 drill:

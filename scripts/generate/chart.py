@@ -28,6 +28,7 @@ import installed
 import yaml
 
 from raftkv.config.deprecated import DEPRECATED
+from raftkv.config.setting import Setting
 from raftkv.config.settings import SETTINGS
 
 ROOT = installed.ROOT
@@ -121,7 +122,7 @@ def generated_files() -> Iterator[tuple[Path, str]]:
 def config_schema() -> str:
     """Returns the JSON schema of `config`, with one setting per line."""
     lines = [
-        f'        "{setting.name}": {json.dumps({"description": setting.help, **setting.kind.schema})}'
+        f'        "{setting.name}": {json.dumps({"description": setting.help, **_schema_of(setting)})}'
         for setting in (*SETTINGS, *DEPRECATED)
         if setting.name not in OWN_SETTINGS
     ]
@@ -131,6 +132,12 @@ def config_schema() -> str:
         + ",\n".join(lines)
         + "\n      }\n    }"
     )
+
+
+def _schema_of(setting: Setting) -> dict[str, Any]:
+    """A site failover and a clone must unset the mirror of a values file. They use an empty string, because
+    Helm versions differ in whether null removes a key that has no default."""
+    return {"type": "string"} if setting.name == "mirror" else dict(setting.kind.schema)
 
 
 # --- the values ------------------------------------------------------------------------------------------

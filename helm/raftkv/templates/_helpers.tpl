@@ -195,7 +195,7 @@ OOM-killed during a snapshot, and so are the others, which hold the same data. *
 {{- if $value }}
 - {{ $flag }}
 {{- end }}
-{{- else }}
+{{- else if or $value (ne $name "mirror") }}
 {{- range $each := ternary $value (list $value) (kindIs "slice" $value) }}
 - {{ printf "%s=%s" $flag (include "raftkv.text" $each) | quote }}
 {{- end }}

@@ -29,16 +29,9 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
       fi
       exit "$code"
     - restore
-    - --from={{ .Values.restore.from | default .Values.snapshots.url }}
+    {{- include "raftkv.restorePoint" . | nindent 4 }}
     {{- with .Values.snapshots.url }}
     - --snapshots={{ . }}
-    {{- end }}
-    {{- with .Values.restore.cluster }}
-    - --cluster={{ . }}
-    {{- end }}
-    - --id={{ .Values.restore.snapshot | default "latest" }}
-    {{- with .Values.restore.toRevision }}
-    - --to-revision={{ include "raftkv.text" . }}
     {{- end }}
     {{- if .Values.restore.copy }}
     - --copy
@@ -50,34 +43,92 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
   {{- include "raftkv.likeNode" . }}
 {{- end -}}
 
+{{/* The arguments that select the state, for both the restore and its drill. */}}
+{{- define "raftkv.restorePoint" -}}
+- --from={{ .Values.restore.from | default .Values.snapshots.url }}
+{{- with .Values.restore.cluster }}
+- --cluster={{ . }}
+{{- end }}
+- --id={{ .Values.restore.snapshot | default "latest" }}
+{{- with .Values.restore.toRevision }}
+- --to-revision={{ include "raftkv.text" . }}
+{{- end }}
+{{- end -}}
+
+{{/* Identifies a request for a recovery as DIGEST-TIME: a digest of the `recover` values, and the Unix time of the upgrade
+that set them. Later upgrades and rollbacks keep that time. It is 0 if Helm can't look up the StatefulSet. */}}
+{{- define "raftkv.recoveryRequest" -}}
+{{- $values := .Values.recover | default dict -}}
+{{- $fields := list $values.cluster (int $values.survivor) ($values.extraArgs | default list) (int64 $values.attempt) -}}
+{{- $digest := toJson $fields | sha256sum | trunc 16 -}}
+{{- $existing := include "raftkv.existing" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" (include "raftkv.fullname" .)) | fromJson -}}
+{{- $current := dig "spec" "template" "metadata" "annotations" "raftkv/recovery-request" "" $existing -}}
+{{- if hasPrefix $digest $current -}}
+{{ $current }}
+{{- else -}}
+{{ $digest }}-{{ empty $existing | ternary "0" (now | unixEpoch) }}
+{{- end -}}
+{{- end -}}
+
 {{/* Makes the survivor's volume a cluster of one. An init container is the only place where the volume is mounted and
-its node is stopped. It acts only on data of the lost cluster, so a restart or `helm rollback` never recovers twice. */}}
+its node is stopped. Call with (dict "root" $ "request" R).
+
+The kubelet runs it at every start of the pod, and repeats it until it succeeds. So it always succeeds, and records on the
+volume that the request is decided. An attempt that was killed is resumed, but only for an hour, while the operator can be
+expected to watch. These rules are in the script so that they also protect a release with the image of 0.7.0. */}}
 {{- define "raftkv.recover" -}}
+{{- $request := .request -}}
+{{- with .root -}}
 - name: recover
   {{- include "raftkv.containerImage" . | nindent 2 }}
   command:
     - /bin/sh
-    - -euc
+    - -uc
     - |
-      survivor=$1 lost=$2
-      shift 2
+      survivor=$1 lost=$2 request=$3 mirror=$4
+      shift 4
       [ "$RAFTKV_NAME" = "$survivor" ] || exit 0
+      record=$RAFTKV_DATA_DIR.recoveries/$request
+      finish() {
+        mv "$record.log" "$record.decided"
+        sync -f "$record.decided"
+        echo "$*" | tee -a "$record.decided"
+        exit 0
+      }
+      reject() { finish "NOT RECOVERED: $*. To make a new request, change recover.attempt"; }
+      if [ -e "$record.decided" ]; then
+        echo "this request is not repeated. Its result was:"
+        cat "$record.decided"
+        exit 0
+      fi
+      mkdir -p "$record.started" && touch "$record.log" || reject "the volume is not writable"
+      sync -f "$record.log"
+      since=${request#*-}
+      [ "$since" != 0 ] || since=$(date -r "$record.started" +%s)
       if [ ! -e "$RAFTKV_DATA_DIR/restore-unfinished" ]; then
         found=$(grep -so '"cluster": *"[0-9a-f]*' "$RAFTKV_DATA_DIR/identity.json" | sed 's/.*"//; q')
-        if [ "$found" != "$lost" ]; then
-          echo "nothing to recover: this volume belongs to cluster ${found:-none}, and recover.cluster is $lost"
-          exit 0
-        fi
+        [ "$found" = "$lost" ] ||
+          finish "nothing to recover: this volume belongs to cluster ${found:-none}, and recover.cluster is $lost"
       fi
-      exec raftkv cluster recover --unsafe --in-place --from "$RAFTKV_DATA_DIR" --data-dir "$RAFTKV_DATA_DIR" "$@"
+      [ "$(date +%s)" -lt "$((since + 3600))" ] || reject "the request is more than an hour old"
+      if raftkv cluster recover --help | grep -q -e --strict; then set -- --strict --wait=30s --mirror="$mirror" "$@"; fi
+      echo "checking the other members and the backup"
+      raftkv cluster recover --unsafe --in-place --from "$RAFTKV_DATA_DIR" --data-dir "$RAFTKV_DATA_DIR" "$@" >"$record.log" 2>&1
+      code=$?
+      cat "$record.log"
+      [ "$code" -eq 0 ] || reject "the command exited with code $code"
+      finish "RECOVERED: $survivor is now a single-member cluster"
     - recover
     - {{ printf "%s-%d" (include "raftkv.fullname" .) (int .Values.recover.survivor) | quote }}
     - {{ .Values.recover.cluster | quote }}
+    - {{ $request | quote }}
+    - {{ .Values.config.mirror | default "" | quote }}
     - --member={{ include "raftkv.member" (dict "root" . "ordinal" (int .Values.recover.survivor)) }}
     {{- range .Values.recover.extraArgs }}
     - {{ . | quote }}
     {{- end }}
   {{- include "raftkv.likeNode" . }}
+{{- end -}}
 {{- end -}}
 
 {{- define "raftkv.likeNode" }}

@@ -13,45 +13,50 @@ spec:
     spec:
       backoffLimit: 1
       template:
-        metadata: {{- include "raftkv.commandMetadata" (dict "root" $ "component" "drill") | nindent 10 }}
-        spec:
-          restartPolicy: Never
-          serviceAccountName: {{ include "raftkv.serviceAccount" $ | quote }}
-          {{- include "raftkv.podSpec" $ | nindent 10 }}
-          containers:
-            - name: drill
-              {{- include "raftkv.containerImage" $ | nindent 14 }}
-              args:
-                - snapshot
-                - drill
-                - --from={{ $.Values.snapshots.url }}
-                - --nodes=1
-                {{- with .cluster }}
-                - --cluster={{ . }}
-                {{- end }}
-              {{- with concat (include "raftkv.storeEnv" $ | fromYamlArray) $.Values.extraEnv }}
-              env: {{- toYaml . | nindent 16 }}
-              {{- end }}
-              resources: {{- toYaml .resources | nindent 16 }}
-              volumeMounts:
-                - {name: tmp, mountPath: /tmp}
-                {{- if include "raftkv.storeFiles" $ | trim }}
-                - {name: files, mountPath: /etc/raftkv, readOnly: true}
-                {{- end }}
-                {{- with $.Values.extraVolumeMounts }}
-                {{- toYaml . | nindent 16 }}
-                {{- end }}
-          volumes:
-            - name: tmp
-              emptyDir: {sizeLimit: {{ .size }}}
-            {{- with include "raftkv.storeFiles" $ | trim }}
-            - name: files
-              projected:
-                defaultMode: 0440
-                sources: {{- . | nindent 18 }}
-            {{- end }}
-            {{- with $.Values.extraVolumes }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+        {{- $args := list (print "--from=" $.Values.snapshots.url) "--nodes=1" }}
+        {{- with .cluster }}
+        {{- $args = append $args (print "--cluster=" .) }}
+        {{- end }}
+        {{- include "raftkv.drillPod" (dict "root" $ "args" $args) | nindent 8 }}
 {{- end }}
+{{- end }}
+{{- /* Call with (dict "root" $ "args" ARGUMENTS). */}}
+{{- define "raftkv.drillPod" -}}
+{{- $root := .root -}}
+metadata: {{- include "raftkv.commandMetadata" (dict "root" $root "component" "drill") | nindent 2 }}
+spec:
+  restartPolicy: Never
+  serviceAccountName: {{ include "raftkv.serviceAccount" $root | quote }}
+  {{- include "raftkv.podSpec" $root | nindent 2 }}
+  containers:
+    - name: drill
+      {{- include "raftkv.containerImage" $root | nindent 6 }}
+      args:
+        - snapshot
+        - drill
+        {{- toYaml .args | nindent 8 }}
+      {{- with concat (include "raftkv.storeEnv" $root | fromYamlArray) $root.Values.extraEnv }}
+      env: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      resources: {{- toYaml $root.Values.drill.resources | nindent 8 }}
+      volumeMounts:
+        - {name: tmp, mountPath: /tmp}
+        {{- if include "raftkv.storeFiles" $root | trim }}
+        - {name: files, mountPath: /etc/raftkv, readOnly: true}
+        {{- end }}
+        {{- with $root.Values.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumes:
+    - name: tmp
+      emptyDir: {sizeLimit: {{ $root.Values.drill.size }}}
+    {{- with include "raftkv.storeFiles" $root | trim }}
+    - name: files
+      projected:
+        defaultMode: 0440
+        sources: {{- . | nindent 10 }}
+    {{- end }}
+    {{- with $root.Values.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 {{- end }}

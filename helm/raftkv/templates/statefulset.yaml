@@ -1,5 +1,6 @@
 {{- $full := include "raftkv.fullname" . }}
 {{- $recovers := (.Values.recover).cluster }}
+{{- $request := and $recovers (include "raftkv.recoveryRequest" .) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "raftkv.metadata" (dict "root" . "name" $full) | nindent 2 }}
@@ -10,6 +11,10 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
+    {{- if $recovers }}
+    # Without a partition, a deleted pod that the update has not reached is recreated from the previous template.
+    rollingUpdate: {partition: 0}
+    {{- end }}
   {{- with .Values.minReadySeconds }}
   minReadySeconds: {{ . }}
   {{- end }}
@@ -28,6 +33,9 @@ spec:
       annotations:
         # The default for `kubectl exec` and `kubectl logs` if there are sidecars.
         kubectl.kubernetes.io/default-container: raftkv
+        {{- with $request }}
+        raftkv/recovery-request: {{ . | quote }}
+        {{- end }}
         {{- with merge dict .Values.podAnnotations .Values.commonAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -45,7 +53,7 @@ spec:
         {{- if .Values.restore.enabled }}
         {{- include "raftkv.restore" . | nindent 8 }}
         {{- else if $recovers }}
-        {{- include "raftkv.recover" . | nindent 8 }}
+        {{- include "raftkv.recover" (dict "root" . "request" $request) | nindent 8 }}
         {{- end }}
       {{- end }}
       containers:

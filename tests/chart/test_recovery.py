@@ -1,0 +1,92 @@
+"""A request for a recovery is decided once. The init container's script runs here with a fake `raftkv`."""
+
+import subprocess
+
+import pytest
+
+from tests.chart.rendering import container, objects, one, pod_of
+
+LOST = "ab" * 16
+REQUEST = {"cluster": LOST, "survivor": 2}
+KILLED = "kill -9 $PPID"
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Runs the init container, and returns the arguments of the recovery, or "" if there was no attempt."""
+    (tmp_path / "node").mkdir()
+    attempt = tmp_path / "attempt"
+
+    def run(manifests, outcome="exit 0", *, hours_later=0, cluster=LOST, options="--strict"):
+        programs = {
+            "raftkv": f'[ "$3" != --help ] || exec echo {options}\necho "$@" >{attempt}\n{outcome}',
+            "date": f'[ "$1" != -r ] || exec /bin/date "$@"\n'
+            f"echo $(($(/bin/date +%s) + {hours_later * 3600}))",
+            "sync": "",
+        }
+        for name, text in programs.items():
+            (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+            (tmp_path / name).chmod(0o755)
+        (tmp_path / "node/identity.json").write_text(f'"cluster": "{cluster}"')
+        attempt.write_text("")
+        environment = {
+            "PATH": f"{tmp_path}:/usr/bin:/bin",
+            "RAFTKV_DATA_DIR": str(tmp_path / "node"),
+            "RAFTKV_NAME": "kv-raftkv-2",
+        }
+        command = container(pod_of(manifests), "recover")["command"]
+        subprocess.run(command, env=environment, check=outcome != KILLED)
+        return attempt.read_text()
+
+    return run
+
+
+@pytest.fixture(params=["helm", "template"])
+def requested(request):
+    return objects({"recover": REQUEST}, existing=objects() if request.param == "helm" else None)
+
+
+def test_a_rejection_starts_the_node_and_is_final(start, requested):
+    assert "--strict" in start(requested, "exit 2")
+    assert not start(requested)
+    assert not start(objects({"recover": REQUEST, "leaveSeconds": 1}, existing=requested))
+    assert start(objects({"recover": REQUEST | {"attempt": 1}}, existing=requested), "exit 2")
+    assert not start(requested), "a rollback"
+
+
+@pytest.mark.parametrize("hours", [0, 2])
+def test_an_interrupted_attempt_is_resumed_only_within_an_hour(start, requested, hours):
+    start(requested, KILLED)
+    assert bool(start(requested, hours_later=hours)) == (hours == 0)
+
+
+def test_a_request_expires_while_its_pod_is_down(start):
+    assert not start(objects({"recover": REQUEST}, existing=objects()), hours_later=2)
+
+
+def test_an_empty_volume_is_not_recovered_after_it_has_rejoined(start, requested):
+    assert not start(requested, cluster="")
+    assert not start(requested)
+
+
+def test_an_older_image_gets_no_new_option(start, requested):
+    assert start(requested, options="--in-place").count(" --") == 5
+
+
+def test_the_drill_selects_the_same_state_as_the_restore():
+    restore = {
+        "enabled": True,
+        "drill": True,
+        "from": "file:///a",
+        "cluster": "ab",
+        "toRevision": 10**12,
+        "newClusterId": LOST,
+    }
+    manifests = objects({"restore": restore})
+    drill = container(one(manifests, "Job", "kv-raftkv-drill")["spec"]["template"], "drill")
+    options = {"--from=file:///a", "--cluster=ab", f"--to-revision={10**12}"}
+    assert options <= set(drill["args"]) & set(container(pod_of(manifests), "restore")["command"])
+
+
+def test_an_empty_mirror_is_no_mirror():
+    assert pod_of(objects({"config": {"mirror": ""}})) == pod_of(objects())
