@@ -15,6 +15,7 @@ from __future__ import annotations
 import secrets
 import shutil
 import tempfile
+import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -128,6 +129,13 @@ class ClusterDirectory:
         """Changes these settings of these members."""
         for name, own in settings.items():
             _edit_settings(self.path / name, partial(host_files.with_settings, settings=own))
+
+    def promote_mirror(self, plan: DeploymentPlan) -> dict[str, str | None]:
+        """Makes each host's mirror its backup store. Returns the store that each host then has."""
+        return {
+            name: tomllib.loads(_edit_settings(folder, host_files.with_mirror_promoted)).get("snapshots")
+            for name, folder in self.folders(plan).items()
+        }
 
     def remove_tokens(self, plan: DeploymentPlan) -> None:
         """Removes the administrator's token from the folders that release 0.2.0 put it into.

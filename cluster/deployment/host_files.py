@@ -68,6 +68,14 @@ def with_settings(text: str, settings: Mapping[str, object]) -> str:
     return document.as_string()
 
 
+def with_mirror_promoted(text: str) -> str:
+    """Makes the mirror, if there is one, the backup store."""
+    document = tomlkit.parse(text)
+    if mirror := document.pop("mirror", None):
+        document["snapshots"] = str(mirror)
+    return document.as_string()
+
+
 def with_members(text: str, plan: DeploymentPlan, moved: str | None) -> str:
     """Lists exactly the plan's members.
 

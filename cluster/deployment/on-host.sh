@@ -1,7 +1,7 @@
 #!/bin/sh
 # Applies the contents of this folder to the host. Do not run this script directly. install.sh calls it as:
 #
-#   on-host.sh LISTED_MEMBERS VOTERS FORCE [--restore NEW_CLUSTER_ID [OPTIONS] | --recover [OPTIONS]]
+#   on-host.sh LISTED_MEMBERS VOTERS FORCE [--restore NEW_CLUSTER_ID [OPTIONS] | --recover [OPTIONS] | --drill [OPTIONS] | --set-aside]
 #
 # LISTED_MEMBERS are the members in raftkv.toml, and VOTERS are the current voters. Both are space-separated
 # lists of NAME=CLIENT_URL. FORCE is yes or no, like every flag in this script.
@@ -9,7 +9,7 @@
 # The node's files are replaced only after the new files are validated and the cluster can tolerate the loss
 # of the node. If a running node fails with the new files, the previous files are restored.
 #
-# Except for --recover, it may use only what `raftkv` 0.2.0 offers, because that can be the release on this host.
+# Except for --recover and --set-aside, it may use only what `raftkv` 0.2.0 offers, because that can be the release on this host.
 set -eu
 
 here=$(cd -- "$(dirname -- "$0")" && pwd)
@@ -64,6 +64,11 @@ main() {
     elif [ "${1:-}" = --recover ]; then
         shift
         recover "$@"
+    elif [ "${1:-}" = --drill ]; then
+        shift
+        drill "$@"
+    elif [ "${1:-}" = --set-aside ]; then
+        set_aside
     elif [ $running = yes ] && needs_no_restart; then
         # Only the files are checked, as for a single member. The full check connects to every member, which
         # fails while their certificates are expired.
@@ -220,9 +225,38 @@ restore() {
         say "is already restored"
         return
     fi
-    [ $running = no ] || refuse "$name is running. Stop it and empty $data first."
+    [ $running = no ] || refuse "$name is running. Test the restore with --drill, and then use --set-aside first."
     systemctl stop raftkv 2>/dev/null || true # it may be between two attempts to start
-    outside_sandbox restore --config $staged/raftkv.toml --new-cluster-id "$@"
+    outside_sandbox "$raftkv" restore --config $staged/raftkv.toml --new-cluster-id "$@"
+}
+
+# Tests a restore with the store, keys and account that `restore` uses. The arguments go to `raftkv backup drill`.
+drill() {
+    set -- "$raftkv" snapshot drill --nodes 1 "$@"
+    for setting_name in snapshots backup_key_file ceph_conf ceph_keyring ceph_user; do
+        variable=RAFTKV_$(echo $setting_name | tr '[:lower:]' '[:upper:]')
+        value=$(printenv "$variable" || setting $setting_name $staged/raftkv.toml)
+        [ -z "$value" ] || set -- "$variable=$value" "$@"
+    done
+    outside_sandbox env "TMPDIR=${TMPDIR:-/var/tmp}" "$@" # /tmp is often in memory.
+}
+
+# The data stays inside its directory, which may be a mount point.
+set_aside() {
+    "$raftkv" cluster recover --help | grep -q -e --strict || refuse "--set-aside needs raftkv 0.8.0 or later on $name."
+    survey
+    if [ "$force" = no ] && [ $others -le $((count / 2)) ]; then
+        refuse "The other members have no quorum without $name, so its data may be needed." \
+            "${absent:+Not ready:$absent. }To restore the whole cluster from a backup, add --force."
+    fi
+    systemctl stop raftkv 2>/dev/null || [ $running = no ] || fail "$name could not be stopped."
+    trap '' HUP INT TERM
+    kept=$data/old-data-$(date -u +%Y%m%dT%H%M%SZ)
+    install -d -m 700 -o "$(stat -Lc %u "$data")" "$kept"
+    find "$data/" -mindepth 1 -maxdepth 1 ! -name 'old-data-*' ! -name lost+found -exec mv -t "$kept" {} +
+    rm -rf "$kept/reserve" # These files only hold disk space.
+    sync -f "$data"
+    if rmdir "$kept" 2>/dev/null; then say "has no data"; else say "is stopped, and its data is in $kept"; fi
 }
 
 # Makes this member a cluster of one. The arguments go to `raftkv cluster recover`.
@@ -233,7 +267,7 @@ recover() {
     survey
     [ $serving = no ] || refuse "A member is ready, so the cluster has a quorum. Use raftkv init --replace for lost hosts."
     systemctl stop raftkv 2>/dev/null || true
-    if ! outside_sandbox cluster recover --unsafe --in-place --config $staged/raftkv.toml "$@"; then
+    if ! outside_sandbox "$raftkv" cluster recover --unsafe --in-place --config $staged/raftkv.toml "$@"; then
         [ $running = no ] || systemctl start --no-block raftkv
         fail "$name was not recovered. Correct the cause above, and run this again."
     fi
@@ -243,10 +277,10 @@ recover() {
     say "is now a single-member cluster. Add each remaining host with raftkv init --replace"
 }
 
-# Runs raftkv with the service's account and credentials. But an option may name a store outside its sandbox,
+# Runs a command with the service's account and credentials. But an option may name a store outside its sandbox,
 # with credentials that only the caller's environment has.
 outside_sandbox() {
-    as_service "ProtectSystem=no ProtectHome=no PrivateTmp=no" "$(unset HOME USER LOGNAME SHELL; export -p)" "$raftkv" "$@"
+    as_service "ProtectSystem=no ProtectHome=no PrivateTmp=no" "$(unset HOME USER LOGNAME SHELL; export -p)" "$@"
 }
 
 # A node rereads its certificates and the secret, and the other members' entries matter only to an empty disk.

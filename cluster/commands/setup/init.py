@@ -53,6 +53,7 @@ _CHANGES = {
     "upgrade": (_NO_HOST,),
     "renew": (_NO_HOST,),
     "rotate_secret": (_NO_HOST,),
+    "promote_mirror": (_NO_HOST,),
 }
 
 _ADMISSIONS = {
@@ -190,6 +191,11 @@ If any of these commands is interrupted, you can safely run it again."""
     is_flag=True,
     help="With --rotate-secret, stop and list the folders to install instead of running install.sh.",
 )
+@click.option(
+    "--promote-mirror",
+    is_flag=True,
+    help="Make the mirror the backup store in every host folder, for a site failover.",
+)
 @yes_option
 def init(
     hosts: tuple[str, ...],
@@ -208,6 +214,7 @@ def init(
     renew: bool,
     rotate_secret: bool,
     no_install: bool,
+    promote_mirror: bool,
     yes: bool,
 ) -> None:
     """Generate or update the deployment files for a cluster with TLS and token authentication.
@@ -242,6 +249,9 @@ def init(
             _upgrade(directory, upgrade)
         elif renew:
             _renew(directory)
+        elif promote_mirror:
+            for name, url in directory.promote_mirror(directory.plan()).items():
+                click.echo(f"{name}: backup store {url or 'none'}, no mirror")
         elif rotate_secret:
             _rotate_secret(directory, _exit_with_instructions if no_install else _run_installers)
         else:
