@@ -87,6 +87,8 @@ nav:
       - older-releases.md
       - backup-and-restore.md
       - disaster-recovery.md
+      - recovery-systemd.md
+      - recovery-kubernetes.md
       - ceph.md
       - values-in-store.md
   - Reference:

@@ -1,4 +1,4 @@
-"""Runs each procedure of docs/disaster-recovery.md twice, verbatim, on systemd hosts and on real pods.
+"""Runs each disaster recovery procedure verbatim, on systemd hosts and on real pods.
 
 The clusters have TLS, tokens, encrypted backups and offloaded values. What a scenario loses is deleted. The
 tests supply only the shell variables that the page asks its reader to set.
@@ -36,10 +36,11 @@ DISKS, SITE = "Recover from the loss of all disks", "Recover from a site failure
 
 
 class Operator:
-    """Follows the parts of the page called `heading`. `raftkv` is the command that reaches the cluster."""
+    """Follows the runbook for a `deployment`. `raftkv` is the command that reaches the cluster."""
 
-    def __init__(self, shell, heading, raftkv, without_token):
-        self.shell, self.heading, self.raftkv, self.without_token = shell, heading, raftkv, without_token
+    def __init__(self, shell, deployment, raftkv, without_token):
+        self.shell, self.deployment = shell, deployment
+        self.raftkv, self.without_token = raftkv, without_token
         self.values = {}
 
     def run(self, command):
@@ -49,11 +50,17 @@ class Operator:
         assert code == 0, f"{command}\n{output}{errors}"
         return output
 
+    def fails(self, command):
+        print(time.strftime("%T"), command[:200], flush=True)
+        code, output, errors = self.shell.run(command, STEP_S)
+        assert code != 0, f"{command}\n{output}{errors}"
+        return output + errors
+
     def until(self, command):
         return self.run(f"until {command}; do sleep 1; done")
 
-    def follow(self, scenario, heading=None):
-        return "".join(self.run(step.text) for step in steps(scenario, heading or self.heading))
+    def follow(self, scenario):
+        return "".join(self.run(step.text) for step in steps(scenario, self.deployment))
 
     def check(self):
         """Checks health, data and authentication, and that a new offloaded value reaches the backup."""
@@ -72,9 +79,12 @@ class Operator:
     def undo_a_deletion(self):
         self.run(f"{self.raftkv} kv del --prefix app/ --yes")
         self.until(f"{self.raftkv} backup changes {max(self.values)} --deletes")
-        find, revert = steps(DELETED, self.heading)
+        from_history, find, from_backup = steps(DELETED, self.deployment)
         self.run(f"revision={re.search('--to-revision ([0-9]+)', self.run(find.text))[1]}")
-        self.run(revert.text)
+        self.run(from_history.text)
+        self.run(f"{self.raftkv} kv get {max(self.values)}")
+        self.run(f"{self.raftkv} kv del --prefix app/ --yes")
+        self.run(from_backup.text)
 
     def note_cluster(self):
         status = self.run(f"{self.raftkv} status -o json")
@@ -117,6 +127,11 @@ def test_hosts(tmp_path, monkeypatch):
         operator.check()
         assert "has a quorum" in admin.run("prod/kv3/install.sh --recover", code=2)
 
+        pids = admin.pids()
+        operator.run("options=(--to-time 2001-01-01T00:00:00Z)")
+        assert "2001" in operator.fails(steps(DISKS, "With systemd")[-1].text)
+        assert admin.pids() == pids
+
         for number in (1, 2):
             operator.undo_a_deletion()
             operator.check()
@@ -134,20 +149,31 @@ def test_hosts(tmp_path, monkeypatch):
             operator.run("raftkv init --dir prod --add --learner kv4.example.com")
             admin.install(everyone)
             operator.wait_mirrored(mirror)
-            assert "last write on that disk" in operator.follow(SITE, "Test failover with systemd")
+            assert "last write on that disk" in operator.follow("Test a site failover")
             lose(*FOUNDERS)
             shutil.rmtree(tmp_path / f"hosts/backup/{number - 1}")
             operator.follow(SITE)
             replace_disks(*FOUNDERS)
-            operator.follow(SITE, "Fail back with systemd")
+            operator.follow("Fail back")
             operator.check()
             operator.run("raftkv backup drill --nodes 1")
+            operator.run("raftkv init --dir prod --renew")
+            admin.install(everyone)
+            operator.run("raftkv init --dir prod --rotate-secret")
             operator.run("raftkv init --dir prod --remove kv4")
             admin.on("kv4", "systemctl disable --now raftkv && rm -r /etc/raftkv /var/lib/raftkv")
 
 
+@pytest.fixture(scope="module")
+def images(tmp_path_factory):
+    file = tmp_path_factory.mktemp("images") / "images.tar"
+    machines.save_images(file)
+    return file
+
+
 @pytest.mark.needs("namespaces")
-def test_pods(tmp_path):
+@pytest.mark.parametrize("part", ["quorum_loss", "disk_loss", "site_failure"])
+def test_pods(tmp_path, images, part):
     async def run():
         with LocalCluster(tmp_path / "store", nodes=1, base_port=find_base_port(1)) as store:
             store.start_all()
@@ -157,64 +183,150 @@ def test_pods(tmp_path):
                     machines.Machines(tmp_path / "machines", control.admin, images, count=1) as kubernetes,
                     Shell(tmp_path, {"PATH": SEARCH_PATH, "KUBECONFIG": str(control.admin)}) as shell,
                 ):
-                    await asyncio.to_thread(follow_on_pods, kubernetes, shell)
+                    await asyncio.to_thread(lambda: getattr(PodOperator(kubernetes, shell), part)())
 
-    images = tmp_path / "images.tar"
-    machines.save_images(images)
     (tmp_path / "helm").symlink_to(CHART.parent)
     with Network([]) as network, network.entered():
         asyncio.run(run())
 
 
-def follow_on_pods(kubernetes, shell):
-    in_pod, stores = "kubectl exec kv-raftkv-0 --", kubernetes.make_directory("stores")
-    address = "$(kubectl get pod kv-raftkv-0 -o 'jsonpath={.status.podIP}')"
-    anonymous = f"curl -sik --noproxy '*' https://{address}:8400/v1/kv/app/00"
-    operator = Operator(shell, "On Kubernetes", f"{in_pod} raftkv", anonymous)
+class PodOperator(Operator):
+    """Installs a release, and maintains it after each procedure."""
 
-    def lose(*ordinals):
-        """The kubelet restarts each container, but its volume stays unusable."""
-        pods = [f"kv-raftkv-{ordinal}" for ordinal in ordinals]
-        for pod in pods:
-            kubernetes.task("kill", pod, "raftkv", "--all", "--signal", "SIGSTOP")
-        for pod in pods:
-            volume = kubernetes.kubectl("get", "pvc", f"data-{pod}", "-o", "jsonpath={.spec.volumeName}")
-            directory = kubernetes.directory / "volumes" / volume
-            shutil.rmtree(directory / "node")
-            directory.chmod(0o700)
-            kubernetes.task("kill", pod, "raftkv", "--all", "--signal", "SIGKILL")
-
-    operator.run("kubectl create secret generic keys --from-literal=backup-keys=$(openssl rand -hex 32)")
-    for number in (1, 2):
-        mirror = f"file:///stores/{number}"
+    def __init__(self, kubernetes, shell):
+        address = "$(kubectl get pod kv-raftkv-0 -o 'jsonpath={.status.podIP}')"
+        anonymous = f"curl -sik --noproxy '*' https://{address}:8400/v1/kv/app/00"
+        super().__init__(shell, "On Kubernetes", "kubectl exec kv-raftkv-0 -- raftkv", anonymous)
+        self.kubernetes, self.stores = kubernetes, kubernetes.make_directory("stores")
+        self.run("kubectl create secret generic keys --from-literal=backup-keys=$(openssl rand -hex 32)")
         values = {
             **{feature: {"enabled": True} for feature in ("auth", "tls", "peerTls")},
-            "snapshots": {"url": f"file:///stores/{number - 1}", "encryption": {"existingSecret": "keys"}},
-            "config": {"values_in_store": True, "value_bytes_max": "64KiB", "mirror": mirror},
-            "extraVolumes": [{"name": "stores", "hostPath": {"path": str(stores)}}],
+            "snapshots": {"url": "file:///stores/primary", "encryption": {"existingSecret": "keys"}},
+            "config": {
+                "values_in_store": True,
+                "value_bytes_max": "64KiB",
+                "mirror": "file:///stores/mirror",
+            },
+            "extraVolumes": [{"name": "stores", "hostPath": {"path": str(self.stores)}}],
             "extraVolumeMounts": [{"name": "stores", "mountPath": "/stores"}],
+            "resources": {"requests": {"cpu": "100m"}},  # One machine runs two releases.
             "leaveSeconds": 0,
         }
-        kubernetes.helm("upgrade", "--install", "kv", CHART, "--wait", "--timeout=10m", values=values)
-        operator.check()
-        operator.follow("Prepare for recovery")
-        operator.undo_a_deletion()
-        operator.check()
-        for scenario, ordinals in ((NODE, [1]), (MAJORITY, [0, 1]), (DISKS, [0, 1, 2])):
-            operator.note_cluster()
-            lose(*ordinals)
-            operator.follow(scenario)
-            operator.until(f"[ $({operator.raftkv} member list | grep -cw -e leader -e follower) = 3 ]")
-            operator.check()
+        kubernetes.helm("install", "kv", CHART, "--wait", "--timeout=10m", values=values)
+        self.check()
+        self.follow("Prepare for recovery")
 
-        operator.wait_mirrored(mirror)
-        lose(0, 1, 2)
-        shutil.rmtree(stores / str(number - 1))
-        operator.run("helm uninstall kv --wait && kubectl delete pvc,secret -l app.kubernetes.io/instance=kv")
-        operator.follow(SITE)
-        operator.check()
+    def quorum_loss(self):
+        _, name_pod, find_id, request, *add_others = (step.text for step in steps(MAJORITY, self.deployment))
+        without_hooks = request.replace("helm upgrade", "helm upgrade --no-hooks")
+        self.scale()  # The retained fourth volume must not obstruct scaling after the recovery.
 
+        # A healthy cluster is not recovered, even if the operator ignores the errors and deletes every pod.
+        self.run(f"survivor=2; {name_pod}; {find_id}")
+        pod_ids = "kubectl get pod -l app.kubernetes.io/component=node -o 'jsonpath={.items[*].metadata.uid}'"
+        before = self.run(pod_ids)
+        assert "must not be recovered" in self.fails(request)
+        self.fails("\n".join(add_others))
+        assert self.run(pod_ids) == before
+        everything = without_hooks.replace("delete pod $pod", "delete pod kv-raftkv-{0,1,2}")
+        assert "the majority is not lost" in self.run(everything)
+        self.check()
+
+        # The rejected request does not run later, when its pod is stale and the others are down.
+        self.disconnect(2)
+        self.run(f"{self.raftkv} kv put later 1 --timeout 1m")
+        self.until(f"{self.raftkv} backup changes later")
+        self.disconnect(0, 1)
+        self.reconnect(2)
+        assert "is not repeated" in self.run("kubectl logs kv-raftkv-2 -c recover")
+        assert "the backup has revision" in self.run(request)
+
+        # Once pod 0 is recovered, changing the survivor creates no second cluster.
+        self.disconnect(2)
+        self.reconnect(0)
+        assert "\nRECOVERED" in self.run(f"survivor=0; {name_pod}; {request}")
+        self.reconnect(1)
+        assert "already replaced" in self.run(f"survivor=1; {name_pod}; {without_hooks}")
+        self.run(f"survivor=0; {name_pod}")
+        self.run("\n".join(add_others))
+        self.run(f"{self.raftkv} kv get later --timeout 1m")
+        self.maintain()
+
+    def disk_loss(self):
+        self.undo_a_deletion()
+        self.disconnect(1)
+        self.follow(NODE)
+        self.maintain()
+
+        self.note_cluster()
+        *drill, restore = (step.text for step in steps(DISKS, self.deployment))
+        assert "999999" in self.run("\n".join(drill).replace("toRevision=0", "toRevision=999999"))
+        self.fails(restore)
+        self.check()
+        self.disconnect(0, 1, 2)
+        self.follow(DISKS)
+        self.maintain()
+
+    def site_failure(self):
+        uninstall = "helm uninstall kv --wait && kubectl delete pvc,secret -l app.kubernetes.io/instance=kv"
+        self.wait_mirrored("file:///stores/mirror")
+        self.disconnect(0, 1, 2)
+        shutil.rmtree(self.stores / "primary")
+        self.run(uninstall)
+        self.follow(SITE)
+        self.maintain()
+
+        self.follow("Prepare for recovery")
+        self.note_cluster()
+        self.run("original=$lost store=$mirror clone_store=file:///stores/clone")
         for step in examples(section("docs/kubernetes.md", "Back up and restore")):
-            operator.run(step.text)
-        key = f'RAFTKV_BACKUP_KEY="$({in_pod} cat /etc/raftkv/backup-keys)"'
-        operator.run(f"{key} {sys.executable} -m raftkv backup drill --nodes 1 --from saved && rm -r saved")
+            self.run(step.text)
+        key = 'RAFTKV_BACKUP_KEY="$(kubectl exec kv-raftkv-0 -- cat /etc/raftkv/backup-keys)"'
+        self.run(f"{key} {sys.executable} -m raftkv backup drill --nodes 1 --from saved")
+        self.run(uninstall)
+        self.raftkv = self.raftkv.replace("kv-raftkv", "kv2-raftkv")
+        self.without_token = self.without_token.replace("kv-raftkv", "kv2-raftkv")
+        self.maintain("kv2")
+
+    def maintain(self, release="kv"):
+        """Upgrades, renews the certificates and scales. Like a new version, the label changes each object."""
+        self.wait_for_voters(3)
+        certificate = f"kubectl exec {release}-raftkv-0 -- cat /etc/raftkv/tls/tls.crt"
+        before, word = self.run(certificate), f"r{secrets.token_hex(4)}"
+        self.upgrade(release, f"commonLabels.round={word},tls.renewal={word},peerTls.renewal={word}")
+        self.scale(release)
+        assert self.run(certificate) != before
+        self.check()
+
+    def scale(self, release="kv"):
+        for replicas in (4, 3):
+            self.upgrade(release, f"replicas={replicas}")
+            self.wait_for_voters(replicas)
+        self.run(f"kubectl wait pod/{release}-raftkv-3 --for=delete --timeout=5m")
+
+    def upgrade(self, release, values):
+        self.run(
+            f"helm upgrade {release} {CHART} --reset-then-reuse-values --wait --timeout=10m --set {values}"
+        )
+
+    def wait_for_voters(self, count):
+        self.until(f"[ $({self.raftkv} member list | grep -cw -e leader -e follower) = {count} ]")
+
+    def disconnect(self, *ordinals):
+        """The kubelet restarts each container, but its volume stays unusable."""
+        for ordinal in ordinals:
+            self.kubernetes.task("kill", f"kv-raftkv-{ordinal}", "raftkv", "--all", "--signal", "SIGSTOP")
+        for ordinal in ordinals:
+            self.volume(ordinal).chmod(0o700)
+            self.kubernetes.task("kill", f"kv-raftkv-{ordinal}", "raftkv", "--all", "--signal", "SIGKILL")
+
+    def reconnect(self, ordinal):
+        pod = f"pod/kv-raftkv-{ordinal}"
+        self.volume(ordinal).chmod(0o777)
+        self.run(f"kubectl delete {pod}")
+        self.until(f"kubectl wait {pod} --for=condition=Initialized")
+
+    def volume(self, ordinal):
+        claim = f"data-kv-raftkv-{ordinal}"
+        name = self.kubernetes.kubectl("get", "pvc", claim, "-o", "jsonpath={.spec.volumeName}")
+        return self.kubernetes.directory / "volumes" / name

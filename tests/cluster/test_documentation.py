@@ -25,7 +25,6 @@ ELSEWHERE = {
     "api.md",  # test_api_examples.py
     "ceph.md",
     "containers.md",
-    "disaster-recovery.md",  # tests/campaigns/test_runbook.py
     "embedded.md",
     "kubernetes.md",
     "kubernetes-on-raftkv.md",
@@ -35,6 +34,8 @@ ELSEWHERE = {
     "objects-reference.md",
     "patroni.md",
     "production.md",
+    "recovery-kubernetes.md",  # tests/campaigns/test_runbook.py
+    "recovery-systemd.md",
     "tutorial.md",
 }
 PAGES = [

@@ -1,10 +1,10 @@
-"""The commands of docs/disaster-recovery.md, where each scenario has a part for each kind of deployment."""
+"""The commands of the disaster recovery runbooks. Each kind of deployment has its own page."""
 
 from tests.documentation.examples import Example, examples
 from tests.documentation.walk import section
 
+PAGES = {"With systemd": "docs/recovery-systemd.md", "On Kubernetes": "docs/recovery-kubernetes.md"}
 
-def steps(scenario: str, heading: str) -> list[Example]:
-    parts = section("docs/disaster-recovery.md", scenario).split("\n### ")
-    (part,) = (each for each in parts if each.startswith(f"{heading}\n"))
-    return list(examples(part))
+
+def steps(scenario: str, deployment: str) -> list[Example]:
+    return list(examples(section(PAGES[deployment], scenario)))
