@@ -297,7 +297,10 @@ class Keepalive:
                 return
             timeout_s = max(TIMEOUT_SECONDS_MIN, min(self._held_until - now_s(), TIMEOUT_SECONDS_MAX))
             try:
-                await self.confirm_with(self._renew(timeout_s))
+                sent_at = now_s()
+                await self._renew(timeout_s)
+                if self.held:  # Otherwise, another thread may already have acted on the loss.
+                    self.confirm(sent_at)
             except NotFound as error:
                 self._error = error
             except Exception as error:  # noqa: BLE001 (after any error, the holder must be stopped in time)
