@@ -1,9 +1,5 @@
 """The Python client: `Client` for asyncio, and `SyncClient` with the same methods for blocking code.
 
-    with SyncClient("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:
-        client.put("hello", "world")
-        print(client.get("hello").value)  # b'world'
-
 **The problem.** A request can fail after the node has applied it. A retry could apply it twice, and giving up
 could lose it. So writes normally have idempotency keys, and the client retries only when that is safe. An
 error's `outcome` says whether the write may have been applied.

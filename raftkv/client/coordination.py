@@ -67,7 +67,7 @@ class Coordination(Mixin):
     """The methods of `Client` for leases, locks and elections."""
 
     _lock_waiters = 0  # how many of this client's locks are being acquired
-    _crowd_answered_at = -math.inf  # when a node last told one of many waiters to go on waiting
+    _long_poll_answered_at = -math.inf
 
     async def grant_lease(
         self, ttl_s: Duration, *, lease: str | None = None, timeout_s: Duration | None = None
@@ -293,11 +293,11 @@ class Keepalive:
             due_in_s = remaining_s - self._ttl_s * (1 - 1 / KEEPALIVES_PER_TTL)
             retry_in_s = min(RETRY_S, remaining_s / 2) if self._error else 0  # This leaves time to renew.
             await asyncio.sleep(max(due_in_s, retry_in_s))
-            if not self.held:
+            sent_at = now_s()
+            if sent_at >= self._held_until:
                 return
-            timeout_s = max(TIMEOUT_SECONDS_MIN, min(self._held_until - now_s(), TIMEOUT_SECONDS_MAX))
+            timeout_s = max(TIMEOUT_SECONDS_MIN, min(self._held_until - sent_at, TIMEOUT_SECONDS_MAX))
             try:
-                sent_at = now_s()
                 await self._renew(timeout_s)
                 if self.held:  # Otherwise, another thread may already have acted on the loss.
                     self.confirm(sent_at)
@@ -377,8 +377,8 @@ class _State(Enum):
 class _Block:
     """An `async with` block that has been granted its lock."""
 
-    task: asyncio.Task[Any]  # runs the block
-    cancellations_before: int  # that task's `cancelling()` count on entry
+    task: asyncio.Task[Any]
+    cancellations_before: int  # This is `task.cancelling()` on entry.
     keepalive_task: asyncio.Task[None]
 
 
@@ -404,13 +404,13 @@ class Lock:
         self._value = f"{socket.gethostname()}:{os.getpid()}" if value is None else value
         self.name = name
         self.token = 0  # 0 until the lock is granted
-        self.lease = ""  # its id; each block gets a new lease
+        self.lease = ""  # Each block gets a new lease.
         self.lost = False  # the lease could not be renewed, so the block has been cancelled
         self._state = _State.IDLE
         self._keepalive = Keepalive(
             lambda timeout_s: client.keep_lease(self.lease, timeout_s=timeout_s), self._ttl_s
         )
-        self._block: _Block | None = None  # the latest one
+        self._block: _Block | None = None
 
     @property
     def held(self) -> bool:
@@ -450,7 +450,7 @@ class Lock:
         wait_s_max = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
         late_since: float | None = None  # when a grant first arrived after its TTL
         while True:
-            if await self._wait_in_crowd(deadline):
+            if await self._wait_with_long_polls(deadline):
                 return
             sent_at = now_s()
             try:
@@ -480,7 +480,7 @@ class Lock:
         self.token = int(response["token"])
         self._keepalive.confirm(sent_at)
 
-    async def _wait_in_crowd(self, deadline: float) -> bool:
+    async def _wait_with_long_polls(self, deadline: float) -> bool:
         """Waits for the lock with long requests, as long as the client has too many waiters for short ones.
         Returns whether it holds the lock.
 
@@ -494,13 +494,13 @@ class Lock:
                 return False
             sent_at = now_s()
             try:
-                response = await self._try_acquire(wait_s, in_crowd=True)
+                response = await self._try_acquire(wait_s, is_long_poll=True)
             except (LockHeld, NotFound):
-                self._client._crowd_answered_at = now_s()
+                self._client._long_poll_answered_at = now_s()
                 continue
             except Unavailable:
                 # If other waiters get responses, the cluster is only busy, and short requests add to that.
-                if now_s() - self._client._crowd_answered_at < self._requests.timeout_s:
+                if now_s() - self._client._long_poll_answered_at < self._requests.timeout_s:
                     continue
             except BadRequest:
                 pass  # The node may allow no such wait.
@@ -516,7 +516,7 @@ class Lock:
             f"TTL of at least {KEEPALIVES_PER_TTL} times the write latency"
         )
 
-    async def _try_acquire(self, wait_s: float, *, in_crowd: bool = False) -> Json:
+    async def _try_acquire(self, wait_s: float, *, is_long_poll: bool = False) -> Json:
         """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
         body = {
             "ttl": seconds_text(self._ttl_s),
@@ -524,8 +524,8 @@ class Lock:
             "value": self._value,
             "lease": self.lease,
         }
-        # In a crowd, a request may be slow to start behind all the others. Repeating it would add to that.
-        timeout_s = min(wait_s + self._requests.timeout_s, TIMEOUT_SECONDS_MAX) if in_crowd else None
+        # With many waiters, a request may be slow to start. Repeating it would add to that delay.
+        timeout_s = min(wait_s + self._requests.timeout_s, TIMEOUT_SECONDS_MAX) if is_long_poll else None
 
         def send(path: str, query: Query) -> Awaitable[Response]:
             # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock
