@@ -161,7 +161,7 @@ async def test_a_waiter_in_a_crowd_gives_up_only_if_no_other_gets_a_response(
     monkeypatch, others_are_answered: bool, expected_s: list[float]
 ) -> None:
     async def try_acquire(_: object, wait_s: float, **__: object) -> dict:
-        client._crowd_answered_at = now_s() - (0 if others_are_answered and not waits_s else NEVER_S)
+        client._long_poll_answered_at = now_s() - (0 if others_are_answered and not waits_s else NEVER_S)
         waits_s.append(wait_s)
         raise deadline_exceeded()
 
