@@ -17,6 +17,7 @@ These modules are shared between commands:
     group.py, guesses.py    command groups, and answers to what users of other stores type
     connection.py           the client and its options
     failures.py             the report of a failed request
+    retrying.py             `--retry-forever`
     exit_codes.py           what each exit code means
     arguments.py            numbers, durations and values
     confirmation.py         prompts and `--yes`

@@ -3,5 +3,7 @@
 lock.py           `raftkv lock` and `raftkv elect`
 lease.py          `raftkv lease`
 queue.py          `raftkv queue`
-user_command.py   runs the user's COMMAND while a lock or a job is held
+user_command.py   the options and signal handling of the commands that run a COMMAND
+supervisor.py     runs that COMMAND while a lock or a job is held
+process_tree.py   finds the processes that it has started
 """

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import signal
-import subprocess
 import sys
 from contextlib import suppress
 from shutil import which
@@ -17,15 +15,17 @@ from click.core import ParameterSource
 from cluster.commands.arguments import Duration, Number
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
+from cluster.commands.coordination.supervisor import CommandNotStarted, Supervisor
 from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_on_signal,
     handling_signals,
-    original_umask,
+    stop_children_option,
     ttl_option,
 )
 from cluster.commands.group import Group
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table
+from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import BadRequest, Job, LockLost, SyncClient
 from raftkv.client.encoding import fields_of_value
 from raftkv.client.queues import (
@@ -67,7 +67,7 @@ def put(name: str, value: str, client: SyncClient) -> None:
     client.queue(name).put(sys.stdin.buffer.read() if value == "-" else os.fsencode(value))
 
 
-@queue.command(cls=RunsUserCommand, epilog="Example: raftkv queue work mail --attempts 5 -- ./send.sh")
+@queue.command(cls=RunsUserCommand, epilog="Example: raftkv queue work mail --retry-forever -- ./send.sh")
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option(
@@ -88,6 +88,8 @@ def put(name: str, value: str, client: SyncClient) -> None:
 )
 @click.option("--count", type=Number(1), help="Stop after this many attempts.")
 @ttl_option
+@retry_forever_option
+@stop_children_option
 @with_client
 def work(
     name: str,
@@ -96,6 +98,8 @@ def work(
     backoff_s: float,
     count: int | None,
     ttl_s: float,
+    retry_forever: bool,
+    stop_children: bool,
     client: SyncClient,
 ) -> None:
     """Run COMMAND for each job, passing the job on stdin. The job is complete if COMMAND exits with code 0,
@@ -103,6 +107,9 @@ def work(
 
     The environment of COMMAND includes RAFTKV_JOB_ID and RAFTKV_JOB_ATTEMPT. The worker holds a lock while it
     processes the job, and passes the lock name in RAFTKV_JOB_LOCK and the fencing token in RAFTKV_JOB_TOKEN.
+
+    COMMAND is supervised in the same way as with `raftkv lock`. After a signal, the worker waits for COMMAND
+    and then exits. Unless COMMAND exits with code 0, the job is immediately available to other workers.
     """
     if not command:
         raise click.UsageError("specify a COMMAND after --")
@@ -115,15 +122,28 @@ def work(
         backoff_s=backoff_s,
         backoff_s_max=max(backoff_s, BACKOFF_S_MAX),
     )
+    supervisor, retries = Supervisor(command, stop_children=stop_children), Retries(forever=retry_forever)
+    started = 0
     with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), suppress(KeyboardInterrupt):
-        for _ in itertools.count() if count is None else range(count):
-            try:
-                with jobs.take() as job:
-                    _run(command, job)
-            except JobNotStarted as error:
-                raise click.UsageError(str(error)) from None
-            except (CommandFailed, LockLost) as error:
-                click.echo(escaped(f"raftkv: attempt {job.attempt} at {job.key} failed: {error}"), err=True)
+        while started != count:
+            with retries.attempt():
+                try:
+                    with jobs.take() as job:
+                        started += 1
+                        _run(supervisor, job)
+                except JobNotStarted as error:
+                    raise click.UsageError(str(error)) from None
+                except (CommandFailed, LockLost) as error:
+                    message = f"raftkv: attempt {job.attempt} at {job.key} failed: {error}"
+                    click.echo(escaped(message), err=True)
+            _exit_if_signaled(supervisor)
+
+
+def _exit_if_signaled(supervisor: Supervisor) -> None:
+    if signal.SIGINT in supervisor.signals:
+        raise KeyboardInterrupt
+    if supervisor.signals:
+        exit_on_signal(supervisor.signals[0], None)
 
 
 def _attempts_max(attempts: int) -> int | None:
@@ -133,18 +153,20 @@ def _attempts_max(attempts: int) -> int | None:
     return None if attempts == 0 else attempts
 
 
-def _run(command: tuple[str, ...], job: Job) -> None:
+def _run(supervisor: Supervisor, job: Job) -> None:
     """Raises CommandFailed unless the command succeeds. That makes `take` count a failed attempt."""
     variables = {"RAFTKV_JOB_ID": str(job.id), "RAFTKV_JOB_ATTEMPT": str(job.attempt)}
     variables |= {"RAFTKV_JOB_LOCK": job.name, "RAFTKV_JOB_TOKEN": str(job.token)}
     try:
-        code = subprocess.run(
-            command, input=job.value, env=os.environ | variables, umask=original_umask()
-        ).returncode
-    except OSError as error:
-        raise JobNotStarted(f"{command[0]}: {error.strerror}") from None
-    if code:
-        raise CommandFailed(f"exit code {code}" if code > 0 else f"killed by signal {-code}")
+        code = supervisor.run(lambda: True, variables, job.value)
+    except CommandNotStarted as error:
+        raise JobNotStarted(error.message) from None
+    if code == 0:
+        return
+    _exit_if_signaled(supervisor)  # Inside the block, this returns the job without a backoff.
+    if code is None:
+        raise CommandFailed("the job was lost")
+    raise CommandFailed(f"exit code {code}" if code > 0 else f"killed by signal {-code}")
 
 
 @queue.command(name="list", epilog="Example: raftkv queue list mail --state dead")

@@ -23,6 +23,11 @@ ttl_option = click.option(
     metavar="DURATION",
     help="Lease TTL, which determines how long other clients wait if this process crashes.",
 )
+stop_children_option = click.option(
+    "--stop-children",
+    is_flag=True,
+    help="Stop the background processes of COMMAND even if it exits with code 0.",
+)
 
 
 class RunsUserCommand(click.Command):

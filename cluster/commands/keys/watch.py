@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import shlex
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import click
 
 from cluster.commands.arguments import Number
 from cluster.commands.connection import with_client
+from cluster.commands.failures import describe
 from cluster.commands.output import large_value, output_option, preview, print_json, print_row, value_fields
-from raftkv.client import Change, SyncClient
+from cluster.commands.retrying import Retries, retry_forever_option
+from raftkv.client import Change, Compacted, SyncClient
 from raftkv.client.encoding import fields_of_key
 
 
@@ -21,7 +25,7 @@ from raftkv.client.encoding import fields_of_key
 Examples:
   raftkv watch --prefix app/
   raftkv watch --glob 'services/*/leader'
-  raftkv watch config --initial -o json
+  raftkv watch config --initial --retry-forever -o json
   raftkv watch --prefix jobs/ --after 57"""
 )
 @click.argument("key", required=False)
@@ -47,6 +51,7 @@ Examples:
     "--progress", is_flag=True, help="Print progress notifications while only unwatched keys are changing."
 )
 @click.option("--count", type=Number(1), help="Stop after this many changes.")
+@retry_forever_option
 @output_option
 @with_client
 def watch(
@@ -58,11 +63,16 @@ def watch(
     initial: bool,
     progress: bool,
     count: int | None,
+    retry_forever: bool,
     output: str,
     client: SyncClient,
 ) -> None:
     """Watch a key or a prefix for changes. Each event shows the revision, the operation (put or delete), the
     key and the value. If a node fails, the watch resumes on another node without missing any events.
+
+    If the required history is no longer available, for example after a restore, the watch fails. With both
+    --initial and --retry-forever, it prints the current keys again instead, followed by a deletion for each
+    previously printed key that no longer exists.
     """
     if glob is not None and (key is not None or prefix is not None):
         raise click.UsageError("--glob cannot be combined with a KEY or a --prefix")
@@ -72,21 +82,21 @@ def watch(
         advice = f"For the keys under it, pass --prefix {shlex.quote(key)}"
         click.echo(f"raftkv: watching only the key {key!r}. {advice}", err=True)
     timeout_s = click.get_current_context().params["timeout_s"]
+    start = partial(
+        client.watch, key, prefix=prefix, glob=glob, initial=initial, progress=True, timeout_s=timeout_s
+    )
+    retries = Retries(forever=retry_forever)
     try:
-        changes = client.watch(
-            key,
-            prefix=prefix,
-            glob=glob,
-            after=after,
-            initial=initial,
-            progress=progress,
-            timeout_s=timeout_s,
-        )
+        changes = _retrying(start(after=after), retries)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+    if initial and retry_forever:
+        changes = _relisting(changes, lambda: _retrying(start(), retries))
     printed = 0
     with suppress(KeyboardInterrupt):
         for change in changes:
+            if change.type == "progress" and not progress:
+                continue
             if output == "json":
                 print_json(_change_json(change) | ({"cursor": change.cursor} if cursors else {}))
             else:
@@ -96,6 +106,38 @@ def watch(
             printed += change.type != "progress"
             if printed == count:
                 break
+
+
+def _retrying(changes: Iterator[Change], retries: Retries) -> Iterator[Change]:
+    """After an error, the iterator of a watch resumes where it stopped."""
+    while True:
+        with retries.attempt():
+            yield from changes
+            return
+
+
+def _relisting(changes: Iterator[Change], restart: Callable[[], Iterator[Change]]) -> Iterator[Change]:
+    """Starts over after Compacted, so that a reader who applies every event has the current keys."""
+    existing: set[str] = set()
+    unconfirmed: set[str] = set()  # These existed before the restart, and have not been listed since.
+    while True:
+        try:
+            for change in changes:
+                unconfirmed.discard(change.key)
+                if change.type == "put":
+                    existing.add(change.key)
+                else:
+                    existing.discard(change.key)
+                if change.cursor == str(change.revision):  # The listing is complete.
+                    for key in sorted(unconfirmed):
+                        yield Change(change.revision, "delete", key, None, "deleted", cursor=change.cursor)
+                    existing -= unconfirmed
+                    unconfirmed.clear()
+                yield change
+            return
+        except Compacted as error:
+            click.echo(f"raftkv: listing the keys again after {describe(error)}", err=True)
+            changes, unconfirmed = restart(), set(existing)
 
 
 def _change_json(change: Change) -> dict[str, Any]:

@@ -1,0 +1,188 @@
+"""`raftkv lock`, `elect` and `queue work` keep a command and its children from outliving the claim."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from cluster.commands.coordination import process_tree
+from raftkv.client import SyncClient
+from raftkv.testing import raftkv_node, raftkv_settings
+from tests.waiting import HANG_S, wait_until
+
+__all__ = ["raftkv_node", "raftkv_settings"]
+
+pytestmark = pytest.mark.needs("linux")
+
+# The long TTL tolerates a busy machine, and frequent renewals still reveal a revoked lease quickly.
+RAFTKV = """
+import sys
+from cluster import cli
+from cluster.commands.coordination import supervisor
+from raftkv.client import coordination
+coordination.KEEPALIVES_PER_TTL = 3000
+supervisor.KILL_AFTER_S = float(sys.argv.pop(1))
+cli.main()
+"""
+# Acts as a script on the terminal in argv[1]. It shares its process group with raftkv, and must survive.
+ON_TERMINAL = """
+import os, sys
+os.login_tty(int(sys.argv[1]))
+os.execvp("sh", ["sh", "-c", '"$@"; exit $?', *sys.argv[1:]])
+"""
+# After SIGTERM, this child cleans up until the test lets it finish.
+CHILD = """
+trap 'echo >> terminated; until [ -e finish ]; do sleep 0.05; done; exit' TERM
+echo $$ > new; mv new child
+while true; do sleep 0.05; done
+"""
+AWAIT_CHILD = "until [ -e child ]; do sleep 0.05; done"
+WORK = "queue work --count 1"
+
+
+class Holder:
+    """A raftkv process that runs a script."""
+
+    def __init__(self, directory: Path, client: SyncClient) -> None:
+        self.directory, self.client = directory, client
+        self.keyboard, self.terminal = os.openpty()
+        (directory / "child.sh").write_text(CHILD)
+
+    def start(self, command: str, script: str, *, terminal: bool = False, grace_s: float = HANG_S) -> None:
+        self.client.queue("name").put(b"x" * 200_000)  # This exceeds the capacity of a pipe.
+        words = [sys.executable, "-c", RAFTKV, str(grace_s), *command.split(), "name", "--ttl=300"]
+        words += ["--timeout=100", "--", "sh", "-c", f"echo $PPID > raftkv.pid; {script}"]
+        if terminal:
+            words = [sys.executable, "-c", ON_TERMINAL, str(self.terminal), *words]
+        self.process = subprocess.Popen(
+            words, cwd=self.directory, pass_fds=[self.terminal], start_new_session=not terminal
+        )
+
+    def read(self, name: str) -> str:
+        path = self.directory / name
+        return wait_until(lambda: path.exists() and path.read_text(), name)
+
+    def signal(self, number: int) -> None:
+        self.read("child")
+        os.kill(int(self.read("raftkv.pid")), number)
+
+    def claims(self) -> list[str]:
+        return [item.lease for item in self.client.list("name/") if item.lease]
+
+    def revoke(self) -> None:
+        self.read("child")
+        self.client.end_lease(self.claims()[0])
+
+    def child_runs(self) -> bool:
+        return Path(f"/proc/{int(self.read('child'))}").exists()
+
+
+@pytest.fixture
+def holder(tmp_path: Path, raftkv_node) -> Iterator[Holder]:
+    holder = Holder(tmp_path, raftkv_node.client)
+    yield holder
+    holder.process.kill()
+    holder.process.wait()
+    with suppress(OSError):
+        os.kill(int((tmp_path / "child").read_text()), signal.SIGKILL)
+    os.close(holder.keyboard)
+    os.close(holder.terminal)
+
+
+@pytest.mark.parametrize(
+    ("command", "script", "terminal", "number"),
+    [
+        ("lock", "sh child.sh; true", False, signal.SIGTERM),
+        ("elect", "sh child.sh; true", True, signal.SIGTERM),
+        ("lock", "(setsid sh child.sh &); sleep 600", False, signal.SIGUSR1),
+        ("queue work", "sh child.sh; true", False, signal.SIGTERM),
+    ],
+)
+def test_after_a_signal_the_claim_outlasts_every_child(holder, command, script, terminal, number) -> None:
+    holder.start(command, script, terminal=terminal)
+    holder.signal(number)
+    holder.read("terminated")
+    assert holder.claims()
+    (holder.directory / "finish").touch()
+    assert holder.process.wait(HANG_S) == 128 + number
+    assert (holder.claims(), holder.child_runs(), holder.read("terminated")) == ([], False, "\n")
+    with holder.client.queue("name").take(timeout_s=0) as job:
+        assert job.id == 1
+
+
+@pytest.mark.parametrize(("command", "terminal", "code"), [("lock", False, 6), ("elect", True, 6)])
+def test_a_lost_claim_kills_even_a_detached_child_that_does_not_exit(holder, command, terminal, code) -> None:
+    holder.start(command, "(setsid sh child.sh &); sleep 600; touch after", terminal=terminal, grace_s=0.2)
+    holder.revoke()
+    assert holder.process.wait(HANG_S) == code
+    assert not holder.child_runs()
+    assert not (holder.directory / "after").exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "launcher", "code", "survives"),
+    [
+        ("lock", "", 0, True),
+        ("lock", "setsid", 3, True),
+        ("lock --stop-children", "", 0, False),
+        (WORK, "timeout 600", 3, False),
+    ],
+)
+def test_a_command_that_exits_may_leave_a_server(holder, command, launcher, code, survives, capfd) -> None:
+    holder.start(command, f"{launcher} sh child.sh & {AWAIT_CHILD}; exit {code}", grace_s=0)
+    assert holder.process.wait(HANG_S) == (0 if command == WORK else code)
+    assert holder.child_runs() == survives
+    assert ("--stop-children" in capfd.readouterr().err) == (survives and not launcher)
+
+
+def test_a_failed_job_does_not_stop_the_server_of_an_earlier_one(holder: Holder) -> None:
+    holder.client.queue("name").put("")
+    holder.start("queue work --count 2", f"[ -e child ] && exit 1; sh child.sh & {AWAIT_CHILD}", grace_s=0)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, True)
+
+
+def test_a_job_that_finishes_after_a_signal_is_complete(holder: Holder) -> None:
+    holder.start("queue work", "trap 'wc -c > size; exit 0' TERM; touch finish; sh child.sh")
+    holder.signal(signal.SIGTERM)
+    assert holder.process.wait(HANG_S) == 128 + signal.SIGTERM
+    assert (int(holder.read("size")), list(holder.client.queue("name").jobs())) == (200_000, [])
+
+
+@pytest.mark.parametrize("command", ["lock", WORK])
+def test_a_command_can_read_the_terminal(holder: Holder, command: str) -> None:
+    holder.start(command, "head -1 /dev/tty > typed", terminal=True)
+    os.write(holder.keyboard, b"yes\n")
+    assert (holder.process.wait(HANG_S), holder.read("typed")) == (0, "yes\n")
+
+
+def test_retry_forever_restarts_the_command_only_after_a_loss(holder: Holder) -> None:
+    holder.start("elect --retry-forever", "[ -e child ] && exit 42; sh child.sh", grace_s=0)
+    holder.revoke()
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (42, False)
+
+
+def test_retry_forever_does_not_restart_a_command_that_is_shutting_down(holder: Holder) -> None:
+    holder.start("elect --retry-forever", "exec sh child.sh", grace_s=0)
+    holder.signal(signal.SIGTERM)
+    holder.read("terminated")
+    holder.revoke()
+    assert holder.process.wait(HANG_S) == 6
+
+
+@pytest.mark.skipif(not Path("/bin/ps").exists(), reason="needs ps")
+def test_without_proc_an_orphan_is_found_by_its_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_tree, "_IS_LINUX", False)
+    command = ["sh", "-c", "sleep 600 >&- & echo $!"]
+    with process_tree.ProcessTree() as tree:
+        shell = subprocess.Popen(command, stdout=subprocess.PIPE, process_group=0)
+        orphan = int(shell.communicate()[0])
+        found = tree.running(shell.pid)
+        os.kill(orphan, signal.SIGKILL)
+    assert [process.pid for process in found] == [orphan]
