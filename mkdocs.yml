@@ -56,6 +56,7 @@ nav:
       - coordination.md
       - recipes.md
       - client.md
+      - client-production.md
       - embedded.md
       - objects.md
       - javascript.md

@@ -20,6 +20,7 @@ from tests.waiting import wait_settled
 PAGE = (Path(__file__).parents[2] / "docs/recipes.md").read_text()
 SETUP = list(examples(PAGE.partition("\n## ")[0]))
 RECIPES = sections(PAGE)
+del RECIPES["Service discovery"]  # tests/applications runs it through a leader kill and other faults.
 # After its first line of output, a program waits until its stdin is closed.
 PAUSING = "import builtins, sys\ndef print(*words): builtins.print(*words, flush=True); sys.stdin.read()\n"
 
