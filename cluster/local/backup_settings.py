@@ -36,6 +36,12 @@ class BackupSettings(NamedTuple):
     has_key: bool  # The store is encrypted, with the key in `key_file` or in RAFTKV_BACKUP_KEY.
     variables: Mapping[str, str]
 
+    @classmethod
+    def of(cls, url: str, key_file: Path | None) -> BackupSettings:
+        """Takes the remaining settings from the environment."""
+        has_key = bool(key_file or os.environ.get("RAFTKV_BACKUP_KEY"))
+        return cls(url, str(key_file.absolute()) if key_file else None, has_key, _variables_for(url))
+
 
 def choose_backups(
     data_dir: Path, *, url: str | None, key_file: Path | None, needs_store: bool, reuses_store: bool
@@ -53,12 +59,11 @@ def choose_backups(
     if url is None and not needs_store and not has_offloaded_values(data_dir):
         return None
     url = url or own_url
-    has_key = bool(key_file or os.environ.get("RAFTKV_BACKUP_KEY"))
-    chosen = BackupSettings(url, str(key_file.absolute()) if key_file else None, has_key, _variables_for(url))
+    chosen = BackupSettings.of(url, key_file)
     if saved is None or saved.url != url:
         return chosen
     chosen = chosen._replace(variables={**saved.variables, **chosen.variables})
-    return chosen if has_key else chosen._replace(key_file=saved.key_file, has_key=saved.has_key)
+    return chosen if chosen.has_key else chosen._replace(key_file=saved.key_file, has_key=saved.has_key)
 
 
 def warn_of_missing_key(data_dir: Path, chosen: BackupSettings) -> None:

@@ -33,13 +33,12 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.members.member_option import member_option
 from cluster.commands.wording import report
+from cluster.local.backup_settings import BackupSettings, save_backups
 from cluster.local.data_directory import (
     NODES_MAX,
-    Backups,
     leave_auth_open,
     locked,
     own_store,
-    save_backups,
     settle_shape,
     warn_if_auth_is_open,
 )
@@ -226,7 +225,9 @@ def restore(
                 layout = settle_shape(data_dir, nodes=nodes, base_port=base_port).layout(data_dir)
                 machine = restore_into(layout.node_dirs(), layout.members())
                 uses_store = snapshots or has_values(machine)
-                save_backups(data_dir, Backups.of(values.url, backup_key_file()) if uses_store else None)
+                save_backups(
+                    data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None
+                )
                 if needs_auth_flag(machine):
                     leave_auth_open(data_dir)
                     warn_if_auth_is_open(data_dir)
