@@ -47,6 +47,7 @@ from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.node.succession import draw_recovered_id, load_verdict
 from raftkv.raft.core.quorum import majority
+from raftkv.system.phrases import counted, inflected, phrase
 from raftkv.values.objects import Objects
 
 _WARNING = """\
@@ -236,9 +237,12 @@ def recover(
         click.echo(_WARNING)
     survivors = count_survivors(machine, click.echo)
     report(
-        f"taken: {best.directory}, index {best.last.log_index} of term {best.last.term}, "
-        f"revision {machine.revision}, "
-        f"{survivors.keys} keys; known there to be committed: index {best.committed}"
+        phrase(
+            f"taken: {best.directory}, index {best.last.log_index} of term {best.last.term}, "
+            f"revision {machine.revision}, ",
+            counted(survivors.keys, "key"),
+            f"; known there to be committed: index {best.committed}",
+        )
     )
     if machine.history.clock:
         click.echo(f"last write on that disk: {text_of(machine.history.unix_ms(machine.log_time_ms))}")
@@ -282,9 +286,12 @@ def _still_serves(answers: Answers, voters: Sequence[str], *, assume_lost: bool,
         )
     if answers.serving:
         report(
-            f"raftkv: warning: the majority is not lost: {', '.join(sorted(answers.serving))} still have a "
-            "leader. The new cluster will be only a copy. To replace that cluster, stop its nodes and "
-            "recover again",
+            phrase(
+                f"raftkv: warning: the majority is not lost: {', '.join(sorted(answers.serving))} still ",
+                inflected(len(answers.serving), "has", "have"),
+                " a leader. The new cluster will be only a copy. To replace that cluster, stop its nodes and "
+                "recover again",
+            ),
             err=True,
         )
         return True
