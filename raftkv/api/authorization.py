@@ -56,7 +56,7 @@ def permit_another(request: Request, operation: KeyAccess) -> None:
         request.recheck_rights()
         operation.permit(request.caller)
     if touched is not None:
-        request.touched = None  # Nothing is recorded if the audit log refuses these keys.
+        request.touched = None  # Nothing is recorded if the audit log rejects these keys.
         operation.permit(touched)
         admission.audit.check_touched(touched)
         request.touched = touched

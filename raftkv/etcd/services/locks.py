@@ -41,7 +41,7 @@ from raftkv.system.clock import deadline_in
 from raftkv.values.resolver import stream_deadline
 from raftkv.wire.parsing import check_key, check_value
 
-TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
+TTL_MS: Final = 60_000  # A client without a lease is granted one with this TTL.
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
 
 
@@ -102,7 +102,7 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
     claim = claims.holder()
     if claim is None:
         raise EtcdError(ELECTION_NO_LEADER)
-    claim_header = header(request.service)  # The revision may move on while a cold value is fetched.
+    claim_header = header(request.service)  # The revision may move on while an offloaded value is fetched.
     item = await request.service.resolver.items(claim.item, request.deadline)
     claims.recheck()
     return pb.LeaderResponse(header=claim_header, kv=key_value(item))

@@ -34,7 +34,7 @@ from raftkv.wire.problems import NotImplementedHere
 
 NO_END: Final = b"\0"  # as a `range_end`
 FIRST_STREAMED_KEYS: Final = 10  # as in etcd, so that a client of `RangeStream` can begin early
-PART_BYTES: Final = 512 << 10  # of a response, encoded in one step
+PART_BYTES: Final = 512 << 10  # This much of a response is encoded in one step.
 BUFFERED_PARTS_MAX: Final = 4  # a response with more is streamed
 
 ORDERS: Final[dict[int, Order]] = {
@@ -133,7 +133,7 @@ async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerato
         summary, parts, _ = await _read(request, message)
         if parts:
             parts[:1] = parts[0].split(FIRST_STREAMED_KEYS)
-        deadline = request.deadline  # for the first message
+        deadline = request.deadline  # It applies only to the first message.
         for part in parts[:-1]:
             yield range_stream_response(b"".join(await part.take_encoded(deadline)))
             await turns.take_next(request)
@@ -144,7 +144,7 @@ async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerato
 
 
 class _Part(NamedTuple):
-    """A run of a selection's keys. Its cold values are fetched only while it is encoded."""
+    """A run of a selection's keys. Its offloaded values are fetched only while it is encoded."""
 
     request: Request
     selection: Selection
@@ -161,7 +161,7 @@ class _Part(NamedTuple):
         ]
 
     def size_bytes(self) -> int:
-        """Returns the size of its encoding. Zeros stand in for cold values, so nothing is fetched."""
+        """Returns the size of its encoding. Zeros stand in for offloaded values, so nothing is fetched."""
         records = self.selection.records[self.rows]
         if self._has_references:
             records = list(map(blank, records))
@@ -186,7 +186,7 @@ class _Part(NamedTuple):
 class _Unencoded(NamedTuple):
     summary: RangeResponse  # the response without its keys
     parts: list[_Part]
-    memory_bytes: int  # that the parts pin
+    memory_bytes: int  # The parts keep this much in memory.
 
 
 async def _read(request: Request, message: RangeRequest) -> _Unencoded:

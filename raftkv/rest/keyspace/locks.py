@@ -40,11 +40,11 @@ from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, 
 from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response
 
-LEASE_DIGITS_MAX: Final = 16  # of the lease id at the end of a lock's key
+LEASE_DIGITS_MAX: Final = 16  # A claim's key ends with its lease id in hexadecimal.
 # These two keep one lock from filling a page.
 LISTED_WAITERS_MAX: Final = 100
 LISTED_VALUE_BYTES_MAX: Final = 4_096
-CLAIM_BYTES: Final = 64  # in a page, without its value
+CLAIM_BYTES: Final = 64  # A claim takes about this much of a page, without its value.
 
 
 class LockBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -43,9 +43,9 @@ from raftkv.wire.responses import (
     key_lists,
 )
 
-EXPORT_ITEMS = 250  # per page; a page blocks the event loop for 0.7 ms
+EXPORT_ITEMS = 250  # A page of this many items blocks the event loop for 0.7 ms.
 STREAMED_BYTES_MIN = 256 << 10  # a list of at least this size is streamed
-PART_BYTES = 64 << 10  # per part of a streamed list
+PART_BYTES = 64 << 10  # A streamed list is encoded in parts of this size.
 
 DEFAULT_LIMITS = Limits()
 

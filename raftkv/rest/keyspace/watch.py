@@ -53,7 +53,7 @@ from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.parsing import quoted
 from raftkv.wire.responses import EVENTS, NDJSON, Response, encode_json, envelope
 
-PAGE_ITEMS: Final = 250  # per page of initial items; a page takes half a millisecond
+PAGE_ITEMS: Final = 250  # A page of this many initial items takes half a millisecond.
 PAGE_BYTES: Final = 256 << 10
 
 log = logging.getLogger("raftkv.http")
@@ -83,7 +83,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     await read_barrier(request)
     machine = request.service.machine
     check_kept(machine)
-    _check_room(request, ((start, end),))
+    _check_capacity(request, ((start, end),))
     request.revision = machine.revision
     opening = _Opening(server, request, keys)
     position = None if after is None else machine.history.position_for(after, [(start, end)])
@@ -101,7 +101,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     return response
 
 
-def _check_room(request: Request, ranges: tuple[Range, ...]) -> None:
+def _check_capacity(request: Request, ranges: tuple[Range, ...]) -> None:
     """Raises the error of `WatchCharge.add` now, while the response can still have its status."""
     charge = request.watch_charge(request.connection)
     charge.add(ranges)
@@ -187,7 +187,7 @@ class _Opening:
         return list(compress(keys, matches)), list(compress(records, matches))
 
     async def _page(self, keys: Sequence[bytes], records: list[Record], *, cache_values: bool) -> bytes:
-        """Returns one message of items, for which it fetches any cold values from the store."""
+        """Returns one message of items, for which it fetches any offloaded values from the store."""
         request = self._request
         resolved = await request.service.resolver.records(records, stream_deadline(), keep=cache_values)
         request.recheck_rights()
@@ -270,7 +270,7 @@ class WatchStream(asyncio.Protocol):
         self._feed = self._watched.follow(server.service.watches, self, self.form, self._glob)
         try:
             self._charge.add((self._watched.keys,))
-        except RaftkvError as error:  # Other watches have taken the room since the request was admitted.
+        except RaftkvError as error:  # Other watches have used the capacity since the request was admitted.
             self.fail(error)
         if self.is_idle:
             self.eof_received()  # The request's connection has consumed the EOF.
