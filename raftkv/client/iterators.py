@@ -19,6 +19,10 @@ T = TypeVar("T")
 Pages: TypeAlias = AsyncGenerator[Sequence[T], None]
 
 
+class LastPage(list[T]):
+    """A page that is known to be the last. That saves a step, and a `SyncClient` two thread switches."""
+
+
 class LikeAsyncGenerator(AsyncGenerator[T, None]):
     """Passes for a native generator, because frameworks recognize a stream by that concrete type."""
 
@@ -43,12 +47,15 @@ class PagedIterator(LikeAsyncGenerator[T]):
         self._pages = pages()
         self._ready: deque[T] = deque()
         self._is_closed = False
+        self._has_last_page = False
 
     async def asend(self, value: None = None) -> T:
         try:
             while not self._is_closed:
                 if self._ready:
                     return self._ready.popleft()
+                if self._has_last_page:
+                    break
                 if self._step is None:
                     if cast("AsyncGeneratorType[Any, None]", self._pages).ag_frame is None:
                         self._pages = self._resume()
@@ -83,6 +90,7 @@ class PagedIterator(LikeAsyncGenerator[T]):
         if not step.cancelled():
             page = step.result()
             self._is_closed = page is None
+            self._has_last_page = isinstance(page, LastPage)
             self._ready += page or ()
 
     async def _caller_cancelled(self) -> None:
@@ -101,8 +109,15 @@ def take_ready(items: AsyncIterator[T]) -> Sequence[T]:
     return ready
 
 
-async def _next_page(pages: AsyncIterator[Sequence[T]]) -> Sequence[T] | None:
+def has_last_page(items: AsyncIterator[T]) -> bool:
+    """Whether it is known that nothing follows the current page."""
+    return isinstance(items, PagedIterator) and items._has_last_page
+
+
+async def _next_page(pages: Pages[T]) -> Sequence[T] | None:
     async for page in pages:
+        if isinstance(page, LastPage):
+            await pages.aclose()
         if page:
             return page
     return None

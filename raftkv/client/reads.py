@@ -13,7 +13,7 @@ import asyncio
 import hashlib
 import json
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -26,7 +26,7 @@ import msgspec
 
 from raftkv.client.durations import Duration, whole_milliseconds
 from raftkv.client.encoding import Json, fields_of_key, fields_of_keys, item_of, page_of
-from raftkv.client.iterators import PagedIterator, Pages
+from raftkv.client.iterators import LastPage, PagedIterator, Pages
 from raftkv.client.responses import (
     BadRequest,
     Item,
@@ -289,7 +289,7 @@ class Reads(Mixin):
                 )
                 query["cursor"] = cursor
                 remaining = remaining - len(items) if cursor else 0
-                yield items
+                yield items if remaining > 0 else LastPage(items)
 
         return PagedIterator(pages)
 
@@ -369,7 +369,7 @@ class Reads(Mixin):
         timeout_s: Duration | None,
     ) -> Value:
         """Reads linearizably, unless the cache has a value that `max_staleness_ms` allows."""
-        query = _freshness(stale=False, min_revision=min_revision)
+        query = {} if min_revision is None else _freshness(stale=False, min_revision=min_revision)
         cache = self._requests.cache
         if cache is None:
             return await self._get(key, query, timeout_s)
@@ -399,13 +399,15 @@ class Reads(Mixin):
 
     async def _get(self, key: str, query: Query, timeout_s: Duration | None) -> Value:
         response = await self._read_key(key, query, timeout_s=timeout_s)
+        if response.stream is None:
+            return _inline_value(response)
         return await self._value_of(key, query, response, timeout_s)
 
-    async def _read_key(
+    def _read_key(
         self, key: str, query: Query, *, headers: dict[str, str] | None = None, timeout_s: Duration | None
-    ) -> Response:
+    ) -> Awaitable[Response]:
         headers = UNCOMPRESSED if headers is None else UNCOMPRESSED | headers
-        return await self._requests.read(*at_key(key, query), headers=headers, timeout_s=timeout_s)
+        return self._requests.read(*at_key(key, query), headers=headers, timeout_s=timeout_s)
 
     async def _value_of(
         self, key: str, query: Query, response: Response, timeout_s: Duration | None
@@ -455,7 +457,7 @@ def _past_change(key: str, document: Mapping[str, Any]) -> PastChange:
 
 def _inline_value(response: Response) -> Value:
     revision = revision_of(response.headers)
-    if revision is None or response.status != HTTPStatus.OK:
+    if revision is None or response.status != 200:
         raise not_a_raftkv(f"a value was requested, but the response has status {response.status} or no ETag")
     return Value(response.body, response.headers.get("content-type", ""), revision)
 

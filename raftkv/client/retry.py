@@ -227,27 +227,23 @@ class KeyNumbers:
 
     def __init__(self) -> None:
         self.done_count = 0
+        self.acknowledged = 0  # the highest number up to which no write will be sent again
         self._next = 1
-        self._in_flight: dict[int, None] = {}  # in order of number
+        self._in_flight: set[int] = set()
 
     def free(self) -> bool:
         """Whether `take` may be called now."""
-        if len(self._in_flight) >= IN_FLIGHT_MAX:
-            return False
-        return self._next - self.acknowledged <= SPAN_MAX
-
-    @property
-    def acknowledged(self) -> int:
-        """The highest number up to which no write will be sent again."""
-        return next(iter(self._in_flight), self._next) - 1
+        return len(self._in_flight) < IN_FLIGHT_MAX and self._next - self.acknowledged <= SPAN_MAX
 
     def take(self) -> int:
         assert self.free()
         number = self._next
         self._next += 1
-        self._in_flight[number] = None
+        self._in_flight.add(number)
         return number
 
     def done(self, number: int) -> None:
-        del self._in_flight[number]
+        self._in_flight.remove(number)
         self.done_count += 1
+        while (oldest := self.acknowledged + 1) < self._next and oldest not in self._in_flight:
+            self.acknowledged = oldest

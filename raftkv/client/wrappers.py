@@ -35,7 +35,7 @@ from types import GeneratorType, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 from raftkv.client.durations import seconds
-from raftkv.client.iterators import take_ready
+from raftkv.client.iterators import has_last_page, take_ready
 from raftkv.client.loop_thread import LoopThread
 from raftkv.client.transport.downloads import BLOCK_BYTES, ValueReader
 
@@ -72,6 +72,7 @@ class _Fetcher(Generic[T]):
         self._mutex = asyncio.Lock()  # The fetch of an interrupted caller may still be running.
         self.ready: deque[T] = deque()
         self.errors: list[Exception] = []  # at most one, and only while no item is ready
+        self.has_last_page = False
         self.has_ended = False
 
     async def fetch(self) -> None:
@@ -81,6 +82,7 @@ class _Fetcher(Generic[T]):
                 return
             try:
                 self.ready.extend([await anext(self.items), *take_ready(self.items)])
+                self.has_last_page = has_last_page(self.items)
             except StopAsyncIteration:
                 self.has_ended = True
             except Exception as error:  # noqa: BLE001 (the caller's thread raises it)
@@ -114,6 +116,8 @@ class _Items(Generator[T, None, None]):
                 pass
             if fetcher.errors:
                 raise fetcher.errors.pop()
+            if fetcher.has_last_page and not fetcher.ready:
+                break
             self._run(fetcher.fetch())
         raise StopIteration
 

@@ -116,7 +116,7 @@ def test_without_a_minimum_a_volume_holds_more_data_that_compresses(tmp_path: Pa
 @pytest.mark.advice("no_room")
 def test_restarting_a_client_frees_the_volume_of_its_stored_responses(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(
-        "raftkv.client.transport.idempotency.KeySequence.acknowledged", 0
+        "raftkv.client.transport.requests.Request.current_headers", lambda request: request.headers
     )  # like a client before 0.7.0
     with cluster_on_volumes(tmp_path, [40], *SMALL_MINIMUM) as cluster:
 

@@ -49,6 +49,7 @@ from raftkv.client.responses import (
     Response,
     Unavailable,
     deadline_exceeded,
+    error_of,
     not_a_raftkv,
     problem_of,
     transient,
@@ -158,6 +159,7 @@ class _LoopState:
     def __init__(self, connections: Connections, *, pipelining: bool) -> None:
         self.loop = asyncio.get_running_loop()
         self.batcher = Batcher(connections, is_enabled=pipelining)
+        self.noted_link: Link | None = None  # the latest one whose response `Nodes` has been told about
         self.calls = _slots(BRIEF_REQUESTS_MAX, "requests")
         self.writes = _slots(IN_FLIGHT_MAX, "writes", code="deadline")
         self.renewals = _slots(BRIEF_REQUESTS_MAX, "lease renewals")
@@ -165,12 +167,12 @@ class _LoopState:
         self.starting_watches = _slots(STARTING_WATCHES_MAX, "watch creation requests")
         self.unlimited = _slots(sys.maxsize, "long requests")
 
-    def slots_for(self, request: Request, purpose: Purpose, *, is_numbered: bool) -> Slots:
-        if purpose is not Purpose.CALL:
-            return self.renewals if purpose is Purpose.RENEWAL else self.unlimited
+    def slots_for(self, request: Request, mode: _Mode) -> Slots:
+        if mode.purpose is not Purpose.CALL:
+            return self.renewals if mode.purpose is Purpose.RENEWAL else self.unlimited
         if request.method == "DELETE" and request.path.startswith("/v1/leases/"):
             return self.revocations  # Other clients may be waiting for the lock that it releases.
-        return self.writes if is_numbered else self.calls
+        return self.writes if mode.is_numbered else self.calls
 
 
 def _slots(count: int, kind: str, code: str = CLIENT_LIMIT) -> Slots:
@@ -183,6 +185,7 @@ class _Mode:
     """How a kind of request is sent; see the table above."""
 
     pace: Pace = Pace.RELAXED
+    purpose: Purpose = Purpose.CALL
     hedges: bool = False
     writes: bool = False
     is_numbered: bool = False  # whether it gets an automatic idempotency key
@@ -192,7 +195,7 @@ class _Mode:
 
 _READ: Final = _Mode(Pace.PROMPT, hedges=True)
 _READ_ONCE: Final = _Mode(retries=False)
-_RENEW: Final = _Mode(Pace.URGENT, hedges=True, to_leader=True)
+_RENEW: Final = _Mode(Pace.URGENT, Purpose.RENEWAL, hedges=True, to_leader=True)
 _KEYED_WRITE: Final = _Mode(Pace.PROMPT, hedges=True, writes=True, to_leader=True)
 _NUMBERED_WRITE: Final = replace(_KEYED_WRITE, is_numbered=True)
 _WRITE_ONCE: Final = _Mode(writes=True, to_leader=True)
@@ -412,10 +415,10 @@ class Requests:
         """Returns the successful response, or raises ClientError. With `only`, all attempts go to that URL.
 
         The state for retries is set up only once the first attempt has failed or is slow."""
-        state, purpose = self._loop_state(), Purpose.RENEWAL if mode is _RENEW else Purpose.CALL
+        state = self._loop_state()
         if request.waits_on_node:
-            mode, purpose = replace(mode, pace=Pace.RELAXED), Purpose.WAIT
-        slots, called_at = state.slots_for(request, purpose, is_numbered=mode.is_numbered), state.loop.time()
+            mode = replace(mode, pace=Pace.RELAXED, purpose=Purpose.WAIT)
+        slots, called_at = state.slots_for(request, mode), state.loop.time()
         now = await slots.acquire(deadline)
         sequence, first = None, None
         try:
@@ -431,31 +434,34 @@ class Requests:
                 first = Attempt(only or self.nodes.choose(to_leader=mode.to_leader))
                 call = Call(request.method, request.target, request.current_headers(), request.body)
                 due_at = now + min(ATTEMPT_SECONDS_FIRST, (deadline - now) / 2)  # It is never overdue sooner.
-                may_share = purpose is Purpose.CALL and only is None and request.is_for_one_key
-                state.batcher.start(first, call, due_at, purpose, may_share=may_share)
+                may_share = mode.purpose is Purpose.CALL and only is None and request.is_for_one_key
+                state.batcher.start(first, call, due_at, mode.purpose, may_share=may_share)
                 try:
                     await first.waiter
                 except asyncio.CancelledError:
                     give_up(first, self.nodes, was_due=mode.pace is not Pace.RELAXED)
                     raise
-                if isinstance(response := first.outcome, Response) and response.status < 300:
-                    if purpose is not Purpose.WAIT and request.needs_quorum:
-                        self.nodes.note_result(first.origin, first.link.started_at, state.loop.time())
-                    self._note_response(response)
-                    return response
+                if isinstance(response := first.outcome, Response) and _is_result(response):
+                    if first.link is not state.noted_link:  # Once is enough for the calls of a batch.
+                        state.noted_link = first.link
+                        self._note_attempt(request, first, response)
+                    if response.status < 400:
+                        return response
+                    if not (problem := problem_of(response, write=mode.writes)).retryable:
+                        raise error_of(problem, response.headers)
             policy = _policy(request, mode, only, called_at=called_at, started_at=now, deadline=deadline)
-            return await self._fail_over(request, mode, purpose, policy, first)
+            return await self._fail_over(request, mode, policy, first)
         finally:
             if sequence is not None:
                 sequence.done(number)
             slots.release(now)
 
     async def _fail_over(
-        self, request: Request, mode: _Mode, purpose: Purpose, policy: Policy, first: Attempt | None
+        self, request: Request, mode: _Mode, policy: Policy, first: Attempt | None
     ) -> Response:
         """Runs the retry loop. It continues the `first` attempt if that has begun."""
         attempts = Attempts(write=mode.writes, keyed=mode.hedges, random=self.random, patient=mode.retries)
-        send_with = partial(self.connections.request, fresh=not attempts.repeatable, purpose=purpose)
+        send_with = partial(self.connections.request, fresh=not attempts.repeatable, purpose=mode.purpose)
         clock = asyncio.get_running_loop().time
         refitted_at = -math.inf
 
@@ -465,10 +471,7 @@ class Requests:
 
         async def judge(attempt: Attempt, response: Response) -> Step:
             nonlocal request, refitted_at
-            is_result = response.status < 300 or response.status in _NEGATIVE_RESULTS
-            if is_result and mode.hedges and purpose is not Purpose.WAIT and request.needs_quorum:
-                self.nodes.note_result(attempt.origin, attempt.link.started_at, clock())
-            self._note_response(response)
+            self._note_attempt(request, attempt, response)
             if response.status == HTTPStatus.BAD_REQUEST and request.can_ask_for_less:
                 if attempt.link.started_at < refitted_at:
                     return REPEAT
@@ -491,6 +494,11 @@ class Requests:
         url = Request("GET", "/v1/limits").url(origin)
         return await self.connections.request("GET", url, b"", {}, fresh=False, timeout_s=timeout_s)
 
+    def _note_attempt(self, request: Request, attempt: Attempt, response: Response) -> None:
+        if _is_result(response) and request.needs_quorum and not request.waits_on_node:
+            self.nodes.note_result(attempt.origin, attempt.link.started_at, asyncio.get_running_loop().time())
+        self._note_response(response)
+
     def _note_response(self, response: Response) -> None:
         self.has_reached_a_node = True
         leader = origin_of(response.headers.get("raftkv-leader", ""))
@@ -508,6 +516,10 @@ def requests_of(client: Mixin) -> Requests:
     """Returns a client's `Requests`, for what is built on a client, such as locks, queues and replicas.
     As an attribute, it would be part of the client's public API."""
     return client._requests
+
+
+def _is_result(response: Response) -> bool:
+    return response.status < 300 or response.status in _NEGATIVE_RESULTS
 
 
 def _policy(

@@ -6,10 +6,11 @@ import asyncio
 import math
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
-from raftkv.client import Client, ClientError, Unavailable
+from raftkv.client import Client, ClientError, SyncClient, Unavailable
 from raftkv.client.responses import Response
 from raftkv.client.transport import idempotency, requests
 from raftkv.client.transport.requests import Request, json_request, requests_of
@@ -158,3 +159,12 @@ async def test_get_many_splits_only_a_request_whose_response_is_too_large(fields
     with suppress(ClientError):
         await nodes.client.get_many(["a", "b"])
     assert len(nodes.attempts) == count
+
+
+def test_a_blocking_listing_calls_its_loop_once_for_each_page() -> None:
+    item = {"key": "a", "create_revision": 1, "mod_revision": 1, "version": 1}
+    nodes = Nodes(ok(items=[item], next_cursor="b"), ok(items=[item, item]))
+    with SyncClient(N1) as client:
+        requests_of(client._asynchronous).connections.request = nodes._request
+        with mock.patch.object(client._thread, "_submit", wraps=client._thread._submit) as submit:
+            assert (len(list(client.list())), submit.call_count) == (3, 2)
