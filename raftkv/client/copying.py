@@ -37,7 +37,7 @@ from raftkv.client.responses import (
     error_of,
 )
 from raftkv.client.room import Room
-from raftkv.client.transactions import Delete, Transactions
+from raftkv.client.transactions import Transactions
 from raftkv.client.transport.downloads import BLOCK_BYTES
 from raftkv.client.transport.requests import requests_of
 from raftkv.client.writes import Writes
@@ -84,6 +84,7 @@ class Copying(Reads, Transactions, Writes, Coordination):
         dry_run: bool = False,
         on_check: Callable[[str, str, bool], None] | None = None,
         on_progress: Callable[[int, int], None] | None = None,
+        on_commit: Callable[[int], None] | None = None,
     ) -> Copied:
         """Copies a key, including its content type. With `prefix=True`, copies all keys that begin with
         `source`.
@@ -108,8 +109,12 @@ class Copying(Reads, Transactions, Writes, Coordination):
 
         `on_check(source, destination, overwrites)` is called for each key that passes the checks.
         `on_progress(done, total)` is called only for non-atomic copies, starting before the first write.
+        `on_commit(revision)` is called for each acknowledged write. To undo the call, pass these revisions to
+        `raftkv kv revert --undo`.
         """
-        job = _Copy(self, source, destination, prefix=prefix, existing=existing, moves=False)
+        job = _Copy(
+            self, source, destination, prefix=prefix, existing=existing, moves=False, on_commit=on_commit
+        )
         return await job.run(dry_run, on_check or _ignore, on_progress or _ignore)
 
     async def move(
@@ -122,6 +127,7 @@ class Copying(Reads, Transactions, Writes, Coordination):
         dry_run: bool = False,
         on_check: Callable[[str, str, bool], None] | None = None,
         on_progress: Callable[[int, int], None] | None = None,
+        on_commit: Callable[[int], None] | None = None,
     ) -> Copied:
         """Renames a key. With `prefix=True`, renames all keys that begin with `source`. See `copy` for the
         options and errors.
@@ -133,7 +139,9 @@ class Copying(Reads, Transactions, Writes, Coordination):
         A moved key keeps its lease or TTL. Each key is moved atomically, except that a large value is first
         copied and then deleted. Raises LockHeld if the source includes a lock that is currently held.
         """
-        job = _Copy(self, source, destination, prefix=prefix, existing=existing, moves=True)
+        job = _Copy(
+            self, source, destination, prefix=prefix, existing=existing, moves=True, on_commit=on_commit
+        )
         return await job.run(dry_run, on_check or _ignore, on_progress or _ignore)
 
 
@@ -141,7 +149,15 @@ class _Copy:
     """One call of `copy` or `move`."""
 
     def __init__(
-        self, client: Copying, source: str, destination: str, *, prefix: bool, existing: Existing, moves: bool
+        self,
+        client: Copying,
+        source: str,
+        destination: str,
+        *,
+        prefix: bool,
+        existing: Existing,
+        moves: bool,
+        on_commit: Callable[[int], None] | None,
     ) -> None:
         if existing not in get_args(Existing):
             raise ValueError(f'existing must be "fail", "overwrite" or "skip", not {existing!r}')
@@ -152,6 +168,7 @@ class _Copy:
         self._prefix = prefix
         self._existing = existing
         self._moves = moves
+        self._on_commit = on_commit or _ignore
         self._pair = partial(Pair, moves=moves, overwrites=existing == "overwrite")
         self._expiries = _Expiries(client)
         self._limits: dict[str, int] = {}
@@ -403,8 +420,13 @@ class _Copy:
         except NotFound:
             return False
         compare, operations = transaction(pairs, self._began, lifetimes)
-        result = await self._client.txn([*compare, *conditions], operations)
+        return await self._transact([*compare, *conditions], operations)
+
+    async def _transact(self, compare: Sequence[Json], operations: Sequence[Json]) -> bool:
+        result = await self._client.txn(compare, operations)
         self._tally.note(result.revision)
+        if result.succeeded:
+            self._on_commit(result.revision)
         return result.succeeded
 
     async def _lifetime(self, lease: str) -> Json:
@@ -436,6 +458,7 @@ class _Copy:
         except (NotFound, PreconditionFailed):
             return None
         self._tally.note(written.revision)
+        self._on_commit(written.revision)
         return written.revision
 
     async def _delete_uploaded(self, pair: Pair, copy_revision: int) -> int:
@@ -443,11 +466,10 @@ class _Copy:
         move may have seen it and deleted the source."""
         source = pair.source
         both = has_revision(source.key, source.mod_revision), has_revision(pair.destination, copy_revision)
-        result = await self._client.txn(both, [Delete(source.key)])
-        self._tally.note(result.revision)
-        if not result.succeeded:
-            self._tally.conflicts.append(source.key)
-        return int(result.succeeded)
+        if await self._transact(both, [{"delete": {"key": source.key}}]):
+            return 1
+        self._tally.conflicts.append(source.key)
+        return 0
 
 
 class _Tally:
