@@ -33,6 +33,12 @@ _ESCAPES = dict(zip("abfnrtv\\'\"$`", "\a\b\f\n\r\t\v\\'\"$`", strict=True))
 _WINDOWS_PATH = re.compile(r'([A-Za-z]:|\.\.?|%\w+%|\\\\[\w.-]{2,})(\\[^\\/:*?"<>|\n]+)+')
 _REFERENCE = re.compile(r"(?<!\\)\$[{(A-Z_]")  # $NAME, ${…} or $(…), unless it is escaped
 _UNQUOTED_WITH_COMMENT = re.compile(r"""[^'"#].*\s#""")
+# bash, ksh or zsh evaluates what is assigned to these variables as arithmetic, even in single quotes. An
+# expression can refer to other variables, and an array subscript in any of them can run a command.
+_ARITHMETIC_NAME = re.compile(
+    "BASHPID|COLUMNS|E?[GU]ID|ERRNO|FUNCNEST|HIST(CMD|SIZE)|JOBMAX|KEYTIMEOUT|LINENO|LINES|LISTMAX|MAILCHECK"
+    "|OPTIND|S?RANDOM|SAVEHIST|SECONDS|SHLVL|TMOUT|TRY_BLOCK_(ERROR|INTERRUPT)|ZLE_RPROMPT_INDENT"
+)
 
 _BLANK_LINE = re.compile(r"[ \t]*(#.*)?(\n|\Z)")
 _DOCKER_LINE = re.compile(r"[ \t]*(?P<name>[^\s=]+)=(?P<value>.*)(\n|\Z)")
@@ -160,7 +166,8 @@ def _original_key(comment: str, line: int) -> str | None:
 
 
 def write(entries: Sequence[Entry]) -> str:
-    """Raises FormatError for a binary value, or if two keys would get the same name."""
+    """Raises FormatError for a binary or unsafe value, or if two keys would get the same name."""
+    has_subscript = any(re.search(rb"[$`]", entry.value.partition(b"[")[2]) for entry in entries)
     lines = [HEADER + "\n"]
     keys: dict[str, str] = {}  # by the name of their variable
     for entry in entries:
@@ -171,6 +178,11 @@ def write(entries: Sequence[Entry]) -> str:
             )
         if keys.setdefault(name, entry.key) != entry.key:
             raise FormatError(f"the keys {keys[name]!r} and {entry.key!r} would both be the variable {name}")
+        if has_subscript and _ARITHMETIC_NAME.fullmatch(name) and not re.fullmatch("-?[0-9]*", value):
+            raise FormatError(
+                f"the value of {entry.key!r} is not a number, and a shell would evaluate it when it sets "
+                f"{name}; rename the key"
+            )
         if name != entry.key:
             lines.append(f"{_KEY_COMMENT}{json.dumps(entry.key)}\n")
         lines.append(f"{name}={_quote(value)}\n")

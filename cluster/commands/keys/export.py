@@ -87,9 +87,9 @@ def export(
             click.echo(f"{len(entries)} exported", err=True)
             return
         except FormatError as error:
-            if format is not None:
+            if format is not None or chosen == "env":  # A shell would run the values in NDJSON as commands.
                 _fail(f"nothing was exported: {error}")
-            # A name only suggests a format, and a script that saves its keys under any name must succeed.
+            # A name only suggests a format, and a script that saves its keys must succeed.
             click.echo(escaped(f"raftkv: writing NDJSON, since {error}"), err=True)
     lines = client.export_lines(prefix) if revision is None else _lines_at(client, prefix, revision)
     if stripped_bytes:
@@ -124,6 +124,11 @@ def _too_large(item: Item) -> str:
 def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> None:
     if with_end and format not in (None, "ndjson"):
         raise click.UsageError("--with-end needs --format ndjson")
+    if with_end and format is None and format_of_name(_format_hint(path)) == "env":
+        raise click.UsageError(
+            "--with-end writes NDJSON, which is not safe to source as a .env file. To write it anyway, pass "
+            "--format ndjson"
+        )
     if format == "dir" and path is None:
         raise click.UsageError("--format dir needs --file with the directory to create")
     if format != "dir" and path is not None and path.is_dir():
@@ -231,6 +236,10 @@ def _output(path: Path | None) -> Iterator[Callable[[bytes], object]]:
 
 def save_ndjson(lines: Iterable[bytes], path: Path | None, *, with_end: bool = False) -> None:
     """Writes the lines of an NDJSON export to `path`, completely or not at all, or to stdout."""
+    if path is not None and format_of_name(path.name) == "env":
+        click.echo(
+            escaped(f"raftkv: warning: {path} will contain NDJSON. Do not source it in a shell"), err=True
+        )
     count = 0
     with Progress("export") as progress, _output(path) as write:
         for line in lines:
