@@ -3,15 +3,15 @@
 A key differs if its value or content type does. Revisions and versions are ignored, because a reverted key
 gets new ones.
 
-Keys with a lease, in either state, are never reverted. They are locks, registrations and sessions, and belong
+Keys with a lease, in either state, are skipped. They are locks, registrations and sessions, and belong
 to the clients that keep them alive. Without its lease such a key would never expire.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
@@ -78,6 +78,15 @@ def _digest(item: Item) -> bytes:
     return hashlib.sha256(item.value).digest() if item.reference is None else item.reference.digest
 
 
+def with_digest(item: Item, offset: int = 0) -> Item:
+    """Replaces the value with a reference, so that the item can be compared without holding it in memory."""
+    if item.reference is not None:
+        return item
+    return replace(
+        item, value=b"", reference=Reference(object=0, offset=offset, length=item.size, digest=_digest(item))
+    )
+
+
 def items_of(view: TableView) -> Iterator[Item]:
     while True:
         keys, records = view.read(PAGE_ITEMS)
@@ -105,46 +114,81 @@ def differences(old: Iterable[Item], new: Iterable[Item]) -> Iterator[Difference
 
 class Write(NamedTuple):
     key: Key
-    revision: int  # that the key had when it was compared, or 0 if it was missing
+    revision: int  # The key had this revision when it was compared. It is 0 if the key was missing.
     growth: Size
+    has_lease: bool = False
+
+    @property
+    def is_deletion(self) -> bool:
+        return self.growth.keys < 0
 
 
 @dataclass(slots=True)
 class RevertPlan:
-    """The writes that revert a range of keys. They have no values: those are looked up when they are sent."""
+    """The writes that revert a range of keys. They have no values: those are looked up when they are sent.
+
+    A difference describes what the plan will do: `old` is the current item, and `new` is the desired one.
+    """
 
     only_missing: bool = False  # Keys that exist now are left as they are.
+    is_unit: bool = False  # The writes belong together, so they are applied atomically if possible.
+    validates: bool = False  # Nothing is written unless the cluster accepts every put.
     writes: list[Write] = field(default_factory=list)
     counts: dict[Kind, int] = field(default_factory=lambda: {"created": 0, "changed": 0, "deleted": 0})
-    examples: list[Difference] = field(default_factory=list)  # the first few, to show to the user
-    leased: int = 0  # keys that differ, but are skipped because of a lease
+    examples: list[Difference] = field(default_factory=list)  # The first few are shown to the user.
+    skipped: list[tuple[Key, str]] = field(default_factory=list)  # Each key comes with the reason.
+    leased_keys: list[Key] = field(default_factory=list)  # These are skipped too, but counted separately.
+
+    @property
+    def leased(self) -> int:
+        return len(self.leased_keys)
 
     def add(self, current: Iterable[Item], restored: Iterable[Item]) -> None:
-        """Adds a range of keys, given their current items and the items to revert to.
-
-        A difference describes what the revert will do: `old` is the current item, and `new` is the earlier.
-        """
+        """Adds a range of keys, given their current items and the items to revert to."""
         for difference in differences(current, restored):
-            if self.only_missing and difference.old is not None:
-                continue
-            if any(item is not None and item.lease for item in difference):
-                self.leased += 1
-                continue
-            revision = 0 if difference.old is None else difference.old.mod_revision
-            self.writes.append(
-                Write(difference.key, revision, _size_of(difference.new) - _size_of(difference.old))
-            )
-            self.counts[difference.kind] += 1
-            if len(self.examples) < EXAMPLES_MAX:
-                self.examples.append(difference)
+            self.consider(difference)
 
-    def phases(self) -> tuple[list[Write], list[Write]]:
-        """Returns the writes that need no room, and then the others. In that order, a revert fits into every
-        quota that its result fits into."""
-        return (
-            [write for write in self.writes if not write.growth.needs_room],
+    def consider(self, difference: Difference) -> bool:
+        """Includes the difference unless it must be skipped, and returns whether it was included."""
+        if self.only_missing and difference.old is not None:
+            if difference.new is not None:
+                self.skip(difference.key, "it exists with different content")
+        elif any(item is not None and item.lease for item in difference):
+            self.leased_keys.append(difference.key)
+        else:
+            self.include(difference)
+            return True
+        return False
+
+    def include(self, difference: Difference) -> None:
+        old, new = difference
+        revision = 0 if old is None else old.mod_revision
+        has_lease = any(item is not None and item.lease for item in difference)
+        self.writes.append(Write(difference.key, revision, _size_of(new) - _size_of(old), has_lease))
+        self.counts[difference.kind] += 1
+        if len(self.examples) < EXAMPLES_MAX:
+            self.examples.append(difference)
+
+    def skip(self, key: Key, reason: str) -> None:
+        self.skipped.append((key, reason))
+
+    def phases(self) -> list[list[Write]]:
+        """Returns the writes that need no space, and then the others. In that order, a revert fits into every
+        quota that its result fits into.
+
+        Keys with a lease are deleted last, because a TTL ends with its last key and a put may still need it.
+        """
+        return self._phases(lambda write: write.is_deletion and write.has_lease)
+
+    def phases_deleting_last(self) -> list[list[Write]]:
+        return self._phases(lambda write: write.is_deletion)
+
+    def _phases(self, is_last: Callable[[Write], bool]) -> list[list[Write]]:
+        return [
+            [write for write in self.writes if not write.growth.needs_room and not is_last(write)],
             [write for write in self.writes if write.growth.needs_room],
-        )
+            [write for write in self.writes if is_last(write)],
+        ]
 
 
 def _size_of(item: Item | None) -> Size:
@@ -159,4 +203,8 @@ def batch_line(write: Write, item: Item | None) -> Mapping[str, Any]:
     line = {"key": key_text(write.key), "if_revision": write.revision}
     if item is None:
         return {"op": "delete", **line}
-    return {"op": "put", **line, "value": item.value, "content_type": item.content_type}
+    return {"op": "put", **line, "value": item.value, **put_fields(item)}
+
+
+def put_fields(item: Item) -> dict[str, str]:
+    return {"content_type": item.content_type} | ({"lease": f"{item.lease:x}"} if item.lease else {})

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.formats.records import FILE_BYTES_MAX, Entry, FormatError, Record, Warn, put
+from cluster.formats.records import FILE_BYTES_MAX, Entry, FormatError, Record, Unread, Warn, put
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.system.text_files import read_text
@@ -86,7 +86,7 @@ def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) ->
         elif path.is_file():
             yield path
         else:
-            warn(f"skipped {name!r}, which is not a regular file")
+            warn(Unread(f"skipped {name!r}, which is not a regular file"))
 
 
 def _is_metadata(name: str) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 
 from cluster.formats import ndjson, other_stores
 from cluster.formats.nested import flatten, nest
-from cluster.formats.records import Doubt, Entry, FormatError, Record, Warn, decode_base64
+from cluster.formats.records import Doubt, Entry, FormatError, Record, Unread, Warn, decode_base64
 from cluster.formats.value_types import BINARY, Tree, Unquoted, compact_json
 from raftkv.system.text_files import strip_json_comments
 
@@ -32,7 +32,7 @@ def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record
     store = None if requested == "json" else requested
     if all(map(other_stores.is_etcd_response, documents)):
         # With `--format etcd`, the user vouches for output that seems to lack keys or values.
-        records = list(_etcd_records(documents, accept_incomplete=requested == "etcd"))
+        records = list(_etcd_records(documents, warn, accept_incomplete=requested == "etcd"))
         return read_records(records, "etcd", warn)
     match documents:
         case [dict() as tree] if store is None and not _is_exported_record(tree):
@@ -97,11 +97,13 @@ def _is_exported_record(tree: dict[str, Tree]) -> bool:
     return ndjson.is_record(tree) and isinstance(tree.get("mod_revision"), Unquoted)
 
 
-def _etcd_records(responses: list[Tree], *, accept_incomplete: bool) -> Iterator[Tree]:
+def _etcd_records(responses: list[Tree], warn: Warn, *, accept_incomplete: bool) -> Iterator[Tree]:
     for response in responses:
         assert isinstance(response, dict)
-        if not accept_incomplete:
-            other_stores.check_etcd_response(response)
+        if problem := other_stores.missing_from_etcd_response(response):
+            if not accept_incomplete:
+                raise FormatError(f"{problem}; to import it anyway, pass --format etcd")
+            warn(Unread(problem))
         kvs = response.get("kvs")
         yield from kvs if isinstance(kvs, list) else ()
 

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from cluster.formats import other_stores
-from cluster.formats.records import Damaged, FormatError, Record, Warn, decode_base64
+from cluster.formats.records import Damaged, FormatError, Record, Unverified, Warn, decode_base64
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 from raftkv.system.phrases import counted, phrase
 
@@ -105,8 +105,7 @@ class Parser:
             self._warn(phrase("Consul's flags are not imported; ", keys, " some"))
         if self._expects_end_line:
             self._warn(
-                "the export has no end line with a checksum: either it was made without --with-end, or it is "
-                "truncated"
+                Unverified("the export was made without --with-end or is truncated, so it can't be verified")
             )
 
     def _own_record(self, document: dict[str, Any], location: str) -> Record:
@@ -133,7 +132,8 @@ class Parser:
             raise Damaged(f"the count in {location} is not a number")
         advice = f"if the export was edited on purpose, remove {location}"
         if count > self._count:
-            raise Damaged(f"the file lacks {count - self._count} lines that its end line counts; {advice}")
+            lines = counted(count - self._count, "line")
+            raise Damaged(phrase("the file lacks ", lines, f" that its end line counts; {advice}"))
         if end.get("sha256", checksum) != checksum:
             raise Damaged(
                 f"the checksum differs from the one in {location}, so the file is damaged; {advice}"

@@ -85,8 +85,8 @@ def is_etcd_response(document: object) -> bool:
     return document.keys() <= {"header", "count"} and header.keys() >= {"cluster_id", "revision", "raft_term"}
 
 
-def check_etcd_response(response: dict[str, Any]) -> None:
-    """Rejects the output of etcdctl options that leave out keys or values."""
+def missing_from_etcd_response(response: dict[str, Any]) -> str | None:
+    """Describes the keys or values that an option of etcdctl has left out, if any."""
     kvs, count = response.get("kvs", []), str(response.get("count", 0))
     # `int` rejects thousands of digits, and 20 are enough for any 64-bit count.
     if count.isdecimal() and int(count[:20]) > len(kvs):
@@ -94,5 +94,5 @@ def check_etcd_response(response: dict[str, Any]) -> None:
     elif kvs and not any(isinstance(kv, dict) and "value" in kv for kv in kvs):
         problem = "has no values, as with --keys-only"
     else:
-        return
-    raise FormatError(f"this output of etcdctl {problem}; to import it anyway, pass --format etcd")
+        return None
+    return f"this output of etcdctl {problem}"

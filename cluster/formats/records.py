@@ -18,6 +18,7 @@ FILE_BYTES_MAX = 1 << 20  # A longer file is streamed by itself instead of being
 
 _PUT_FIELDS = {"key", "key_base64", "value", "base64", "json", "content_type"}
 _EXPORTED_METADATA = {"create_revision", "mod_revision", "version"}  # An import ignores these fields.
+_PLAIN_FIELDS = _PUT_FIELDS | _EXPORTED_METADATA | {"op"}
 
 
 class FormatError(Exception):
@@ -30,6 +31,18 @@ class Damaged(FormatError):
 
 class Doubt(str):
     """A warning that the file's author may have meant something else. `--strict` makes it an error."""
+
+    __slots__ = ()
+
+
+class Unread(str):
+    """A warning that a part of the input was not read. `--prune` makes it an error."""
+
+    __slots__ = ()
+
+
+class Unverified(str):
+    """A warning that the input has no checksum. That is the default for exports, so it needs `--strict`."""
 
     __slots__ = ()
 
@@ -55,12 +68,26 @@ class Record(NamedTuple):
         return {name: value for name, value in self.operation.items() if name != "content_type"}
 
     @property
+    def is_unconditional_put(self) -> bool:
+        """Whether the record only assigns a value. The lease of an exported key is just metadata."""
+        fields = _PLAIN_FIELDS if self.lease is None else _PLAIN_FIELDS | {"lease"}
+        return fields.issuperset(self.operation) and self.operation.get("op", "put") == "put"
+
+    @property
     def plain_put(self) -> dict[str, Any] | None:
         """The record as a transaction's put. None if it is another operation, or has a condition, a lease or
         an upload."""
-        put = {name: value for name, value in self.operation.items() if name not in _EXPORTED_METADATA}
-        is_put = put.pop("op", "put") == "put" and put.keys() <= _PUT_FIELDS
-        return put if is_put and self.file is None and self.lease is None else None
+        if not self.is_unconditional_put or self.file is not None or self.lease is not None:
+            return None
+        return {name: value for name, value in self.operation.items() if name in _PUT_FIELDS}
+
+    def with_type_that_fits(self, bytes_max: int) -> Record:
+        """Omits the parameters of an inferred content type if the cluster would reject them. They only help
+        an export to restore the file's spelling."""
+        content_type = self.operation.get("content_type", "")
+        if not self.type_is_inferred or len(content_type) <= bytes_max:
+            return self
+        return self._replace(operation=self.operation | {"content_type": content_type.partition(";")[0]})
 
     def with_key(self, key: str) -> Record:
         operation = {name: value for name, value in self.operation.items() if name != "key_base64"}

@@ -56,11 +56,14 @@ def read(
     *,
     dialect: str | None = None,
     document: str | None = None,
+    once: bool = False,
 ) -> Source:
     """Opens a directory or reads a file.
 
     Anything but a pipe of NDJSON is checked completely before this returns, so that a bad file writes
-    nothing. A pipe can't be read twice, so its errors are raised during iteration. Raises FormatError.
+    nothing. A pipe can't be read twice, so its errors are raised during iteration. With `once`, the same
+    applies to a file of NDJSON, which saves a pass if the caller collects all records anyway.
+    Raises FormatError.
     """
     with _as_format_errors():
         if isinstance(source, Path):
@@ -68,7 +71,7 @@ def read(
         choices = Choices(requested or ("env" if dialect else None), dialect, document)
         start = _position(source)
         opened = _read_file(source, name, choices, warn)
-        if opened.repeatable or start is None:
+        if opened.repeatable or start is None or once:
             return opened
         # NDJSON may exceed the memory. So this pass only checks the file, and each later one reads it again.
         for _ in chain.from_iterable(opened):

@@ -250,8 +250,6 @@ def test_helm_values_render_the_same_chart_after_an_import_and_an_export(kv):
 @pytest.mark.parametrize(
     ("name", "data"),
     [
-        ("a.env", {"logo": b"\xff"}),
-        ("a.env", {"a-b": b"1", "a/b": b"2"}),
         ("a.properties.gz", {"logo": b"\xff"}),
         ("a.toml", {"a": b"1"}),
     ],
@@ -264,6 +262,34 @@ def test_an_export_is_ndjson_if_the_format_of_its_name_is_impossible(kv, client,
     assert "writing NDJSON, since" in result.stderr
     assert kv("import", tmp_path / name, "--prefix", "copy/").exit_code == 0
     assert stored(client, "copy/") == data
+
+
+@pytest.mark.parametrize("name", ["a.env", ".env.local"])
+@pytest.mark.parametrize(
+    "data", [{"logo": b"\xff"}, {"a-b": b"1", "a/b": b"2"}, {"OPTIND": b"a[$(echo 1)]"}], ids=str
+)
+def test_an_env_file_is_kept_if_the_export_would_be_unsafe_to_source(kv, client, tmp_path, name, data):
+    path = tmp_path / name
+    client.put("LINES", "24")
+    client.put("help", "a[$1]")
+    assert kv("export", "--file", path).exit_code == 0
+    before = path.read_text()
+    assert kv("export", "--file", path, "--with-end").exit_code == 2
+    for key, value in data.items():
+        client.put(key, value)
+    result = kv("export", "--file", path)
+    assert (result.exit_code, path.read_text()) == (2, before)
+    assert all(repr(key) in result.stderr for key in data)
+    explicit = kv("export", "--file", path, "--format", "ndjson")
+    assert (explicit.exit_code, "Do not source" in explicit.stderr) == (0, True)
+
+
+def test_a_default_export_imports_without_a_warning_unless_it_is_strict(kv, client):
+    client.put("a", "1")
+    exported = kv("export").stdout_bytes
+    assert kv("import", "-", stdin=exported).stderr == ""
+    strict = kv("import", "-", "--strict", stdin=exported)
+    assert (strict.exit_code, "--with-end" in strict.stderr) == (0, True)
 
 
 def test_a_strict_import_rejects_a_doubt_but_no_other_warning(kv, client):

@@ -2,12 +2,14 @@
 
 kv.py           `raftkv kv`: get, put, del, list and the other commands that must start fast
 edit.py         `kv edit` and `kv diff`
-copy.py         `kv cp` and `kv mv`
-revert.py       `kv revert`; it shares `reverting.py` and `selection.py` with `backup revert`
+copy.py         `kv cp` and `kv mv`; `copy_names.py` chooses their destinations
+revert.py       `kv revert`; `undo.py` plans its `--undo`, and `revert_advice.py` helps to choose a revision
+undo_command.py prints the command that undoes a bulk command
+reverting.py    previews a plan and `writing.py` writes it, for both kinds of revert and `kv import --prune`
 watch.py        `raftkv watch`
 export.py       `kv export`
-import_.py      the options of `kv import`; `import_file.py` and `import_etcd.py` do the work, and
-                `import_dry_run.py` shows what it would change. `import_room.py` predicts whether it fits
+import_.py      the options of `kv import`; `import_file.py`, `import_prune.py` and `import_etcd.py` do the
+                work. `import_dry_run.py` shows what would change, and `import_room.py` whether it fits
 
 `key_completion.py` completes their arguments in the shell.
 """

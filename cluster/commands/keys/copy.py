@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, Literal
 
 import click
 
-from cluster.commands.confirmation import confirm, yes_option
+from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_PRECONDITION
 from cluster.commands.failures import describe
+from cluster.commands.keys.copy_names import confirmed_destination, into_folder
 from cluster.commands.keys.key_completion import complete_key
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.undo_command import suggesting_undo
 from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.progress import Progress
 from cluster.commands.wording import readable
 from raftkv.client import ClientError, Copied, NotFound, PreconditionFailed, SyncClient
+from raftkv.client.copying import Existing
 from raftkv.system.phrases import counted
 
 LISTED_KEYS_MAX: Final = 10
@@ -30,9 +36,18 @@ _EXIT_CODES: Final = (
 def _options(command: Callable[..., None]) -> Callable[..., None]:
     decorators: list[Callable[[Any], Any]] = [
         click.argument("source", shell_complete=complete_key),
-        click.argument("destination", shell_complete=complete_key),
+        click.argument("destination", nargs=-1, metavar="[DESTINATION]", shell_complete=complete_key),
         click.option(
-            "--prefix", is_flag=True, help="Treat SOURCE and DESTINATION as prefixes, such as app/."
+            "--into",
+            metavar="FOLDER",
+            shell_complete=complete_key,
+            help="Treat all arguments as sources, and place them in this folder under their own names.",
+        ),
+        click.option(
+            "--prefix",
+            is_flag=True,
+            help="Treat SOURCE and DESTINATION as prefixes, such as app/. Without the slash, app also "
+            "matches apple.",
         ),
         click.option("--overwrite", is_flag=True, help="Overwrite existing destination keys."),
         click.option("--skip-existing", is_flag=True, help="Skip keys whose destination already exists."),
@@ -52,6 +67,7 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
     epilog=f"""\b
 Examples:
   raftkv kv cp app/config app/config.old
+  raftkv kv cp --into production/ staging/host staging/port
   raftkv kv cp --prefix staging/ production/
   raftkv kv cp --prefix staging/ production/ --overwrite --dry-run
 
@@ -67,13 +83,14 @@ def cp(client: SyncClient, **options: Any) -> None:
 
     If a source key expires, its remaining lifetime becomes the TTL of the copy. Locks are not copied.
     """
-    _run(client.copy, "copy", "copied", **options)
+    _run(client, "copy", **options)
 
 
 @click.command(
     epilog=f"""\b
 Examples:
   raftkv kv mv app/colour app/color
+  raftkv kv mv --into archive/ inbox/a inbox/b
   raftkv kv mv --prefix app/ shop/
   raftkv kv mv --prefix app/ shop/ --overwrite --dry-run
 
@@ -89,16 +106,16 @@ def mv(client: SyncClient, **options: Any) -> None:
 
     TTLs and leases are preserved. A lock cannot be moved while it is held.
     """
-    _run(client.move, "move", "moved", **options)
+    _run(client, "move", **options)
 
 
 def _run(
-    method: Callable[..., Copied],
-    verb: str,
-    participle: str,
+    client: SyncClient,
+    verb: Literal["copy", "move"],
     *,
     source: str,
-    destination: str,
+    destination: tuple[str, ...],
+    into: str | None,
     prefix: bool,
     overwrite: bool,
     skip_existing: bool,
@@ -108,23 +125,54 @@ def _run(
 ) -> None:
     if overwrite and skip_existing:
         raise click.UsageError("specify only one of --overwrite and --skip-existing")
-    if source.endswith("/") != destination.endswith("/") and not dry_run:
-        # Users of the shell's cp expect the slash to be implied.
-        old, new = (name + ("NAME" if prefix else "") for name in (source, destination))
-        confirm(f"Only one name ends with a slash, so {old!r} becomes {new!r}. Continue?", yes=yes)
-    existing = "overwrite" if overwrite else "skip" if skip_existing else "fail"
-    report = _Report(verb, lists_keys=dry_run)
+    if into is not None:
+        pairs = into_folder([source, *destination], into, prefix=prefix)
+    elif len(destination) == 1:
+        asks = sys.stdin.isatty() and not yes and not dry_run
+        pairs = [(source, confirmed_destination(client, source, destination[0], prefix=prefix, asks=asks))]
+    else:
+        raise click.UsageError("specify a SOURCE and a DESTINATION, or --into FOLDER and one or more sources")
+    existing: Existing = "overwrite" if overwrite else "skip" if skip_existing else "fail"
+    method = partial(client.move if verb == "move" else client.copy, prefix=prefix, existing=existing)
+    names = [name for pair in pairs for name in (pair if verb == "move" else pair[1:])]
+    selections = [Keys(prefix=name) if prefix else Keys(name) for name in names]
+    report, results = _Report(verb, lists_keys=dry_run), list[Copied]()
+    with suggesting_undo(client.endpoints, selections) as on_commit:
+        with _explaining_errors(verb, existing, prefix=prefix), report:
+            if len(pairs) > 1 and not dry_run:
+                for old, new in pairs:
+                    method(old, new, dry_run=True)
+            for old, new in pairs:
+                results.append(
+                    method(
+                        old,
+                        new,
+                        dry_run=dry_run,
+                        on_check=report.checked,
+                        on_progress=report.written,
+                        on_commit=on_commit,
+                    )
+                )
+                report.completed.append(old)
+        action = f"would {verb}" if dry_run else "moved" if verb == "move" else "copied"
+        _print_result(_total(results), action, output, dry_run=dry_run)
+
+
+def _total(results: list[Copied]) -> Copied:
+    return Copied(
+        keys=sum(each.keys for each in results),
+        unchanged=sum(each.unchanged for each in results),
+        skipped=sum(each.skipped for each in results),
+        conflicts=tuple(key for each in results for key in each.conflicts),
+        atomic=all(each.atomic for each in results) and sum(each.keys > 0 for each in results) <= 1,
+        revision=results[-1].revision,
+    )
+
+
+@contextmanager
+def _explaining_errors(verb: str, existing: Existing, *, prefix: bool) -> Iterator[None]:
     try:
-        with report:
-            done = method(
-                source,
-                destination,
-                prefix=prefix,
-                existing=existing,
-                dry_run=dry_run,
-                on_check=report.checked,
-                on_progress=report.written,
-            )
+        yield
     except PreconditionFailed as error:
         advice = ". Pass --overwrite or --skip-existing" if error.current and existing == "fail" else ""
         click.echo(f"raftkv: {describe(error)}{advice}", err=True)
@@ -135,7 +183,6 @@ def _run(
         sys.exit(EXIT_NOT_FOUND)
     except OSError as error:
         raise click.ClickException(f"the temporary file for a large value: {error}. Set TMPDIR") from None
-    _print_result(done, f"would {verb}" if dry_run else participle, output, dry_run=dry_run)
 
 
 def _print_result(done: Copied, action: str, output: str, *, dry_run: bool) -> None:
@@ -171,13 +218,18 @@ class _Report:
         self._progress = Progress("check", "keys")
         self._checked = self._overwritten = 0
         self._is_writing = False
+        self.completed: list[str] = []  # With --into, each source is a separate operation.
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         with self._progress as progress:
-            if self._is_writing and isinstance(error, ClientError | OSError | KeyboardInterrupt):
+            if error is not None and self.completed and not self._lists_keys:
+                progress.report(
+                    f"raftkv: the sources up to {self.completed[-1]!r} are done. Run it again with the others"
+                )
+            elif self._is_writing and isinstance(error, ClientError | OSError | KeyboardInterrupt):
                 progress.report(f"raftkv: the {self._verb} is incomplete. Run it again to finish")
             if self._lists_keys and error is None:
                 if self._checked > LISTED_KEYS_MAX:
@@ -199,5 +251,5 @@ class _Report:
                 f"raftkv: this {self._verb} doesn't fit into one transaction, so it is not atomic. If it is "
                 "interrupted, run it again to finish"
             )
-            self._progress = Progress(self._verb, f"of {total} keys")
+            self._progress = Progress(self._verb, f"of {readable(counted(total, 'key'))}")
         self._progress.show(done)

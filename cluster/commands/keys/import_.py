@@ -1,4 +1,4 @@
-"""The options of `raftkv kv import`. `import_file.py` and `import_etcd.py` do the work."""
+"""The options of `raftkv kv import`. `import_file.py`, `import_prune.py` and `import_etcd.py` do the work."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ import click
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.keys import import_etcd
 from cluster.commands.keys.import_file import FileImport, ImportOptions
+from cluster.commands.keys.import_prune import import_and_prune
+from cluster.commands.keys.reverting import Revert
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.undo_command import suggesting_undo
 from cluster.commands.output import output_option
 from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
+from cluster.formats.records import Warn
 from raftkv.client import Client
 
 
@@ -31,6 +36,7 @@ def _document(ctx: click.Context, option: click.Parameter, value: str | None) ->
 Examples:
   raftkv kv import backup.ndjson.gz
   raftkv kv import config.yaml --prefix app/ --dry-run
+  raftkv kv import config.yaml --prefix app/ --prune
   consul kv export | raftkv kv import -
   raftkv kv import --from-etcd 10.0.0.1:2379,10.0.0.2:2379""",
 )
@@ -58,7 +64,13 @@ Examples:
 @click.option(
     "--prefix", help="Prefix to add to every key. With --from-etcd, copy only the keys with this prefix."
 )
+@click.option(
+    "--prune",
+    is_flag=True,
+    help="Make --prefix match FILE: write only the differences, and delete the keys that FILE does not have.",
+)
 @click.option("--dry-run", is_flag=True, help="Preview the changes without applying them.")
+@click.option("--exit-code", is_flag=True, help="With --dry-run, exit with code 4 if there are changes.")
 @click.option(
     "--from-etcd",
     metavar="URL[,URL…]",
@@ -71,7 +83,7 @@ Examples:
     "-y",
     "--yes",
     is_flag=True,
-    help="Delete keys that exist in raftkv but not in etcd without prompting for confirmation.",
+    help="With --prune or --from-etcd, delete extra keys without prompting for confirmation.",
 )
 @output_option
 @connection_options
@@ -83,7 +95,9 @@ def import_(
     partial: bool | None,
     strict: bool,
     prefix: str | None,
+    prune: bool,
     dry_run: bool,
+    exit_code: bool,
     from_etcd: str | None,
     once: bool,
     yes: bool,
@@ -100,11 +114,21 @@ def import_(
     arrives. Ambiguous input causes a warning, or is rejected if you set --strict. Each key is written exactly
     once, even if nodes fail during the import. Leases are not imported from files.
 
+    With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
+    skipped. Empty, incomplete or ambiguous input is rejected. If another client writes one of the keys
+    concurrently, its write is kept and the command exits with code 4.
+
     With --from-etcd, the command copies keys and leases, and then replicates changes continuously. When you
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,
     ETCDCTL_CERT and ETCDCTL_KEY have the same meaning as in etcdctl.
     """
     as_json = output == "json"
+    if exit_code and not dry_run:
+        raise click.UsageError("--exit-code needs --dry-run")
+    if prune and (from_etcd is not None or partial):
+        raise click.UsageError("--prune cannot be combined with --partial or --from-etcd")
+    if prune and not (prefix or "").endswith("/"):
+        raise click.UsageError("--prune needs a --prefix that ends with a slash, such as app/")
     if file is None and from_etcd is not None:
         if format or dialect or document or strict or dry_run or partial is not None:
             raise click.UsageError(
@@ -116,22 +140,45 @@ def import_(
         return
     if file is None or from_etcd is not None:
         raise click.UsageError("specify either a FILE or --from-etcd")
-    if once or yes:
-        raise click.UsageError("--once and --yes need --from-etcd")
+    if once or (yes and not prune):
+        raise click.UsageError("--once and --yes need --from-etcd. --yes also applies to --prune")
     if dialect and format not in (None, "env"):
         raise click.UsageError("--dialect is only for --format env")
     # Imported here, so that other commands don't pay for loading the parsers.
-    from cluster.formats.source import read
+    from cluster.formats.source import Source, read
 
     settings = client_settings()
-    with _opened(file) as source:
-        job = FileImport(
-            name="stdin" if file == "-" else file,
-            read=lambda warn: read(source, file, format, warn, dialect=dialect, document=document),
-            connect=lambda: Client(endpoints, timeout_s=timeout_s, **settings),
-            options=ImportOptions(prefix=prefix or "", partial=partial, strict=strict, as_json=as_json),
+    name, selections = "stdin" if file == "-" else file, [Keys(prefix=prefix or "")]
+    with _opened(file) as source, suggesting_undo(endpoints, selections) as on_commit:
+
+        def read_source(warn: Warn) -> Source:
+            return read(source, file, format, warn, dialect=dialect, document=document, once=prune)
+
+        options = ImportOptions(
+            prefix=prefix or "", partial=partial, strict=strict, as_json=as_json, reports_drift=exit_code
         )
-        sys.exit(job.dry_run() if dry_run else job.run())
+        if prune:
+            request = Revert(
+                selections,
+                only_missing=False,
+                dry_run=dry_run,
+                yes=yes,
+                output=output,
+                endpoints=endpoints,
+                timeout_s=timeout_s,
+            )
+            status = import_and_prune(name, read_source, request, options, on_commit)
+        else:
+            job = FileImport(
+                name,
+                read_source,
+                lambda: Client(endpoints, timeout_s=timeout_s, **settings),
+                options,
+                on_commit,
+            )
+            status = job.dry_run() if dry_run else job.run()
+        if status:
+            sys.exit(status)
 
 
 def _opened(file: str) -> contextlib.AbstractContextManager[Path | BinaryIO]:

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 import click
 
+from cluster.backups.comparison import Difference
 from cluster.commands.output import PREVIEW_CHARACTERS, preview, print_json, print_table
 from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64
-from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes
-from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes, key_text
+from raftkv.model import DEFAULT_CONTENT_TYPE, Item
 
 _CONTEXT_CHARACTERS = PREVIEW_CHARACTERS // 3  # shown before the first difference
 
@@ -42,10 +43,19 @@ class DryRun:
     Operations other than put and delete are only listed by name, and conditions are not evaluated.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, unchanged: int = 0) -> None:
         self._changes: list[_Change] = []
         self._planned: dict[str, _Value | None] = {}  # what earlier records would leave; None is deleted
-        self._counts = Counter(created=0, changed=0, unchanged=0)
+        self._counts = Counter(created=0, changed=0, unchanged=unchanged)
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._changes)
+
+    def add_difference(self, difference: Difference) -> None:
+        old, new = (None if item is None else _value_of_item(item) for item in difference)
+        self._counts[difference.kind] += 1
+        self._changes.append(_Change(difference.kind, key_text(difference.key), old, new))
 
     def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
         """`stored` is the key's current item, or None if it doesn't exist."""
@@ -90,6 +100,12 @@ def _stored_value(stored: Mapping[str, Any]) -> _Value:
     return _value(stored["value"], stored["content_type"])
 
 
+def _value_of_item(item: Item) -> _Value:
+    if item.reference is not None:
+        return _Value.of_digest(item.reference.digest.hex(), item.content_type)
+    return _value(item.value, item.content_type)
+
+
 def _value(data: bytes, content_type: str) -> _Value:
     if len(data) > FILE_BYTES_MAX:
         return _Value.of_digest(hashlib.sha256(data).hexdigest(), content_type)
@@ -118,7 +134,10 @@ def content_of(record: Record) -> tuple[bytes, str]:
         data = decode_base64(operation["base64"], f"the value in {record.location}")
     else:
         raise FormatError(f"{record.location} has no value")
-    return data, operation.get("content_type") or content_type
+    content_type = operation.get("content_type") or content_type
+    if not isinstance(content_type, str):
+        raise FormatError(f'{record.location} has a "content_type" that is not text')
+    return data, content_type
 
 
 def _fields(value: _Value | None) -> dict[str, Any] | None:

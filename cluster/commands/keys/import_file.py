@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
@@ -26,18 +25,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNKNOWN, EXIT_USAGE
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.import_room import RoomCheck, size_after
+from cluster.commands.keys.writing import UNREACHABLE_REVISION, put_file, read_limits
 from cluster.commands.output import escaped, print_json
-from cluster.commands.progress import Progress, upload_progress
+from cluster.commands.progress import Progress
 from cluster.commands.wording import report, worded
 from cluster.formats.records import (
     Damaged,
     Doubt,
     FormatError,
     Record,
+    Unread,
+    Unverified,
     Warn,
 )
 from raftkv.client import (
@@ -52,7 +54,7 @@ from raftkv.client import (
 from raftkv.client.claims import is_claim
 from raftkv.client.compat import Compat
 from raftkv.client.room import Room, Size, lacks_room
-from raftkv.config.limits import ETCD_VALUE_BYTES_MAX, LIMIT_BY_NAME
+from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.system.phrases import counted, phrase
 
 if TYPE_CHECKING:
@@ -62,7 +64,6 @@ if TYPE_CHECKING:
 INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
 TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
-UNREACHABLE_REVISION = 2**53 - 1  # no key ever has it, so a write that requires it changes nothing
 
 _Line = dict[str, Any]  # of `POST /v1/batch`
 
@@ -76,6 +77,7 @@ class ImportOptions:
     partial: bool | None  # None if the user gave neither --partial nor --no-partial
     strict: bool  # A `Doubt` about the file fails the import.
     as_json: bool
+    reports_drift: bool  # A dry run that finds differences has its own exit code.
 
     def is_partial(self, source: Source) -> bool:
         if self.partial is not None:
@@ -92,12 +94,18 @@ class FileImport:
     """
 
     def __init__(
-        self, name: str, read: Callable[[Warn], Source], connect: Callable[[], Client], options: ImportOptions
+        self,
+        name: str,
+        read: Callable[[Warn], Source],
+        connect: Callable[[], Client],
+        options: ImportOptions,
+        on_commit: Callable[[int], None],
     ) -> None:
         self._name = name  # of the file, for messages
         self._read = read
         self._connect = connect
         self._options = options
+        self._on_commit = on_commit
         self._content_type_bytes_max: int | None = None  # the cluster's, once a record needs it
         self._counts = Counts()
         self._progress = Progress("import")
@@ -128,7 +136,8 @@ class FileImport:
             exit_code = failure.exit_code
         else:
             plan.show(as_json=self._options.as_json)
-            exit_code = EXIT_USAGE if self._counts.refused else 0
+            has_drift = self._options.reports_drift and plan.has_changes
+            exit_code = EXIT_USAGE if self._counts.refused else EXIT_PRECONDITION if has_drift else 0
         print_dropped_leases(self._counts)
         return exit_code
 
@@ -143,7 +152,7 @@ class FileImport:
                 yield source
         except FormatError as error:
             raise ImportFailed(
-                str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+                worded(error.args[0], err=True), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
             ) from error
         except ClientError as error:
             raise ImportFailed(describe(error), exit_code_of(error)) from error
@@ -174,7 +183,7 @@ class FileImport:
 
     async def _is_one_transaction(self, client: Client, source: Source) -> bool:
         puts = await self._as_transaction(source) if source.repeatable else None
-        return puts is not None and len(puts) <= await _limit_of(client, "transaction_operations_max")
+        return puts is not None and len(puts) <= (await read_limits(client))["transaction_operations_max"]
 
     async def _read_keys(
         self,
@@ -264,7 +273,7 @@ class FileImport:
             return puts is not None
         self._counts.in_transaction = len(puts)
         try:
-            await client.txn(success=puts)
+            self._on_commit((await client.txn(success=puts)).revision)
         except (BadRequest, Unavailable) as error:  # It is certain that nothing was written.
             self._counts.in_transaction = 0
             if isinstance(error, Unavailable) or lacks_room(error):
@@ -302,6 +311,8 @@ class FileImport:
         def on_result(record: Record, result: LineResult) -> None:
             if result.error is None:
                 self._counts.written += 1
+                if _has_written(result.answer):
+                    self._on_commit(result.answer["revision"])
             else:
                 self._refuse_or_fail(record, result.error)
             self._counts.unanswered -= 1  # Not for a line that fails the import: that one may be written.
@@ -312,7 +323,9 @@ class FileImport:
     async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
         """Streams a file that is too long for a line. Such files precede all lines of the batch."""
         try:
-            await _put_file(client, record, path)
+            with path.open("rb") as file:
+                content_type = record.operation["content_type"]
+                self._on_commit(await put_file(client, record.key, file, None, content_type=content_type))
         except OSError as error:
             raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
         except BadRequest as error:
@@ -356,32 +369,15 @@ class FileImport:
                 yield record.with_key(prefix + record.key) if prefix else record
 
     async def _with_type_that_fits(self, record: Record) -> Record:
-        """Omits the parameters of an inferred content type if the cluster would reject them. They only help
-        an export to restore the file's spelling."""
         if self._content_type_bytes_max is None:
             async with self._connect() as client:
-                self._content_type_bytes_max = await _limit_of(client, "content_type_bytes_max")
-        content_type = record.operation["content_type"]
-        if len(content_type) <= self._content_type_bytes_max:
-            return record
-        return record._replace(operation=record.operation | {"content_type": content_type.partition(";")[0]})
+                self._content_type_bytes_max = (await read_limits(client))["content_type_bytes_max"]
+        return record.with_type_that_fits(self._content_type_bytes_max)
 
 
-async def _limit_of(client: Client, name: str) -> int:
-    return next(int(limit["value"]) for limit in (await client.limits())["limits"] if limit["name"] == name)
-
-
-async def _put_file(client: Client, record: Record, path: Path) -> None:
-    """Without a store, a transaction takes somewhat longer values than a put: all that etcd's API stores."""
-    with path.open("rb") as file:
-        try:
-            with upload_progress(file) as source:
-                await client.put(record.key, source, content_type=record.operation.get("content_type"))
-        except BadRequest as error:
-            if error.problem.code != "value_too_large" or file.seek(0, os.SEEK_END) > ETCD_VALUE_BYTES_MAX:
-                raise
-            file.seek(0)
-            await client.txn(success=[{"put": {**record.operation, "value": file.read()}}])
+def _has_written(response: Mapping[str, Any]) -> bool:
+    """Deleting a missing key succeeds too, but reports the revision of an earlier write."""
+    return "revision" in response and response.get("deleted") != 0
 
 
 async def _send_batch(
@@ -442,15 +438,20 @@ class Counts:
 class Warnings:
     """Shows the first warnings of a file's reader."""
 
-    def __init__(self, progress: Progress, *, strict: bool) -> None:
+    def __init__(self, progress: Progress, *, strict: bool, prunes: bool = False) -> None:
+        self._prunes = prunes
         self._progress = progress
         self._strict = strict
         self._count = 0
 
     def warn(self, warning: str) -> None:
-        """With `strict`, raises FormatError if the file's meaning is in doubt."""
+        """Raises FormatError for the warnings that `--strict` or `--prune` turns into errors."""
+        if self._prunes and isinstance(warning, Doubt | Unread):
+            raise FormatError(f"--prune needs complete and unambiguous input: {warning}")
         if self._strict and isinstance(warning, Doubt):
             raise FormatError(warning)
+        if isinstance(warning, Unverified) and not self._strict:
+            return
         self._count += 1
         if self._count <= MESSAGES_MAX:
             self._progress.report(escaped(f"raftkv: {worded(warning, err=True)}"))

@@ -15,7 +15,7 @@ import math
 import os
 import shlex
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
@@ -49,7 +49,17 @@ from cluster.commands.output import (
 )
 from cluster.commands.progress import copy_value, upload_progress
 from cluster.commands.wording import readable, report
-from raftkv.client import ClientError, Compacted, HeldLock, Item, NotFound, PastChange, SyncClient, ValueFile
+from raftkv.client import (
+    ClientError,
+    Compacted,
+    HeldLock,
+    Item,
+    NotFound,
+    PastChange,
+    Put,
+    SyncClient,
+    ValueFile,
+)
 from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.levels import WITH_EXPORTED_EXPIRY
 from raftkv.system.phrases import counted, phrase
@@ -129,6 +139,9 @@ _LEASE = click.option(
     "--lease",
     metavar="ID",
     help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
+)
+_CONTENT_TYPE = click.option(
+    "--content-type", help="Content type to store with the value. [default: application/octet-stream]"
 )
 _KEY = click.argument("key", shell_complete=complete_key)
 _STALE = click.option("--stale", is_flag=True, help="Read one node's local state, which may be stale.")
@@ -280,9 +293,7 @@ Examples:
 )
 @_KEY
 @click.argument("value", callback=file_of, required=False)
-@click.option(
-    "--content-type", help="Content type to store with the value. [default: application/octet-stream]"
-)
+@_CONTENT_TYPE
 @click.option(
     "--if-revision",
     type=Number(0),
@@ -419,13 +430,24 @@ def delete(
         return
     scope = "every key" if everything else f"every key that begins with {prefix!r}"
     confirm(f"Delete {scope} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
-    _delete_prefix(client, prefix or "", lock, retry, output)
+    # Imported here, so that the other commands start faster.
+    from cluster.commands.keys.selection import Keys
+    from cluster.commands.keys.undo_command import suggesting_undo
+
+    with suggesting_undo(client.endpoints, [Keys(prefix=prefix or "")], only_deletes=True) as on_commit:
+        _delete_prefix(client, prefix or "", lock, retry, output, on_commit)
 
 
-def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, retry: Retry, output: str) -> None:
+def _delete_prefix(
+    client: SyncClient,
+    prefix: str,
+    lock: HeldLock | None,
+    retry: Retry,
+    output: str,
+    on_commit: Callable[[int], None],
+) -> None:
     """One request deletes only so many keys, so this is not atomic. A failure says how far it got."""
     count, key = 0, retry["idempotency_key"]
-    before = 0  # the last revision that had all keys
     while True:
         if key is not None and count:
             # Each request has a key of its own, which a repeated command finds again.
@@ -438,22 +460,13 @@ def _delete_prefix(client: SyncClient, prefix: str, lock: HeldLock | None, retry
                     phrase("raftkv: ", counted(count, "key was", "keys were"), " deleted before that"),
                     err=True,
                 )
-                _suggest_undo(client, prefix, before)
             raise
         count += done.deleted
-        before = before or done.revision - 1
+        if done.deleted:  # Otherwise the revision belongs to an earlier write.
+            on_commit(done.revision)
         if not done.more:
             break
     _print_deleted(output, count, done.revision)
-    if count:
-        _suggest_undo(client, prefix, before)
-
-
-def _suggest_undo(client: SyncClient, prefix: str, revision: int) -> None:
-    if sys.stderr.isatty():
-        from cluster.commands.keys.revert import suggest_undo  # Scripts shouldn't pay for this import.
-
-        suggest_undo(client, prefix, revision)
 
 
 def _print_deleted(output: str, count: int, revision: int) -> None:
@@ -612,6 +625,9 @@ Examples:
     help="Write only if the key is at this revision. 0 means that the key must not exist.",
 )
 @click.option("--absent", is_flag=True, help="Write only if the key does not exist.")
+@_CONTENT_TYPE
+@_TTL
+@_LEASE
 @_LOCK
 @retry_options
 @output_option
@@ -622,21 +638,39 @@ def cas(
     expected: bytes | None,
     revision: int | None,
     absent: bool,
+    content_type: str | None,
+    ttl_s: float | None,
+    lease: str | None,
     lock: HeldLock | None,
     retry: Retry,
     output: str,
     client: SyncClient,
 ) -> None:
-    """Set KEY to VALUE with an atomic compare-and-swap. Exits with code 4 if the comparison fails."""
+    """Set KEY to VALUE with an atomic compare-and-swap. Exits with code 4 if the comparison fails.
+
+    Like `put`, this resets the content type and removes any TTL or lease, unless you set them again with
+    --content-type, --ttl or --lease.
+    """
     if [expected is not None, revision is not None, absent].count(True) != 1:
         raise click.UsageError("specify one of --expected, --revision and --absent")
     if expected is None:
-        done = client.put(key, value, if_revision=0 if absent else revision, lock=lock, **retry)
+        done = client.put(
+            key,
+            value,
+            if_revision=0 if absent else revision,
+            content_type=content_type,
+            ttl_s=ttl_s,
+            lease=lease,
+            lock=lock,
+            **retry,
+        )
         print_done(output, revision=done.revision)
         return
     # A put can depend only on a revision, so comparing the value takes a transaction.
     compare = {"key": key, "target": "value", "op": "==", "value": expected}
-    result = client.txn([compare], [{"put": {"key": key, "value": value}}], lock=lock, **retry)
+    result = client.txn(
+        [compare], [Put(key, value, content_type, ttl_s=ttl_s, lease=lease)], lock=lock, **retry
+    )
     if not result.succeeded:
         click.echo("raftkv: precondition_failed: the value differs; nothing was written", err=True)
         sys.exit(EXIT_PRECONDITION)

@@ -1,4 +1,4 @@
-"""`raftkv kv revert`: restores keys from the nodes' revision history. `reverting.py` does the writing.
+"""`raftkv kv revert`: restores keys from the nodes' revision history.
 
 The history is bounded, so the revert's own writes may push the requested revision out of it. All values are
 therefore saved to a temporary file before the first write.
@@ -7,35 +7,42 @@ therefore saved to a temporary file before the first write.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
 import sys
 import tempfile
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from operator import attrgetter
+from functools import partial
 from typing import BinaryIO
 
 import click
 
-from cluster.backups.comparison import RevertPlan, from_client_item
-from cluster.commands.arguments import Number
+from cluster.backups.comparison import RevertPlan, from_client_item, with_digest
+from cluster.commands.arguments import Number, bytes_of
 from cluster.commands.confirmation import yes_option
-from cluster.commands.connection import client_settings, connection_options, given_connection_options
+from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
+from cluster.commands.keys.revert_advice import advice
 from cluster.commands.keys.reverting import Revert, revert_options
-from cluster.commands.keys.selection import Keys
-from cluster.commands.output import hint, output_option, shell_command
+from cluster.commands.keys.selection import Keys, readable_parts
+from cluster.commands.keys.undo import plan_undo
+from cluster.commands.keys.undo_command import Revisions, backup_advice, revert_command
+from cluster.commands.output import output_option
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
-from raftkv.client import Client, ClientError, Compacted, SyncClient
-from raftkv.client.encoding import Json, fields_of_key, key_of, key_text
-from raftkv.client.transport.requests import requests_of
+from raftkv.client import Compacted, SyncClient
+from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
 
-LISTED_REVISIONS_MAX = 10
+
+def _revisions(ctx: click.Context, option: click.Parameter, text: str | None) -> Revisions | None:
+    data = bytes_of(ctx, option, text)
+    try:
+        return None if data is None else Revisions.parse(data.decode(errors="replace"))
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 @click.command(
@@ -45,92 +52,82 @@ Examples:
   raftkv kv revert app/config --to-revision 57
   raftkv kv revert --prefix app/ --to-revision 57 --only-missing
   raftkv kv revert --prefix app/ --to-revision 57 --dry-run
+  raftkv kv revert --undo 58-60 --prefix old/ --prefix new/
 
 Exits with code 3 if the revision has been compacted, or 4 if any keys were skipped because of concurrent
 writes."""
 )
-@revert_options
+@partial(revert_options, has_undo=True)
 @click.option("--to-revision", "--revision", "revision", type=Number(1), help="Revision to revert to.")
+@click.option(
+    "--undo",
+    callback=_revisions,
+    metavar="REVISIONS",
+    help="Undo only the writes in these revisions, such as 58-60,63 or @FILE. Accepts several keys and "
+    "prefixes.",
+)
 @yes_option
 @output_option
 @connection_options
-def revert(request: Revert, revision: int | None) -> None:
+def revert(request: Revert, revision: int | None, undo: Revisions | None) -> None:
     """Revert keys to an earlier revision to undo a deletion or other changes.
 
-    Set --to-revision to the revision before the change that you want to undo. If you omit it, the command
-    only lists recent revisions of the keys and prints a command to undo the latest one.
+    --undo reverses specific revisions, and skips keys that have been written since. On a terminal, `cp`,
+    `mv`, `del --prefix`, `import` and `revert` print the command that undoes them.
+
+    --to-revision resets the keys to their state at that revision, whoever has written them since. Newer keys
+    are deleted unless you set --only-missing. Keys that have or had a TTL or a lease are skipped.
+
+    With neither option, the command only lists recent revisions of the keys.
 
     No backup is required, but the revision must still be in the revision history. The command displays the
-    changes and, on a terminal, prompts for confirmation.
-
-    Keys created after the target revision are deleted unless you set --only-missing. Keys that have a TTL or
-    a lease, either now or at the target revision, are skipped. Concurrent writes are never overwritten.
+    changes and, on a terminal, prompts for confirmation. Concurrent writes are never overwritten.
     """
-    if (request.keys.key or "").endswith(("/", "*")):
+    if undo is not None and revision is not None:
+        raise click.UsageError("specify only one of --to-revision and --undo")
+    if undo is None and (request.keys.key or "").endswith(("/", "*")):
         click.echo("raftkv: KEY must match exactly. To revert multiple keys, use --prefix PREFIX", err=True)
     with exit_on_error(), request.client() as client, tempfile.TemporaryFile() as file:
-        if revision is None:
-            changes = asyncio.run(_latest_changes(request))
-            raise click.UsageError(f"pass --to-revision. {_advice(request, changes)}")
-        try:
-            history = _History(client, request.keys, revision, file)
-            if history.is_empty:
-                click.echo(f"raftkv: {_nothing_at(request.keys, revision)}", err=True)
-            request.run(history)
-        except Compacted:
-            command = _command("backup", request.keys, revision, request.only_missing, request.dry_run)
-            click.echo(
-                f"raftkv: revision {revision} is no longer in the nodes' history, so nothing was changed. If "
-                f"the cluster has a backup store, run:\n  {command}",
-                err=True,
-            )
-            sys.exit(EXIT_NOT_FOUND)
+        if undo is not None:
+            _undo(request, undo, _History(client, file, undo.first - 1))
+        elif revision is not None:
+            _revert_to(request, revision, _History(client, file, revision))
+        else:
+            readable = readable_parts(client, Keys())
+            text = asyncio.run(advice(request.connect, request.keys, readable, _flags(request)))
+            raise click.UsageError(f"pass --to-revision or --undo. {text}")
 
 
-def suggest_undo(client: SyncClient, prefix: str, revision: int) -> None:
-    """Prints the command that restores a deleted prefix. `revision` is the last one before the deletion."""
-    group, purpose = "kv", "to undo this"
+def _undo(request: Revert, revisions: Revisions, history: _History) -> None:
+    selections, only_missing = request.selections, request.only_missing
     try:
-        list(client.list(prefix, revision=revision, limit=1, keys_only=True))
+        planning = plan_undo(request.connect, selections, revisions, history.save, only_missing=only_missing)
+        request.run_plan(asyncio.run(planning), history)
     except Compacted:
-        group, purpose = "backup", "the nodes' history is too short for an undo. With a backup store"
-    except ClientError:
-        pass  # This must not fail the deletion. A colleague's token may be able to read the keys.
-    hint(f"{purpose}, run:\n  {_command(group, Keys(prefix=prefix), revision, only_missing=True)}")
-
-
-async def _latest_changes(request: Revert) -> list[Json]:
-    """Returns one change from each of the latest revisions that changed the keys, newest first."""
-    keys, changes = request.keys, list[Json]()
-    query = fields_of_key(keys.prefix, "prefix") if keys.key is None else fields_of_key(keys.key)
-    async with Client(request.endpoints, timeout_s=request.timeout_s, **client_settings()) as client:
-        while len(changes) < LISTED_REVISIONS_MAX:
-            page = (await requests_of(client).read("/v1/history", {**query, "limit": 1})).json()["changes"]
-            if not page:
-                break
-            changes += page
-            query["before"] = str(page[0]["revision"])
-    return changes
-
-
-def _advice(request: Revert, changes: list[Json]) -> str:
-    """Helps to choose a revision."""
-    if not changes:
-        return (
-            "The revision history has no changes to these keys. To search the backups, run `raftkv backup "
-            "changes`."
+        before = revisions.first - 1
+        _exit_compacted(
+            before, backup_advice(selections, before, only_missing=only_missing and not request.dry_run)
         )
-    is_range, is_deletion = request.keys.key is None, changes[0]["type"] == "delete"
-    lines = [f"These revisions are the latest{', each with one of its changes' if is_range else ''}:"]
-    lines += (f"  {each['revision']}  {each['time']}  {each['type']} {key_of(each)!r}" for each in changes)
-    if is_range and is_deletion:
-        lines.append(
-            "A large deletion spans several revisions. To undo all of it, revert to the revision before the "
-            "first."
-        )
-    latest, only_missing = changes[0]["revision"], request.only_missing or is_deletion
-    command = _command("kv", request.keys, latest - 1, only_missing, request.dry_run)
-    return "\n".join([*lines, f"To undo revision {latest}, run:", f"  {command}"])
+
+
+def _revert_to(request: Revert, revision: int, history: _History) -> None:
+    try:
+        if not history.load(request.keys):
+            click.echo(f"raftkv: {_nothing_at(request.keys, revision)}", err=True)
+        request.run(history)
+    except Compacted:
+        command = revert_command("backup", ["--to-revision", str(revision), *_flags(request)], [request.keys])
+        _exit_compacted(revision, f"If the cluster has a backup store, run:\n  {command}")
+
+
+def _exit_compacted(revision: int, alternative: str) -> None:
+    problem = f"revision {revision} is no longer in the nodes' history, so nothing was changed"
+    click.echo(f"raftkv: {problem}. {alternative}", err=True)
+    sys.exit(EXIT_NOT_FOUND)
+
+
+def _flags(request: Revert) -> list[str]:
+    return ["--only-missing"] * request.only_missing + ["--dry-run"] * request.dry_run
 
 
 def _nothing_at(keys: Keys, revision: int) -> str:
@@ -139,38 +136,36 @@ def _nothing_at(keys: Keys, revision: int) -> str:
     return f"{what} at revision {revision}. To undo a deletion, pass the revision before it"
 
 
-def _command(group: str, keys: Keys, revision: int, only_missing: bool, dry_run: bool = False) -> str:
-    words = ["raftkv", group, "revert", "--to-revision", str(revision), *given_connection_options()]
-    words += ["--only-missing"] if only_missing else []
-    words += ["--dry-run"] if dry_run else []
-    words += ["--"] if (keys.key or "").startswith("-") else []
-    return shell_command([*words, *keys.as_arguments()])
-
-
 class _History:
-    """The `Source` for a revision in the history. Each item's reference is a range of `file`."""
+    """The `Source` for items at or after `revision`. Each item's reference is a range of `file`."""
 
-    def __init__(self, client: SyncClient, keys: Keys, revision: int, file: BinaryIO) -> None:
+    def __init__(self, client: SyncClient, file: BinaryIO, revision: int) -> None:
         self._client = client
         self._revision = revision
         self._file = file
-        self._items: list[Item] = []  # in key order
-        end = None if keys.end is None else key_text(keys.end)
-        with Progress("read", "keys") as progress:
-            for listed in client.list(start=key_text(keys.start), end=end, revision=revision):
-                item = from_client_item(listed)
-                self._items.append(item if listed.is_large else self._save(item))
-                progress.show(len(self._items))
+        self._items: dict[Key, Item] = {}
+        self._loaded: list[Key] = []  # These are in key order.
 
-    @property
-    def is_empty(self) -> bool:
-        return not self._items
+    def load(self, keys: Keys) -> int:
+        """Saves the items that existed at the revision, and returns their number."""
+        with Progress("read", "keys") as progress:
+            for listed in self._client.list(**keys.bounds, revision=self._revision):
+                self._loaded.append(self.save(from_client_item(listed)).key)
+                progress.show(len(self._loaded))
+        return len(self._loaded)
+
+    def save(self, item: Item) -> Item:
+        """Moves the value to the file. A large value is downloaded later, and only if it is needed."""
+        saved = self._items[item.key] = with_digest(item, self._file.tell())
+        self._file.write(item.value)
+        return saved
 
     def items(self, start: Key, end: Key | None) -> Iterable[Item]:
-        return self._items[self._position(start) : None if end is None else self._position(end)]
+        stop = None if end is None else bisect_left(self._loaded, end)
+        return (self._items[key] for key in self._loaded[bisect_left(self._loaded, start) : stop])
 
     def get(self, key: Key) -> Item | None:
-        return next(iter(self.items(key, key + b"\0")), None)
+        return self._items.get(key)
 
     def prepare(self, plan: RevertPlan) -> None:
         """Downloads the large values that the plan needs."""
@@ -179,9 +174,10 @@ class _History:
             if item is not None and item.reference is not None and item.reference.large:
                 size, digest = item.size, item.reference.digest
                 saved = Reference(object=0, offset=self._file.tell(), length=size, digest=digest, large=True)
-                with self._client.open(key_text(item.key), revision=self._revision) as value:
+                revision = max(self._revision, item.mod_revision)
+                with self._client.open(key_text(item.key), revision=revision) as value:
                     copy_value(value, self._file.write)
-                self._items[self._position(item.key)] = replace(item, reference=saved)
+                self._items[item.key] = replace(item, reference=saved)
         self._file.flush()
 
     def read(self, item: Item) -> Iterator[bytes]:
@@ -189,12 +185,3 @@ class _History:
         end = item.reference.offset + item.size
         for offset in range(item.reference.offset, end, BLOCK_BYTES):
             yield os.pread(self._file.fileno(), min(BLOCK_BYTES, end - offset), offset)
-
-    def _save(self, item: Item) -> Item:
-        digest = hashlib.sha256(item.value).digest()
-        saved = Reference(object=0, offset=self._file.tell(), length=item.size, digest=digest)
-        self._file.write(item.value)
-        return replace(item, value=b"", reference=saved)
-
-    def _position(self, key: Key) -> int:
-        return bisect_left(self._items, key, key=attrgetter("key"))

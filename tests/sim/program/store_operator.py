@@ -22,7 +22,7 @@ from unittest import mock
 
 from cluster.commands.backups import revert
 from cluster.commands.backups.backup import backup
-from cluster.commands.keys import reverting, selection
+from cluster.commands.keys import reverting, selection, writing
 from raftkv.backup.layout.damage import Extent
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.client import ClientError
@@ -680,7 +680,7 @@ class StoreOperator(User):
             with redirect_stderr(io.StringIO()):
                 source = revert.Backup(machine, world.oracle.objects_at(promise.place), lambda: None)
                 plan = await reverting._compare(connect, selection.Keys(), source, only_missing=False)
-                outcome = await reverting._write(connect, plan, source)
+                await writing.write_plan(connect, plan, source, outcome := writing.Outcome())
         except ClientError:
             return False
         if promise not in world.oracle.kept_promises():  # Its values may have been deleted meanwhile.

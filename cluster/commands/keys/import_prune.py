@@ -1,0 +1,207 @@
+"""`raftkv kv import --prune`: makes a prefix match a file. It is a revert whose earlier state is the file.
+
+A key that the reader overlooks would be deleted. So the whole input is read before anything is written, and
+whatever makes it ambiguous or incomplete is an error, even if a plain import would only warn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+import unicodedata
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import TYPE_CHECKING
+
+import click
+
+from cluster.backups.comparison import Difference, RevertPlan, differences, from_client_item
+from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_USAGE
+from cluster.commands.failures import exit_on_error
+from cluster.commands.keys.import_dry_run import DryRun, content_of
+from cluster.commands.keys.import_file import ImportOptions, Warnings
+from cluster.commands.keys.reverting import Revert, current_items, print_skipped
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits
+from cluster.commands.output import escaped, print_done
+from cluster.commands.progress import BLOCK_BYTES, Progress
+from cluster.commands.wording import readable
+from cluster.formats.records import Damaged, FormatError, Record, Warn
+from raftkv.client import ClientError, StreamCut
+from raftkv.client.encoding import key_bytes, key_text
+from raftkv.errors import ValueLost
+from raftkv.kv.record import Key
+from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference
+from raftkv.wire.headers import media_type
+
+if TYPE_CHECKING:
+    from cluster.formats.source import Source
+
+
+def import_and_prune(
+    name: str,
+    read: Callable[[Warn], Source],
+    request: Revert,
+    options: ImportOptions,
+    on_commit: Callable[[int], None],
+) -> int:
+    """Prints the result, and returns the exit code. `name` identifies the file in messages."""
+    try:
+        with exit_on_error():
+            source = read(Warnings(Progress("import"), strict=options.strict, prunes=True).warn)
+            if source.description:
+                click.echo(escaped(f"raftkv: reading {name} as {source.description}"), err=True)
+            job = _Prune(request, options.prefix, source)
+            return job.dry_run(reports_drift=options.reports_drift) if request.dry_run else job.run(on_commit)
+    except FormatError as error:
+        click.echo(
+            escaped(f"raftkv: cannot import {name}: {readable(error.args[0])}. Nothing was written"), err=True
+        )
+        return EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+    except OSError as error:
+        raise click.ClickException(f"cannot import {name}: {error}") from None
+
+
+class _Prune:
+    """One import with `--prune`, and the `Values` of its plan. The constructor reads the whole input.
+
+    All methods raise FormatError if the input is not safe to apply.
+    """
+
+    def __init__(self, request: Revert, prefix: str, batches: Iterable[Iterable[Record]]) -> None:
+        self._started_at = time.monotonic()
+        self._request = request
+        self._prefix = prefix
+        self._records: dict[str, Record] = {}  # These are indexed by key, including the prefix.
+        self._items: dict[Key, Item] = {}  # Only the records that may differ are converted to items.
+        for record in chain.from_iterable(batches):
+            if not record.is_unconditional_put:
+                raise FormatError(
+                    f"{record.location} is not a plain key and value. --prune does not support other "
+                    "operations, conditions, TTLs or unknown fields"
+                )
+            self._records[prefix + record.key] = record
+        if all(record.lease for record in self._records.values()):
+            raise FormatError(
+                "it has no keys to import, so --prune would delete the whole prefix. If that is intended, "
+                "use `raftkv kv del --prefix`"
+            )
+
+    def run(self, on_commit: Callable[[int], None]) -> int:
+        """Prints the result, and returns the exit code. Raises ClientError."""
+        plan, _, unchanged = self._plan()
+        outcome = Outcome(on_commit, progress=Progress("import", "keys"))
+        self._request.apply(plan, self, outcome)
+        sentence = (
+            f"{outcome.written - outcome.deleted} written, {outcome.deleted} deleted, {unchanged} unchanged"
+        )
+        print_done(
+            self._request.output,
+            sentence if not outcome.exit_code else "",
+            written=outcome.written - outcome.deleted,
+            deleted=outcome.deleted,
+            unchanged=unchanged,
+            left_alone=outcome.left_alone + plan.leased,
+            refused=outcome.refused,
+            atomic=outcome.is_atomic,
+            seconds=round(time.monotonic() - self._started_at, 3),
+        )
+        return outcome.exit_code
+
+    def dry_run(self, *, reports_drift: bool) -> int:
+        """Like `run`, but only shows the differences."""
+        plan, changes, unchanged = self._plan()
+        preview = DryRun(unchanged)
+        for difference in changes:
+            preview.add_difference(difference)
+        print_skipped(plan, limit=None)
+        preview.show(as_json=self._request.output == "json")
+        asyncio.run(check_capacity(self._request.connect, plan, self))
+        if not asyncio.run(is_valid(self._request.connect, plan, self)):
+            return EXIT_USAGE
+        return EXIT_PRECONDITION if reports_drift and plan.writes else 0
+
+    def get(self, key: Key) -> Item | None:
+        return self._items.get(key)
+
+    def prepare(self, plan: RevertPlan) -> None:
+        """The values are already in memory or in their files."""
+
+    def read(self, item: Item) -> Iterator[bytes]:
+        path = self._records[key_text(item.key)].file
+        if path is None:
+            yield item.value
+            return
+        with path.open("rb") as file:
+            yield from iter(lambda: file.read(BLOCK_BYTES), b"")
+
+    def _plan(self) -> tuple[RevertPlan, list[Difference], int]:
+        """Returns the plan, the differences that it writes, and the number of unchanged keys."""
+        current = asyncio.run(self._compare())
+        plan = RevertPlan(is_unit=True, validates=True)
+        found = list(differences(current, (self._items[key] for key in sorted(self._items))))
+        changes = [difference for difference in found if plan.consider(difference)]
+        self._check_names(changes)
+        return plan, changes, len(self._records) - sum(each.new is not None for each in found)
+
+    async def _compare(self) -> list[Item]:
+        """Returns the stored items that may differ from the input, and fills `_items` with the converse."""
+        remaining, current = dict(self._records), list[Item]()
+        async with self._request.connect() as client:
+            try:
+                async for item in client.export(self._prefix):
+                    record = remaining.get(item.key)
+                    if record and not record.file and content_of(record) == (item.value, item.content_type):
+                        del remaining[item.key]
+                    else:
+                        current.append(from_client_item(item))
+            except ClientError as error:
+                if not isinstance(error, StreamCut) and error.problem.code != ValueLost.code:
+                    raise
+                # A listing is slower than an export, but survives a failed node and a lost value.
+                remaining = self._records
+                current = [each async for each in current_items(client, Keys(prefix=self._prefix))]
+            type_bytes_max = (await read_limits(client))["content_type_bytes_max"]
+        for key, record in remaining.items():
+            self._items[key_bytes(key)] = _item_of(key, record.with_type_that_fits(type_bytes_max))
+        return current
+
+    def _check_names(self, changes: list[Difference]) -> None:
+        """Rejects the mistakes that would replace keys with misnamed copies of themselves."""
+        deleted = {key_text(each.key) for each in changes if each.new is None}
+        repeats_prefix = all(key.startswith(2 * self._prefix) for key in self._records)
+        for key in (key_text(each.key) for each in changes if each.old is None):
+            if repeats_prefix and (old := key.removeprefix(self._prefix)) in deleted:
+                cause = "the keys in the input already begin with the prefix. Export them with --strip-prefix"
+            elif (old := _normalized(key)) in deleted:
+                cause = "the name has stray spaces, invisible characters or decomposed accents. Correct it"
+            else:
+                continue
+            raise FormatError(
+                f"{key!a} would replace {old!a}, because {cause}, or import the file once without --prune "
+                "if this is intended"
+            )
+
+
+def _normalized(key: str) -> str:
+    visible = "".join(character for character in key if unicodedata.category(character) != "Cf")
+    return "/".join(" ".join(name.split()) for name in unicodedata.normalize("NFC", visible).split("/"))
+
+
+def _item_of(key: str, record: Record) -> Item:
+    (value, content_type), reference = content_of(record), None
+    if record.file is not None:
+        with record.file.open("rb") as file:
+            digest = hashlib.file_digest(file, "sha256").digest()
+            reference = Reference(object=0, offset=0, length=file.tell(), digest=digest, large=True)
+    return Item(
+        key=key_bytes(key),
+        value=value,
+        content_type=content_type if media_type(content_type) is not None else DEFAULT_CONTENT_TYPE,
+        create_revision=0,
+        mod_revision=0,
+        version=0,
+        lease=int(bool(record.lease)),  # The plan skips any key with a lease, so its id doesn't matter.
+        reference=reference,
+    )

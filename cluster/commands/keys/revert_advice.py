@@ -1,0 +1,100 @@
+"""What `raftkv kv revert` prints if it is given no revision.
+
+The history does not record which revisions belong to one command. The advice therefore covers one revision,
+and no command is offered if that revision looks like the last step of a larger operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
+from typing import Final
+
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.undo import replay
+from cluster.commands.keys.undo_command import revert_command
+from raftkv.client import Client
+from raftkv.client.encoding import Json, key_of
+from raftkv.client.transport.limits import PageSize
+from raftkv.client.transport.requests import requests_of
+
+LISTED_REVISIONS_MAX: Final = 10
+STEP_INTERVAL_MAX: Final = timedelta(seconds=100)  # The longest that a command retries one of its writes.
+
+
+async def advice(
+    connect: Callable[[], Client], keys: Keys, readable: Sequence[Keys], options: Sequence[str]
+) -> str:
+    """`readable` is everything that the token may read. `options` are repeated in the suggested command."""
+    async with connect() as client:
+        latest = await _latest_revisions(client, keys)
+        if not latest:
+            return (
+                "The revision history has no changes to these keys. To search the backups, run `raftkv "
+                "backup changes`."
+            )
+        revision, is_range = latest[0][0]["revision"], keys.key is None
+        lines = [f"These revisions are the latest{', each with one of its changes' if is_range else ''}:"]
+        lines += (
+            f"  {each['revision']}  {each['time']}  {each['type']} {key_of(each)!r}"
+            + (" and others" if others else "")
+            for each, *others in latest
+        )
+        is_incomplete = _may_be_one_step(latest)
+        if is_range or is_incomplete:
+            lines.append(
+                "A large deletion, copy, move or import spans several revisions. To undo all of it, run the "
+                "command that it printed, or pass --undo FIRST-LAST. For a move, select both the source and "
+                "the destination."
+            )
+        if is_incomplete:
+            return "\n".join(lines)
+        others = await _rest_of_rename(client, keys, readable, revision)
+    if others:
+        lines.append(f"Revision {revision} may be a rename, so this command includes its other keys.")
+    command = revert_command("kv", ["--undo", str(revision), *options], [keys, *others])
+    return "\n".join([*lines, f"To undo revision {revision}, run:", f"  {command}"])
+
+
+async def _latest_revisions(client: Client, keys: Keys) -> list[list[Json]]:
+    """Returns up to two changes from each of the latest revisions that changed the keys, newest first."""
+    latest, query = list[list[Json]](), keys.query
+    while len(latest) < LISTED_REVISIONS_MAX:
+        page = (await requests_of(client).read("/v1/history", {**query, "limit": PageSize(2)})).json()
+        if not page["changes"]:
+            break
+        revision = page["changes"][0]["revision"]
+        latest.append([change for change in page["changes"] if change["revision"] == revision])
+        query["before"] = str(revision)
+    return latest
+
+
+def _may_be_one_step(latest: list[list[Json]]) -> bool:
+    """A move copies and deletes a large value in separate revisions. Other steps have several keys."""
+    last = latest[0][0]
+    if "sha256" in last and last["version"] == 1:
+        return True
+    if len(latest) == 1 or len(latest[1]) == 1:
+        return False
+    previous = latest[1][0]
+    interval = datetime.fromisoformat(last["time"]) - datetime.fromisoformat(previous["time"])
+    return previous["type"] == last["type"] and interval < STEP_INTERVAL_MAX
+
+
+async def _rest_of_rename(client: Client, keys: Keys, readable: Sequence[Keys], revision: int) -> list[Keys]:
+    """If the revision has both puts and deletions, returns selections for its keys outside of `keys`.
+    Undoing only the puts of a rename would delete the only copy of each value."""
+    types, others = set[str](), list[Keys]()
+    for part in readable:
+        changes = [change async for change in replay(client, part, revision, revision)]
+        types.update(change.type for change in changes)
+        if names := [change.key for change in changes if not keys.contains(Keys(change.key))]:
+            others.append(Keys(names[0]) if len(names) == 1 else Keys(prefix=_common_prefix(names)))
+    return others if len(types) > 1 else []
+
+
+def _common_prefix(names: Sequence[str]) -> str:
+    prefix, last = min(names), max(names)
+    while not last.startswith(prefix):
+        prefix = prefix[:-1]
+    return prefix

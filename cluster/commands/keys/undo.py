@@ -1,0 +1,139 @@
+"""Plans `raftkv kv revert --undo`, which reverses the writes of specific revisions and no others.
+
+It replays the revision history from the first of those revisions. Comparing two states would not be enough:
+that misses a key which another client has created and deleted again, and can't tell who wrote a key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Final
+
+import click
+
+from cluster.backups.comparison import Difference, RevertPlan, from_client_item, same_content, with_digest
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.undo_command import Revisions
+from cluster.commands.progress import Progress
+from raftkv.client import BadRequest, Change, Client, NotFound
+from raftkv.client.claims import is_claim
+from raftkv.client.encoding import key_bytes, key_text
+from raftkv.client.transport.requests import requests_of
+from raftkv.model import Item
+
+# A watch retries indefinitely if it can't fetch an offloaded value, so a replay needs a limit of its own.
+STALL_S: Final = 120.0
+
+
+@dataclass(slots=True)
+class _WrittenKey:
+    """A key that one of the revisions wrote. An item is None if the key did not exist."""
+
+    before: Item | None
+    current: Item | None = None
+    later_revision: int = 0  # The latest write that is not being undone, if any.
+
+    @property
+    def is_restored(self) -> bool:
+        if self.before is None or self.current is None:
+            return self.before is self.current
+        return same_content(self.before, self.current) and self.before.lease == self.current.lease
+
+
+async def plan_undo(
+    connect: Callable[[], Client],
+    selections: Sequence[Keys],
+    revisions: Revisions,
+    save: Callable[[Item], Item],
+    *,
+    only_missing: bool,
+) -> RevertPlan:
+    """Calls `save` with each item that may have to be restored. Raises ClientError."""
+    plan, written = RevertPlan(is_unit=True), dict[str, _WrittenKey]()
+    async with connect() as client:
+        for keys in selections:
+            written |= await _written_keys(client, keys, revisions, save)
+        leases = {each.before.lease for each in written.values() if each.before and each.before.lease}
+        expired = {lease for lease in leases if await _has_expired(client, lease)}
+    if not written:
+        click.echo("raftkv: none of the selected keys was written in these revisions", err=True)
+    for key, each in sorted(written.items()):
+        if each.is_restored:
+            continue
+        if each.later_revision:
+            plan.skip(key_bytes(key), f"it was written again in revision {each.later_revision}")
+        elif only_missing and each.current is not None:
+            plan.skip(key_bytes(key), "it exists")
+        elif _is_claim(each.before) or _is_claim(each.current):
+            plan.skip(key_bytes(key), "it records the holder of a lock or a job")
+        elif each.before is not None and each.before.lease in expired:
+            plan.skip(key_bytes(key), "its TTL or lease no longer exists")
+        else:
+            plan.include(Difference(each.current, each.before))
+    plan.validates = plan.counts["deleted"] > 0
+    return plan
+
+
+async def _written_keys(
+    client: Client, keys: Keys, revisions: Revisions, save: Callable[[Item], Item]
+) -> dict[str, _WrittenKey]:
+    current = (await requests_of(client).read("/v1/history", {**keys.query, "limit": 1})).json()["revision"]
+    if revisions.last > current:
+        raise click.UsageError(
+            f"revision {revisions.last} does not exist yet: the current revision is {current}"
+        )
+    written: dict[str, _WrittenKey] = {}
+    with Progress("read", "keys") as progress:
+        async for change in replay(client, keys, revisions.first, current):
+            is_undone = change.revision in revisions
+            if is_undone and change.key not in written:
+                before = None if change.previous is None else save(from_client_item(change.previous))
+                written[change.key] = _WrittenKey(before)
+                progress.show(len(written))
+            if each := written.get(change.key):
+                each.current = None if change.item is None else with_digest(from_client_item(change.item))
+                if not is_undone:
+                    each.later_revision = change.revision
+    return written
+
+
+async def replay(client: Client, keys: Keys, first: int, last: int) -> AsyncIterator[Change]:
+    """Yields the changes in an inclusive range of revisions. Raises ClientError.
+
+    It uses a watch, because `/v1/history` can't paginate within one revision."""
+    requests, after = requests_of(client), first - 1
+    query = {**keys.query, "limit": "1", "after": str(after), "before": str(last + 1)}
+    latest = (await requests.read("/v1/history", query)).json()["changes"]
+    if not latest:
+        return
+    prefix = keys.prefix if keys.key is None else None
+    watch = client.watch(keys.key, prefix=prefix, after=after, previous=True, timeout_s=requests.timeout_s)
+    async with aclosing(watch):
+        while True:
+            try:
+                async with asyncio.timeout(STALL_S):
+                    change = await anext(watch)
+            except TimeoutError:
+                raise click.ClickException(
+                    "reading the revision history timed out, so nothing was changed; see `raftkv status`"
+                ) from None
+            yield change
+            if change.cursor == str(latest[0]["revision"]):  # This is the last change of that revision.
+                return
+
+
+async def _has_expired(client: Client, lease: int) -> bool:
+    try:
+        await client.lease(f"{lease:x}")
+    except NotFound:
+        return True
+    except BadRequest:
+        pass  # The token may not inspect the lease. The write will report whether it may use it.
+    return False
+
+
+def _is_claim(item: Item | None) -> bool:
+    return item is not None and is_claim(key_text(item.key), f"{item.lease:x}" if item.lease else None)

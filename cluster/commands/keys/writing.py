@@ -1,0 +1,298 @@
+"""Writes a `RevertPlan` to the cluster, for a revert, an undo or `kv import --prune`.
+
+Each write is conditional on the revision that the plan saw, so a concurrent write is never overwritten.
+Nothing is written if the result would exceed a quota.
+
+A plan that `is_unit` is one transaction if it fits. Otherwise its deletions come last, and only if no put was
+rejected, so that a failure never leaves a renamed value without a key. If a quota requires the deletions to
+come first, the puts have at least been validated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from typing import Any, BinaryIO, Final, Protocol
+
+import click
+
+from cluster.backups.comparison import RevertPlan, Write, batch_line, put_fields
+from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
+from cluster.commands.failures import describe
+from cluster.commands.output import escaped
+from cluster.commands.progress import Progress, upload_progress
+from cluster.commands.wording import report
+from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
+from raftkv.client.copy_steps import has_revision
+from raftkv.client.encoding import key_text
+from raftkv.client.responses import NO_STATUS, Problem, error_of
+from raftkv.client.room import Room, lacks_room
+from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
+from raftkv.errors import Forbidden, RaftkvError, ValueLost
+from raftkv.kv.record import Key
+from raftkv.model import Item
+from raftkv.system.phrases import counted, phrase
+
+REPORTED_KEYS_MAX: Final = 10
+UNREACHABLE_REVISION: Final = 2**53 - 1  # No key has it, so a write that requires it changes nothing.
+
+_Error = ClientError | ValueLost
+
+
+class Values(Protocol):
+    """The items that a plan writes. One with a reference has the digest of its value instead of the value."""
+
+    def get(self, key: Key) -> Item | None: ...
+
+    def prepare(self, plan: RevertPlan) -> None:
+        """Is called before a plan is confirmed and written, and may raise to prevent that."""
+
+    def read(self, item: Item) -> Iterable[bytes]:
+        """Returns the item's value in pieces. Raises ValueLost."""
+
+
+@dataclass
+class Outcome:
+    """The results of a plan's writes so far."""
+
+    on_commit: Callable[[int], None] = lambda revision: None
+    written: int = 0  # This includes the deletions.
+    deleted: int = 0
+    left_alone: int = 0  # They changed after the plan was made.
+    refused: int = 0  # The cluster rejected them, or the backup store has lost their values.
+    is_atomic: bool = True
+    progress: Progress = field(default_factory=lambda: Progress("revert", "keys"))
+
+    @property
+    def exit_code(self) -> int:
+        return EXIT_PRECONDITION if self.left_alone else EXIT_USAGE if self.refused else 0
+
+    def record(self, write: Write, result: int | _Error) -> None:
+        """Records the revision or the error of one write. Raises an error that concerns other keys too."""
+        match result:
+            case int():
+                self.on_commit(result)
+                self.written += 1
+                self.deleted += write.is_deletion
+                self.progress.show(self.written)
+            case PreconditionFailed():
+                self.record_conflict(write)
+            case NotFound():
+                self.left_alone += 1
+                self._report(write, self.left_alone, "left alone: its TTL or lease no longer exists")
+            case BadRequest():
+                self.refused += 1
+                self._report(write, self.refused, describe(result))
+            case ValueLost():
+                self.refused += 1
+                self._report(write, self.refused, f"its value is lost in this store: {result}")
+            case _:
+                raise result
+
+    def record_conflict(self, write: Write) -> None:
+        self.left_alone += 1
+        self._report(write, self.left_alone, "left alone: it was written meanwhile")
+
+    def _report(self, write: Write, count: int, text: str) -> None:
+        if count <= REPORTED_KEYS_MAX:
+            self.progress.report(f"{escaped(key_text(write.key))}: {text}")
+
+
+async def check_capacity(connect: Callable[[], Client], plan: RevertPlan, values: Values) -> None:
+    """Raises the ClientError that would stop the plan halfway."""
+    async with connect() as client:
+        if await _fits_transaction(client, plan, values):
+            growths = ((key_text(write.key), write.growth) for write in plan.writes)
+            if (await Room.read(client)).refusal(growths) is None:
+                return
+        await _choose_phases(client, plan, values)
+
+
+async def is_valid(connect: Callable[[], Client], plan: RevertPlan, values: Values) -> bool:
+    """Reports the puts that the cluster would reject. It ignores permissions, so a read-only token works."""
+    outcome = Outcome()
+    async with connect() as client:
+        await _validate(client, plan, values, outcome, ignored_code=Forbidden.code)
+    return not outcome.refused
+
+
+async def write_plan(
+    connect: Callable[[], Client], plan: RevertPlan, values: Values, outcome: Outcome
+) -> None:
+    """Records the results in `outcome`. Raises ClientError."""
+    with outcome.progress:
+        async with connect() as client:
+            fits = await _fits_transaction(client, plan, values)
+            if fits and await _write_transaction(client, plan, values, outcome):
+                return
+            phases = await _choose_phases(client, plan, values)
+            if plan.validates:
+                await _validate(client, plan, values, outcome)
+                if outcome.refused:
+                    outcome.progress.report("nothing was written")
+                    return
+            outcome.is_atomic = False
+            if plan.is_unit:
+                outcome.progress.report(
+                    "raftkv: the changes don't fit into one transaction, so they are not atomic"
+                )
+            try:
+                for writes in phases:
+                    if plan.is_unit and outcome.refused and all(write.is_deletion for write in writes):
+                        outcome.progress.report("raftkv: deletions were skipped, because a key was rejected")
+                    else:
+                        await _write_phase(client, writes, values, outcome)
+            except (ClientError, RaftkvError, OSError, asyncio.CancelledError):  # Ctrl-C cancels the task.
+                keys = counted(outcome.written, "key was", "keys were")
+                report(phrase(keys, " written. Run this again for the remaining keys"), err=True)
+                raise
+
+
+async def read_limits(client: Client) -> dict[str, int]:
+    return {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}
+
+
+async def put_file(client: Client, key: str, file: BinaryIO, if_revision: int | None, **fields: Any) -> int:
+    """Uploads a value, and returns its revision. `fields` may have a `content_type` and a `lease`.
+
+    Without tiered storage, a transaction accepts somewhat larger values than a put, as the etcd API does."""
+    try:
+        with upload_progress(file) as source:
+            return (await client.put(key, source, if_revision=if_revision, **fields)).revision
+    except BadRequest as error:
+        if error.problem.code != "value_too_large" or file.seek(0, os.SEEK_END) > ETCD_VALUE_BYTES_MAX:
+            raise
+    file.seek(0)
+    compare = [] if if_revision is None else [has_revision(key, if_revision)]
+    result = await client.txn(compare, [{"put": {"key": key, "value": file.read(), **fields}}])
+    if not result.succeeded:
+        detail = f"{key!r} was written concurrently"
+        raise error_of(Problem(NO_STATUS, "precondition_failed", detail, "not_applied", retryable=False), {})
+    return result.revision
+
+
+async def _fits_transaction(client: Client, plan: RevertPlan, values: Values) -> bool:
+    """Each write needs a comparison and an operation. Only the cluster checks the exact size in bytes."""
+    if not plan.is_unit:
+        return False
+    limits = await read_limits(client)
+    if 2 * len(plan.writes) > limits["transaction_operations_max"]:
+        return False
+    items = [item for write in plan.writes if (item := values.get(write.key))]
+    return not any(map(_is_large, items)) and sum(item.size for item in items) <= limits["body_bytes_max"]
+
+
+async def _write_transaction(client: Client, plan: RevertPlan, values: Values, outcome: Outcome) -> bool:
+    """Returns False if the cluster rejects the transaction, for its size or because of one of its keys."""
+    compare, operations = [], []
+    for write in chain(*plan.phases_deleting_last()):
+        line = dict(_line(write, values))
+        compare.append(has_revision(line["key"], line.pop("if_revision")))
+        operations.append({line.pop("op"): line})
+    try:
+        result = await client.txn(compare, operations)
+    except (BadRequest, NotFound) as error:
+        if lacks_room(error):
+            raise
+        return False
+    if result.succeeded:
+        for write in plan.writes:
+            outcome.record(write, result.revision)
+        return True
+    for write in plan.writes:
+        if not (await client.txn([has_revision(key_text(write.key), write.revision)])).succeeded:
+            outcome.record_conflict(write)
+    outcome.left_alone = len(plan.writes)
+    outcome.progress.report("raftkv: nothing was written, because of a concurrent write. Run this again")
+    return True
+
+
+async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> list[list[Write]]:
+    """Returns the safest order of the writes that fits into the quotas. Raises ClientError if none does."""
+    orders = [plan.phases_deleting_last()] if plan.is_unit else []
+    # Only its upload shows whether the cluster accepts a large value that it has never stored.
+    items = (values.get(write.key) for write in plan.writes)
+    if not (plan.is_unit and any(item and _is_large(item) and not item.mod_revision for item in items)):
+        orders.append(plan.phases())
+    for phases in orders:
+        room = await Room.read(client)
+        for write in chain(*phases):
+            room.take(key_text(write.key), write.growth)
+        if (error := room.shortage()) is None:
+            return [writes for writes in phases if writes]
+    click.echo("nothing was written", err=True)
+    assert error is not None
+    raise error
+
+
+async def _validate(
+    client: Client, plan: RevertPlan, values: Values, outcome: Outcome, ignored_code: str = ""
+) -> None:
+    """Sends each put with a condition that always fails, so the cluster applies its own limits and
+    permissions. Large values are omitted."""
+
+    def on_result(write: Write, result: int | _Error) -> None:
+        is_expected = isinstance(result, PreconditionFailed | NotFound) or (
+            isinstance(result, ClientError) and (lacks_room(result) or result.problem.code == ignored_code)
+        )
+        if not is_expected:
+            outcome.record(write, result)
+
+    puts = [write._replace(revision=UNREACHABLE_REVISION) for write in plan.writes if not write.is_deletion]
+    await _send_batch(client, puts, values, on_result)
+
+
+async def _write_phase(client: Client, writes: list[Write], values: Values, outcome: Outcome) -> None:
+    """Writes in one batch. Large values don't fit into a batch, so they follow one by one."""
+    large = {write: item for write in writes if (item := values.get(write.key)) and _is_large(item)}
+    await _send_batch(client, [write for write in writes if write not in large], values, outcome.record)
+    for write, item in large.items():
+        outcome.record(write, await _upload(client, item, write.revision, values))
+
+
+async def _send_batch(
+    client: Client, writes: Sequence[Write], values: Values, record: Callable[[Write, int | _Error], None]
+) -> None:
+    sent: list[Write] = []  # A result has only the number of its line.
+
+    def lines() -> Iterator[Mapping[str, Any]]:
+        for write in writes:
+            try:
+                line = _line(write, values)
+            except ValueLost as error:
+                record(write, error)
+            else:
+                sent.append(write)
+                yield line
+
+    def on_result(result: LineResult) -> None:
+        record(sent[result.number - 1], result.error or result.answer["revision"])
+
+    if writes:
+        await client.batch(lines(), on_result)
+
+
+def _line(write: Write, values: Values) -> Mapping[str, Any]:
+    item = values.get(write.key)
+    if item is not None and not _is_large(item):
+        item = replace(item, value=b"".join(values.read(item)))
+    return batch_line(write, item)
+
+
+async def _upload(client: Client, item: Item, revision: int, values: Values) -> int | _Error:
+    """Writes a large value through a temporary file, so that the client can retry the upload."""
+    with tempfile.TemporaryFile() as file:
+        try:
+            await asyncio.to_thread(file.writelines, values.read(item))
+            file.seek(0)
+            return await put_file(client, key_text(item.key), file, revision, **put_fields(item))
+        except (ClientError, ValueLost) as error:
+            return error
+
+
+def _is_large(item: Item) -> bool:
+    return item.reference is not None and item.reference.large

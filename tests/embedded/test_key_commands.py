@@ -1,0 +1,83 @@
+"""Folders in `kv cp` and `kv mv`, the metadata of `kv cas`, and the wording of `kv import`."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.embedded import Node
+from tests.cluster.commands import run_bytes, run_text
+from tests.unit.cluster.commands.test_wording import on_terminal
+
+KEYS = {"app/a", "app/b", "apple/a", "user:1"}
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    with Node(data_dir=tmp_path_factory.mktemp("node")) as node:
+        yield node
+
+
+@pytest.fixture
+def client(shared_node, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
+    shared_node.client.delete_prefix("", all=True)
+    for key in KEYS:
+        shared_node.client.put(key, key)
+    return shared_node.client
+
+
+def created(client) -> str:
+    return " ".join(item.key for item in client.list() if item.key not in KEYS)
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "keys", "message"),
+    [
+        ("mv --into x app/a app/b app/a", 0, "x/a x/b", ""),
+        ("cp --into x/ --prefix app", 0, "x/app/a x/app/b", ""),
+        ("mv --into x/ --overwrite app/a apple/a", 2, "", "would both become 'x/a'"),
+        ("mv --into x/ app/a missing", 3, "", "missing"),
+        ("mv --into apple/ app/b app/a", 4, "", "exists"),
+        ("mv --into app/ --prefix apple/ app/", 2, "", "overlap"),
+        ("mv --into= app/a", 2, "", "empty"),
+        ("mv app/a app/b x/", 2, "", "--into"),
+        ("mv app/a x/", 0, "x/", "--into"),
+        ("mv --prefix app x", 0, "x/a x/b xle/a", "'apple/a' becomes 'xle/a'"),
+        ("cp --prefix apple/ x", 0, "xa", "'apple/a' becomes 'xa'"),
+        ("mv --prefix apple x", 0, "x/a", ""),
+        ("mv --prefix user: member:", 0, "member:1", ""),
+    ],
+)
+def test_a_script_gets_literal_names_unless_it_passes_into(client, line, code, keys, message) -> None:
+    done = run_text("kv", *line.split())
+    assert (done.returncode, created(client)) == (code, keys)
+    assert message in done.stderr if message else not done.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "replies", "keys"),
+    [
+        ("app/a x/", b"y\n", "x/a"),
+        ("app/a x/", b"n\ny\n", "x/"),
+        ("app/a x/", b"n\nn\n", ""),
+        ("app/a x/ --yes", b"", "x/"),
+        ("--prefix app x", b"n\n", ""),
+    ],
+)
+def test_a_terminal_is_asked(client, line, replies, keys) -> None:
+    on_terminal(lambda: run_bytes("kv", "mv", *line.split(), stdin=replies))
+    assert created(client) == keys
+
+
+@pytest.mark.parametrize(("key", "condition"), [("app/a", "--expected=app/a"), ("new", "--absent")])
+def test_cas_sets_the_content_type_and_the_ttl(client, key, condition) -> None:
+    run_text("kv", "cas", key, "1", condition, "--content-type=text/plain", "--ttl=1h")
+    item = client.get_item(key)
+    assert (item.value, item.content_type, bool(item.lease)) == (b"1", "text/plain", True)
+
+
+def test_an_import_uses_the_singular_on_a_terminal(client) -> None:
+    client.put("app/b", "", ttl_s=1000)
+    rest = run_bytes("kv", "export", "--prefix=app/", "--with-end").stdout.partition(b"\n")[2]
+    done = on_terminal(lambda: run_bytes("kv", "import", "-", stdin=rest))
+    assert all(text in done.stderr for text in (b"1 line was", b"lacks 1 line that", b"1 key had"))

@@ -1,0 +1,177 @@
+"""Each bulk command prints a command that reverses its own writes, and nobody else's."""
+
+from __future__ import annotations
+
+import json
+from random import Random
+
+import pytest
+
+from raftkv.embedded import Node
+from tests.cluster.commands import run_text
+from tests.embedded.test_revert import compact, suggestion
+from tests.seeds import seeds
+from tests.unit.cluster.commands.test_wording import on_terminal
+
+KEYS = [f"{folder}/{name}" for folder in "ab" for name in ("0", "1", "2", "3", "4/x", "it's\n", "\udcff")]
+LARGE = b"x" * 5000
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    limits = {"transaction_operations_max": 8, "delete_keys_max": 3, "value_bytes_max": 4096}
+    store = tmp_path_factory.mktemp("store").as_uri()
+    with Node(
+        data_dir=tmp_path_factory.mktemp("node"), snapshots=store, values_in_store=True, **limits
+    ) as node:
+        yield node
+
+
+@pytest.fixture
+def client(shared_node, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
+    run_text("kv", "del", "--all")
+    return shared_node.client
+
+
+def state(client) -> dict[str, tuple]:
+    return {item.key: (item.sha256 or item.value, item.content_type, item.lease) for item in client.list()}
+
+
+def undo_of(*words: str) -> list[str]:
+    return suggestion(on_terminal(run_text, "kv", *words).stderr)
+
+
+def fill(client, count: int, **options) -> dict[str, tuple]:
+    for number in range(count):
+        client.put(f"a/{number}", str(number), **options)
+    return state(client)
+
+
+def write_randomly(client, random: Random, count: int) -> set[str]:
+    """Returns the keys that it wrote. Values repeat, so some writes leave the content as it was."""
+    written = set()
+    for key in random.choices(KEYS, k=count):
+        if random.random() < 0.7:
+            client.put(
+                key,
+                random.choice([b"", b"1", b"\xff"] * 4 + [LARGE]),
+                content_type=random.choice([None, "a/b"]),
+            )
+        elif not client.delete(key).deleted:
+            continue
+        written.add(key)
+    return written
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(5))
+@pytest.mark.parametrize(
+    "command",
+    [
+        "cp --prefix a/ b/ --overwrite",
+        "mv --prefix a/ b/ --overwrite",
+        "mv --prefix a/ b/ --skip-existing",
+        "mv --into b/ a/first a/second",
+        "del --prefix a/ --yes",
+        "import {file} --prefix a/",
+        "import {file} --prefix a/ --partial",
+        "import {file} --prefix a/ --prune --yes",
+        "revert --all --to-revision {revision} --yes",
+    ],
+)
+def test_an_undo_restores_exactly_the_keys_that_nobody_else_wrote(client, tmp_path, command, seed) -> None:
+    random, file = Random(f"{command} {seed}"), tmp_path / "in.json"
+    write_randomly(client, random, random.randrange(12))
+    revision = client.put("a/first", "1").revision
+    client.put("a/second", "2")
+    write_randomly(client, random, random.randrange(12))
+    file.write_text(json.dumps({str(name): "new" for name in range(random.randrange(1, 12))}))
+    before = state(client)
+    undo = undo_of(*command.format(file=file, revision=revision).split())
+    others = write_randomly(client, random, random.randrange(10))
+    theirs = [item for item in client.list() if item.key in others]
+
+    assert run_text(*undo).returncode == 0
+    assert [item for item in client.list() if item.key in others] == theirs
+    after = state(client)
+    assert {key for key in before | after if before.get(key) != after.get(key)} <= others
+    assert run_text(*undo).stdout.startswith("written 0")
+
+
+def test_writes_between_the_steps_of_a_command_are_kept(client, monkeypatch, tmp_path) -> None:
+    before = fill(client, 12)
+    monkeypatch.setattr("cluster.commands.keys.copy._Report.written", lambda *_: client.put("b/other", "x"))
+    monkeypatch.setattr("raftkv.client.copying.STEPS_IN_FLIGHT", 1)
+    monkeypatch.setattr("cluster.commands.keys.undo_command.INLINE_CHARACTERS_MAX", 12)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    undo = undo_of("mv", "--prefix", "a/", "b/")
+    assert undo[3].startswith("@")
+    run_text(*undo)
+    assert state(client).keys() == {*before, "b/other"}
+
+
+def test_an_imported_line_that_wrote_nothing_is_not_undone(client, tmp_path) -> None:
+    before = fill(client, 1)
+    (tmp_path / "in").write_text(
+        '{"op":"delete","key":"n"}\n{"op":"get","key":"a/0"}\n' + '{"op":"incr","key":"n"}\n' * 2
+    )
+    run_text(*undo_of("import", str(tmp_path / "in")))
+    assert state(client) == before
+
+
+@pytest.mark.parametrize("count", [1, 5])
+@pytest.mark.parametrize("command", ["cp", "mv"])
+def test_keys_with_a_ttl_are_undone_too(client, command, count) -> None:
+    before = fill(client, count, ttl_s=1000)
+    assert run_text(*undo_of(command, "--prefix", "a/", "b/")).returncode == 0
+    assert state(client) == before
+
+
+def test_skipped_keys_are_listed_and_counted(client) -> None:
+    fill(client, 3)
+    revision = client.put("a/session", "", ttl_s=1000).revision
+    undo = undo_of("del", "--prefix", "a/", "--yes")
+    for key in ("a/0", "a/1", "a/unrelated"):
+        client.put(key, "theirs")
+    client.delete("a/1")
+    done = run_text(*undo)
+    assert done.stdout == "written 1  left_alone 3  refused 0\n"
+    assert all(f"a/{name}: left alone" in done.stderr for name in ("0", "1", "session"))
+    done = run_text("kv", "revert", "--prefix=a/", "--only-missing", f"--to-revision={revision}")
+    assert (done.returncode, done.stdout) == (0, "written 1  left_alone 1  refused 0\n")
+    assert "a/0: left alone" in done.stderr
+
+
+def test_an_undo_can_be_undone_until_it_is_compacted(client) -> None:
+    fill(client, 2)
+    undo = undo_of("mv", "--", "a/0", "-b")
+    moved = state(client)
+    run_text(*undo_of("revert", "--yes", *undo[2:]))
+    compact(client)
+    late = run_text(*undo)
+    assert (late.returncode, "--dry-run" in suggestion(late.stderr), state(client)) == (3, True, moved)
+
+
+@pytest.mark.parametrize("revisions", ["", "0", "5-3", "1,,2", "x", "2-99999999", "@missing"])
+def test_invalid_revisions_are_rejected(client, revisions) -> None:
+    assert run_text("kv", "revert", "--all", "--undo", revisions).returncode == 2
+
+
+@pytest.mark.parametrize("keys", ["b/0", "--prefix=b/", "--all"])
+def test_the_advice_undoes_both_sides_of_a_rename(client, keys) -> None:
+    client.put("b/0", "overwritten")
+    before = fill(client, 2)
+    client.move("a/", "b/", prefix=True, existing="overwrite")
+    run_text(*suggestion(run_text("kv", "revert", keys).stderr))
+    assert state(client) == before
+
+
+def test_the_advice_has_no_command_for_the_last_step_of_an_operation(client) -> None:
+    fill(client, 10)
+    client.copy("a/", "b/", prefix=True)
+    client.put("old", LARGE)
+    client.move("old", "new")
+    for keys in ("--prefix=b/", "new"):
+        advice = run_text("kv", "revert", keys).stderr
+        assert ("--undo FIRST-LAST" in advice, "  raftkv" in advice) == (True, False)
