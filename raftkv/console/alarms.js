@@ -1,5 +1,6 @@
 // The problems in the node's verdict, each with a title, a colour and the first step of its remedy in the runbook.
 
+import { commandLine } from './commands.js';
 import { make, withCode } from './elements.js';
 
 const CHECK_STORE = 'Check connectivity, credentials and mounts with `raftkv doctor --snapshots URL`.';
@@ -76,6 +77,9 @@ export function causesOf({ health, problem_groups: groups }) {
   return [...causes.values()].sort((one, other) => (other.kind === 'bad') - (one.kind === 'bad'));
 }
 
+/** A command that already has options checks a local resource, so it needs no endpoint. */
+const forThisCluster = (advice) => advice.replace(/(?<=`)raftkv ([a-z ]+)(?=`)/g, (_, name) => commandLine(name));
+
 export function alarmItems(causes) {
   return causes.map(({ title, advice, kind, alarms, details }) =>
     make(
@@ -88,7 +92,7 @@ export function alarmItems(causes) {
         details.map((detail) => make('p', {}, detail)),
         alarms.length > 0 && make('small', {}, `Resulting alarms: ${alarms.join(', ')}`),
       ),
-      make('div', {}, make('small', {}, 'What to do'), make('p', {}, withCode(advice))),
+      make('div', {}, make('small', {}, 'What to do'), make('p', {}, withCode(forThisCluster(advice)))),
     ),
   );
 }

@@ -6,7 +6,7 @@
 import { alarmItems, causesOf } from './alarms.js';
 import { pause, read, write } from './api.js';
 import { shareAt, timeAxis } from './charts.js';
-import { command, quoted } from './commands.js';
+import { command, commandLine, quoted } from './commands.js';
 import { Part, button, draw, facts, fill, make, section, table, update } from './elements.js';
 import { Feed, pulse } from './pulse.js';
 import { bytes, count, moment, seconds, TIME_ZONE } from './units.js';
@@ -262,17 +262,17 @@ class BackupsView extends Part {
       this.backup.cluster,
       ...(id ? ['--id', id] : ['--to-time', new Date(at).toISOString()]),
     ];
-    const line = (...words) => ['raftkv', 'backup', ...words, ...source].map(quoted).join(' ');
+    const revert = (...words) => commandLine('backup revert', ...words, ...source);
     const scope = this.prefixField.value ? `--prefix=${this.prefixField.value}` : '--all';
     update(this.commands, [
-      command('Preview the changes first. This writes nothing.', line('revert', '--dry-run', scope)),
+      command('Preview the changes first. This writes nothing.', revert('--dry-run', scope)),
       command(
         'Revert keys in this cluster. On a terminal, it asks for confirmation. Otherwise it writes immediately.',
-        line('revert', scope),
+        revert(scope),
       ),
       command(
         'Restore a copy alongside this cluster',
-        line('restore', '--copy', '--data-dir', 'restored', '--base-port', '9400'),
+        `raftkv backup restore --copy --data-dir restored --base-port 9400 ${source.map(quoted).join(' ')}`,
       ),
       make(
         'p',

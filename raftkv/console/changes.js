@@ -34,7 +34,8 @@ class ChangeList extends Part {
 
   /** Adds the changes of one revision. */
   add(revision, changes) {
-    this.list.prepend(...changes.map((change) => this.row({ revision, ...change }, new Date())).reverse());
+    const latest = changes.slice(-ROWS_MAX); // One deletion can have 10,000 changes.
+    this.list.prepend(...latest.map((change) => this.row({ revision, ...change }, new Date())).reverse());
     while (this.list.childElementCount > ROWS_MAX) this.list.lastChild.remove();
     this.showExtent();
   }

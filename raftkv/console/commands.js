@@ -1,9 +1,10 @@
 // Commands to copy into a shell.
 
-import { urlOf } from './api.js';
+import { ROOT, urlOf } from './api.js';
 import { choose } from './dialogs.js';
 import { make } from './elements.js';
 import { toBase64 } from './names.js';
+import { pulse } from './pulse.js';
 import { session } from './session.js';
 
 /** Quotes a word for bash or zsh, which expands a leading =. Bytes that wouldn't survive the clipboard are escaped. */
@@ -11,6 +12,14 @@ export function quoted(word) {
   const escape = (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, '0')}`;
   if (/[\p{Cc}\p{Cs}]/u.test(word)) return `$'${atob(toBase64(word)).replace(/[^\w/.-]/g, escape)}'`;
   return /^[\w/-][\w/:.,=+@%-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+}
+
+/** Returns a `raftkv` command that connects to the cluster being viewed. `name` is, for example, "kv cp". */
+export function commandLine(name, ...words) {
+  // An endpoint can't have a sub-path, so a console behind such a proxy uses the advertised URLs.
+  const advertised = (pulse.status?.peers ?? []).map((member) => member.client_url).filter(Boolean);
+  const endpoints = ROOT === location.origin || !advertised.length ? ROOT : advertised.join(',');
+  return `raftkv ${name} ${['--endpoints', endpoints, ...words].filter(Boolean).map(quoted).join(' ')}`;
 }
 
 /** Shows a command with a button that copies it. */

@@ -1,10 +1,10 @@
 // Duplicate, Rename, and Undo after a deletion. Each is one transaction, because a tab may close at any time. For
-// anything larger they show the command. The rules are those of `raftkv kv cp`, `mv` and `revert --only-missing`.
+// anything larger they show the command. The rules are those of `raftkv kv cp`, `mv` and `revert --undo`.
 //
 // A selection is {key} or {prefix}.
 
-import { ROOT, describeFailure, read, readKeys, readLimits, transact } from './api.js';
-import { command, quoted } from './commands.js';
+import { describeFailure, read, readKeys, readLimits, transact } from './api.js';
+import { command, commandLine } from './commands.js';
 import { choose, submit } from './dialogs.js';
 import { button, make } from './elements.js';
 import { addressOf, folderAddress, nameWarning, parameter, visibleKey } from './names.js';
@@ -18,26 +18,31 @@ const LISTED_KEYS_MAX = 1000; // Beyond these, only the transaction's comparison
 /** The work needs more than one transaction. Nothing was written. */
 class TooLarge extends Error {}
 
-/** Returns those of the Duplicate and Rename buttons that the token can use. */
+/** Returns the Duplicate and Rename buttons. Each is false if the token can't use it. */
 export function copyButtons(selection) {
-  const duplicate = button('Duplicate…', () => askAndCopy(selection, false));
-  if (may('write', nameOf(selection))) return [duplicate, button('Rename…', () => askAndCopy(selection, true))];
-  return session.grants.some(({ role }) => role === 'write' || role === 'admin') ? [duplicate] : [];
+  const writes = session.grants.some(({ role }) => role === 'write' || role === 'admin');
+  return [
+    writes && button('Duplicate…', () => askAndCopy(selection, false)),
+    may('write', nameOf(selection)) && button('Rename…', () => askAndCopy(selection, true)),
+  ];
 }
 
-/** Returns a button that restores the keys which the selection had at `revision`, unless they exist again. It reports
+/** Returns a button that restores the keys which `revisions` deleted, unless they have been written since. It reports
  * through `say(text, kind, ...elements)`. */
-export function undoDeletionButton(selection, revision, say) {
+export function undoDeletionButton(selection, revisions, say) {
   const keys = selection.prefix ? ['--prefix', selection.prefix] : operands(selection.key);
-  const revert = (group) => commandLine(group, 'revert', '--only-missing', '--to-revision', `${revision}`, ...keys);
+  const revert = (group, ...options) => commandLine(`${group} revert`, '--only-missing', ...options, ...keys);
   const undo = button('Undo', async () => {
     undo.disabled = true;
     try {
-      say(...(await restore(selection, revision)));
+      say(...(await restore(selection, revisions)));
     } catch (problem) {
-      if (problem instanceof TooLarge) showCommand(revert('kv'));
+      if (problem instanceof TooLarge) showCommand(revert('kv', '--undo', revisions.join(',')));
       else if (problem.code === 'compacted')
-        showCommand(revert('backup'), 'These values have been compacted, but may still be in a backup.');
+        showCommand(
+          revert('backup', '--to-revision', `${revisions[0] - 1}`),
+          'These values have been compacted, but may still be in a backup.',
+        );
       else say(describeFailure(problem, 'restored'), 'bad', undo);
     }
     undo.disabled = false;
@@ -57,19 +62,27 @@ async function askAndCopy(source, moves) {
     autocomplete: 'off',
     autofocus: true,
     onfocus: () => input.setSelectionRange(input.value.length, input.value.length),
-    oninput: () => (warning.textContent = nameWarning(input.value)),
+    oninput: () => {
+      warning.textContent = nameWarning(input.value);
+      offer.hidden = from.endsWith('/') || !input.value.endsWith('/');
+      offer.lastChild.textContent = `Place it in this folder, as ${visibleKey(inFolder())}`;
+    },
   });
+  const inFolder = () => input.value + from.split('/').at(-1);
+  const into = make('input', { type: 'checkbox', checked: true });
+  const offer = make('label', { hidden: true }, into, make('span'));
   const expiry = moves ? 'TTLs and leases are kept.' : 'Copies keep the remaining TTL, and locks are not copied.';
   const help = make('p', { class: 'quiet' }, `Nothing is overwritten. ${expiry}`);
-  const fields = [make('label', {}, 'New name', input), help, warning];
+  const fields = [make('label', {}, 'New name', input), offer, help, warning];
   await submit(`${verb} ${visibleKey(from)}`, fields, [['copy', verb, 'main']], async () => {
-    const to = source.prefix ? input.value.replace(/\/?$/, '/') : input.value;
+    const name = !offer.hidden && into.checked ? inFolder() : input.value;
+    const to = source.prefix ? name.replace(/\/?$/, '/') : name;
     try {
       await copy(source, source.prefix ? { prefix: to } : { key: to }, moves);
       location.hash = (source.prefix ? folderAddress : addressOf)(to);
     } catch (problem) {
       if (!(problem instanceof TooLarge)) throw problem;
-      showCommand(commandLine('kv', moves ? 'mv' : 'cp', source.prefix && '--prefix', ...operands(from, to)));
+      showCommand(commandLine(moves ? 'kv mv' : 'kv cp', source.prefix && '--prefix', ...operands(from, to)));
     }
   });
 }
@@ -96,16 +109,23 @@ async function copy(source, destination, moves) {
 }
 
 /** Returns the text and the kind of its report. */
-async function restore(selection, revision) {
-  const { items } = await readAll(selection, revision);
+async function restore(selection, revisions) {
+  const { items } = await readAll(selection, revisions[0] - 1);
   const existing = await readKeys({ ...rangeOf(selection), limit: LISTED_KEYS_MAX });
-  const missing = items.filter(({ key }) => !existing.keys.includes(key));
+  // A key can also be missing because another client has deleted it, which only the history shows.
+  const missing = [];
+  for (const item of items) {
+    const { changes } = await read('/v1/history', { key: item.key, limit: 1, after: revisions[0] - 1 });
+    if (revisions.includes(changes[0]?.revision)) missing.push(item);
+  }
   const permanent = missing.filter(({ lease }) => !lease);
   if (permanent.length) await create(permanent, selection, existing);
-  const skipped = (count, why) => (count ? ` Skipped ${counted(count, 'key')} ${why}.` : '');
+  const skipped = (all, kept, why) => {
+    const names = all.filter((item) => !kept.includes(item)).map(({ key }) => visibleKey(key));
+    return names.length ? ` Skipped ${counted(names.length, 'key')} ${why}: ${names.join(', ')}.` : '';
+  };
   const remarks =
-    skipped(items.length - missing.length, 'written since the deletion') +
-    skipped(missing.length - permanent.length, 'with a TTL or a lease');
+    skipped(items, missing, 'written since the deletion') + skipped(missing, permanent, 'with a TTL or a lease');
   return [`Restored ${counted(permanent.length, 'key')}.${remarks}`, remarks ? 'tight' : 'good'];
 }
 
@@ -160,11 +180,6 @@ async function withOwnTtls(items) {
 function showCommand(line, reason = 'This is too large for one transaction, so the console cannot do it.') {
   const content = make('div', { class: 'fields' }, make('p', {}, reason), command('Run this instead', line));
   choose('Use the command line', content, [], 'Done');
-}
-
-function commandLine(group, name, ...words) {
-  const endpoints = ROOT === location.origin ? ['--endpoints', ROOT] : []; // An endpoint can't have a sub-path.
-  return ['raftkv', group, name, ...endpoints, ...words].filter(Boolean).map(quoted).join(' ');
 }
 
 const operands = (...names) => (names.some((name) => name.startsWith('-')) ? ['--', ...names] : names);

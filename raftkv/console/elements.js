@@ -25,6 +25,29 @@ function populate(element, attributes, children) {
 export const button = (label, onclick, attributes = {}) =>
   make('button', { type: 'button', onclick, ...attributes }, label);
 
+/** Creates a button that reveals other buttons. Choosing one, pressing Escape or clicking elsewhere hides them. */
+export function menu(label, buttons, signal) {
+  const list = make('div', { hidden: true }, buttons);
+  const toggle = button(label, () => setOpen(list.hidden), { 'aria-expanded': 'false' });
+  const element = make('div', { class: 'menu' }, toggle, list);
+  const setOpen = (open) => {
+    if (list.contains(document.activeElement)) toggle.focus();
+    list.hidden = !open;
+    toggle.setAttribute('aria-expanded', open);
+    if (open) list.scrollIntoView({ block: 'nearest' });
+  };
+  // Closing before the click's own handler runs lets a dialog return the focus to the toggle.
+  addEventListener('click', ({ target }) => target === toggle || setOpen(false), { signal, capture: true });
+  addEventListener('keydown', ({ key }) => key === 'Escape' && setOpen(false), { signal });
+  addEventListener('focusin', ({ target }) => element.contains(target) || target.contains(element) || setOpen(false), {
+    signal,
+  });
+  return element;
+}
+
+/** Marks a key that expires. The style sheet supplies the text, so that it is never copied as part of the name. */
+export const ttlBadge = () => make('span', { class: 'badge tight ttl', role: 'img', title: 'Has a TTL or a lease' });
+
 /** Returns the nodes for a text in which backticks mark code. */
 export const withCode = (text) => text.split('`').map((part, at) => (at % 2 ? make('code', {}, part) : part));
 

@@ -1,9 +1,10 @@
 // A folder as a table of its keys and subfolders, with buttons to export, copy and delete it.
 
 import { describeFailure, exportKeys, read, readKeys, readLimits, transact } from './api.js';
+import { commandLine } from './commands.js';
 import { copyButtons, undoDeletionButton } from './copy.js';
 import { choose } from './dialogs.js';
-import { Part, fill, make, table } from './elements.js';
+import { Part, fill, make, table, ttlBadge } from './elements.js';
 import { download } from './files.js';
 import { addressOf, folderAddress, parameter, visibleKey } from './names.js';
 import { Feed, restAfterScan } from './pulse.js';
@@ -100,7 +101,8 @@ class FolderPage extends Part {
       ? make('code', {}, visible(text.replace(/\s+/g, ' ').slice(0, PREVIEW_LENGTH)))
       : make('span', { class: 'quiet' }, text === '' ? 'empty' : item.content_type);
     const length = size(item.size ?? bytes.length);
-    return [item.key, this.link(addressOf(item.key), item.key), value, length, `${item.mod_revision}`];
+    const name = make('span', {}, this.link(addressOf(item.key), item.key), item.lease && ttlBadge());
+    return [item.key, name, value, length, `${item.mod_revision}`];
   }
 
   link(href, name) {
@@ -124,22 +126,23 @@ class FolderPage extends Part {
     const warning = make('p', {}, `This deletes ${counted(keys, 'key')}, including those in subfolders.`);
     if (!(await choose(`Delete ${visibleKey(this.path)}?`, warning, [['delete', 'Delete', 'danger']]))) return;
     let deleted = 0;
-    let undo = '';
+    const revisions = [];
     const report = (...note) => {
       this.say(...note);
       return this.feed.refresh();
     };
+    const undo = () => (deleted ? undoDeletionButton({ prefix: this.path }, revisions, report) : '');
     try {
       for await (const page of deleteUnchanged(this.path, revision)) {
         deleted += page.deleted;
-        if (deleted) undo ||= undoDeletionButton({ prefix: this.path }, page.revision - 1, report);
+        if (page.deleted) revisions.push(page.revision);
       }
     } catch (problem) {
       const progress = deleted ? `Stopped after deleting ${counted(deleted, 'key')}. ` : '';
-      this.say(progress + describeFailure(problem, deleted ? 'continued' : 'deleted'), 'bad', undo);
+      this.say(progress + describeFailure(problem, deleted ? 'continued' : 'deleted'), 'bad', undo());
       return;
     }
-    await report(`Deleted ${counted(deleted, 'key')}.`, 'good', undo);
+    await report(`Deleted ${counted(deleted, 'key')}.`, 'good', undo());
   }
 
   say(text, kind = '', ...more) {
@@ -161,8 +164,10 @@ async function* deleteUnchanged(prefix, revision) {
       compare: [{ ...range, target: 'mod_revision', op: '<', value: revision + 1 }],
       success: [{ delete: range }],
     });
-    if (!succeeded)
-      throw new Error('another client has modified this folder. Try again, or use “raftkv kv del --prefix”');
+    if (!succeeded) {
+      const command = commandLine('kv del', '--prefix', prefix);
+      throw new Error(`another client has modified this folder. Try again, or use “${command}”`);
+    }
     yield responses[0];
     if (!more) return;
   }

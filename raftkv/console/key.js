@@ -5,7 +5,7 @@ import { showCurl } from './commands.js';
 import { copyButtons, undoDeletionButton } from './copy.js';
 import { choose } from './dialogs.js';
 import { sideBySide, differenceOf } from './difference.js';
-import { Part, button, make } from './elements.js';
+import { Part, button, make, menu } from './elements.js';
 import { chooseFile, download, imageUrl } from './files.js';
 import { pathHeading } from './folder.js';
 import { folderAddress, parameter, visibleKey } from './names.js';
@@ -64,7 +64,8 @@ class KeyPage extends Part {
     this.ttlButton = make('button', { type: 'button', onclick: press(this.setTtl) }, 'Set TTL…');
     const uploadButton = make('button', { type: 'button', onclick: press(this.upload) }, 'Upload…');
     const curlButton = button('Copy as curl…', () => showCurl(this.key, this.base, this.writable));
-    this.copyButtons = copyButtons({ key: this.key });
+    const [duplicateButton, renameButton] = copyButtons({ key: this.key });
+    this.copyButtons = [duplicateButton, renameButton].filter(Boolean);
     this.changes = make('change-list', { onrestore: (event) => press(this.restore.bind(this, event.detail))() });
     this.changes.restores = this.writable;
     this.digest = make('code', { class: 'digest' });
@@ -76,11 +77,8 @@ class KeyPage extends Part {
         ? [
             this.saveButton,
             this.undoButton,
-            uploadButton,
-            this.downloadButton,
-            this.ttlButton,
-            ...this.copyButtons,
-            curlButton,
+            renameButton,
+            menu('More', [duplicateButton, this.ttlButton, uploadButton, this.downloadButton, curlButton], signal),
             this.deleteButton,
           ]
         : [this.downloadButton, ...this.copyButtons, curlButton],
@@ -273,7 +271,7 @@ class KeyPage extends Part {
       throw failure(problem, 'deleted');
     });
     this.wrote(ABSENT, revision);
-    this.say('Deleted.', 'good', lease ? '' : undoDeletionButton({ key: this.key }, revision - 1, this.say.bind(this)));
+    this.say('Deleted.', 'good', lease ? '' : undoDeletionButton({ key: this.key }, [revision], this.say.bind(this)));
   }
 
   async setTtl() {

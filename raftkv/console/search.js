@@ -2,7 +2,7 @@
 // which continues only when the user asks.
 
 import { readKeys } from './api.js';
-import { Part, make } from './elements.js';
+import { Part, make, ttlBadge } from './elements.js';
 import { addressOf, visibleKey } from './names.js';
 import { Feed } from './pulse.js';
 import { readable } from './session.js';
@@ -38,7 +38,7 @@ class KeySearch extends Part {
       const narrow = text.startsWith(prefix) ? text : prefix.startsWith(text) ? prefix : null;
       if (narrow === null) continue;
       const page = await readKeys({ prefix: narrow, limit: MATCHES_MAX }, signal);
-      this.add(page.keys);
+      this.add(page.items);
     }
   }
 
@@ -50,7 +50,7 @@ class KeySearch extends Part {
       const range = this.ranges[0];
       const page = await readKeys({ ...range, limit: PAGE }, signal);
       this.scanned += page.items.length;
-      this.add(page.keys.filter((key) => key.toLowerCase().includes(text)));
+      this.add(page.items.filter(({ key }) => key.toLowerCase().includes(text)));
       range.cursor = page.next_cursor;
       if (!range.cursor) this.ranges.shift();
     }
@@ -60,11 +60,11 @@ class KeySearch extends Part {
     this.more.hidden = !more;
   }
 
-  add(keys) {
-    for (const key of keys) {
+  add(items) {
+    for (const { key, lease } of items) {
       if (this.results.has(key)) continue;
       this.results.add(key);
-      this.list.append(make('li', {}, make('a', { href: addressOf(key) }, visibleKey(key))));
+      this.list.append(make('li', {}, make('a', { href: addressOf(key) }, visibleKey(key)), lease && ttlBadge()));
     }
   }
 }

@@ -2,7 +2,7 @@
 // keys does not matter.
 
 import { readKeys } from './api.js';
-import { Part, make } from './elements.js';
+import { Part, make, ttlBadge } from './elements.js';
 import { addressOf, folderAddress, visibleKey } from './names.js';
 import { Feed } from './pulse.js';
 import { readable } from './session.js';
@@ -35,15 +35,22 @@ class Folder {
 
   async read(count) {
     const entries = [];
+    const items = [];
     let cursor = null;
     do {
       const limit = count - entries.length;
       const page = await readKeys({ prefix: this.prefix, delimiter: '/', limit, cursor });
       entries.push(...page.keys.map((key) => [key, false]), ...page.prefixes.map((prefix) => [prefix, true]));
+      items.push(...page.items);
       cursor = page.next_cursor;
     } while (cursor && entries.length < count);
     entries.sort(([one], [other]) => (one < other ? -1 : 1));
     this.show(entries, Boolean(cursor));
+    for (const { key, lease } of items) {
+      const label = this.rows.get(key).firstChild;
+      if (!lease) label.firstElementChild?.remove();
+      else if (!label.firstElementChild) label.prepend(ttlBadge());
+    }
   }
 
   /** `entries` has pairs of a name and whether it is a folder. Rows that stay keep their element and their state. */

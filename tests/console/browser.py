@@ -38,6 +38,11 @@ def sign_in(page: Page, token: str | None) -> None:
     page.get_by_role("button", name="Sign in").click()
 
 
+def choose_from_menu(page: Page, action: str) -> None:
+    page.get_by_role("button", name="More", exact=True).click()
+    page.get_by_role("button", name=action).click()
+
+
 def visit(page: Page, view: str) -> None:
     """A real click waits for several frames, which are expensive without a GPU."""
     page.locator(f'nav [href="#/{view.lower()}"]:visible').dispatch_event("click")

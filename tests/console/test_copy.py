@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from playwright.sync_api import expect
 
-from tests.console.browser import sign_in
+from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.deployed.cluster import LIMITS, deployed
 from tests.embedded.test_revert import suggestion
 
@@ -133,3 +133,45 @@ def test_work_beyond_one_transaction_gets_a_command_that_does_it(cluster, team, 
     enter(page, "t/it's\t$x", "too large for one transaction")
     run_shown_command()
     assert (under(client, "t/b/"), under(client, "t/it's\t$x/")) == ({}, before)
+
+
+def test_a_key_is_placed_in_a_folder_unless_the_offer_is_declined(client, page):
+    page.get_by_role("link", name="text").click()
+    choose_from_menu(page, "Duplicate…")
+    enter(page, "t/b/")
+    assert under(client, "t/b/") == {"text": VALUES["text"]}
+    press(page, "Rename…")
+    page.get_by_role("textbox", name="New name").fill("t/c/")
+    page.get_by_role("checkbox", name="as t/c/text").uncheck()
+    press(page, "Rename")
+    expect(page.locator("h2.path")).to_have_text("t/c/")
+    assert under(client, "t/c/") == {"": VALUES["text"]}
+
+
+def test_an_undo_keeps_a_later_deletion(client, page):
+    press(page, "Delete folder…")
+    press(page, "Delete")
+    expect(page.get_by_text("Deleted 2 keys.")).to_be_visible()
+    client.put("t/a/text", "mine")
+    client.delete("t/a/text")
+    press(page, "Undo")
+    expect(page.get_by_text("Restored 1 key.")).to_contain_text("t/a/text")
+
+
+def test_listings_mark_a_key_while_it_has_a_ttl(client, page):
+    badges = page.get_by_title("Has a TTL")
+    client.touch("t/a/text", ttl_s=1000)
+    expect(badges).to_have_count(2)  # One is in the tree, and one in the table.
+    client.touch("t/a/text")
+    expect(badges).to_have_count(0)
+
+
+def test_a_large_deletion_builds_only_the_rows_that_are_shown(page):
+    visit(page, "Changes")
+    built = page.evaluate("""() => {
+        const list = document.querySelector('change-list'), row = list.row, keys = [];
+        list.row = (change, time) => keys.push(change.key) && row.call(list, change, time);
+        list.add(9, Array.from({ length: 1000 }, (_, n) => ({ type: 'delete', key: `${n}` })));
+        return keys;
+    }""")
+    assert built == [str(number) for number in range(800, 1000)]

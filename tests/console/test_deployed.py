@@ -15,7 +15,7 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import expect
 
-from tests.console.browser import sign_in, visit
+from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.console.test_views import check_accessibility, find_violations
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import deployed
@@ -190,7 +190,9 @@ def test_a_chosen_moment_gives_commands_that_restore_it(cluster, console, tmp_pa
         expect(page.get_by_text("can't be restored")).to_be_visible()
         page.get_by_label("Moment").fill(f"{moment:%FT%T}".removesuffix(":00"))
         page.get_by_label("Prefix to revert").fill(AWKWARD)
-        expect(page.locator(".command").first).to_contain_text("revert --dry-run")
+        expect(page.locator(".command").first).to_contain_text(
+            re.compile(r"revert --endpoints https://\S+ --dry-run")
+        )
         revert = page.get_by_role("group", name="Revert").locator("code").inner_text()
         words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {revert}"], text=True).splitlines()
         assert (result := run(cluster, *words[1:], "--yes")).returncode == 0, result.stderr
@@ -225,7 +227,7 @@ def test_copied_curl_commands_read_and_write_an_awkward_key(cluster, shop, conso
     with cluster.client(shop) as client:
         client.put(key, "old", content_type=kind)
         page = console(shop, key=key, permissions=["clipboard-read", "clipboard-write"])
-        press(page, "Copy as curl…")
+        choose_from_menu(page, "Copy as curl…")
         assert paste("Read it") == b"old"
         (tmp_path / "value").write_text("new")
         paste("Update the key from the file")

@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from cluster.local import LocalCluster, find_base_port
+from tests.console.browser import choose_from_menu
 from tests.contract.large_values import LARGE
 from tests.waiting import wait_until
 
@@ -27,13 +28,13 @@ def test_a_large_value_is_uploaded_shown_and_downloaded(nodes, client, open_page
     expect(page.locator(".facts")).to_contain_text("1 MiB")
     expect(page.get_by_role("textbox", name="Value")).to_be_hidden()
     with page.expect_file_chooser() as chooser:
-        page.get_by_role("button", name="Upload…").click()
+        choose_from_menu(page, "Upload…")
     chooser.value.set_files({"name": "film.mp4", "mimeType": "video/mp4", "buffer": LARGE})
     page.get_by_role("dialog").get_by_role("button", name="Upload", exact=True).click()
     expect(page.locator(".digest")).to_contain_text(hashlib.sha256(LARGE).hexdigest())
     assert client.get_item("app/film").content_type == "video/mp4"
     with page.expect_download() as download:
-        page.get_by_role("button", name="Download").click()
+        choose_from_menu(page, "Download")
     assert download.value.path().read_bytes() == LARGE
 
     page.goto(f"{nodes.api_url('n1')}/#/cluster")

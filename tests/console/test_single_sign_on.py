@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 from cluster.certificate_authority import Authority
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
-from tests.console.browser import sign_in
+from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.console.test_keys import edit
 from tests.console.test_views import find_violations
 from tests.deployed.proxy import nginx
@@ -82,7 +82,7 @@ def check_only_the_console_writes(page, url, port, client):
     expect(page.get_by_role("textbox", name="Value")).to_have_value("watched")
     edit(page, "new")
     expect(page.get_by_text("Saved as revision")).to_be_visible()
-    page.get_by_role("button", name="Copy as curl…").click()
+    choose_from_menu(page, "Copy as curl…")
     expect(page.get_by_role("group", name="Read it")).to_contain_text(f"{url}/v1/kv?")
 
     for host in ("127.0.0.1", "localhost"):  # the node's own host, and another one
@@ -100,6 +100,18 @@ def test_a_login_proxy_under_a_sub_path(nodes, url, port, client, open_page):
     )
     sign_in(page, nodes.token)
     check_only_the_console_writes(page, url, port, client)
+
+
+def test_commands_use_the_advertised_urls_under_a_sub_path(nodes, url, open_page):
+    page = open_page(url, ignore_https_errors=True)
+    sign_in(page, nodes.token)
+    visit(page, "Cluster")
+    expect(page.get_by_text("This node, n")).to_be_visible()
+    line = page.evaluate("""async () => {
+        const address = new URL('commands.js', document.querySelector('script[type=module]').src);
+        return (await import(address)).commandLine('doctor');
+    }""")
+    assert line == f"raftkv doctor --endpoints {','.join(nodes.api_urls())}"
 
 
 def test_an_expired_login_keeps_the_token_and_the_edit(nodes, url, client, open_page):

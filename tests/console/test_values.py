@@ -8,6 +8,7 @@ import pytest
 import yaml
 from playwright.sync_api import expect
 
+from tests.console.browser import choose_from_menu
 from tests.console.test_keys import save
 
 ROOT = Path(__file__).parents[2]
@@ -80,7 +81,7 @@ def test_an_image_is_uploaded_previewed_and_downloaded_unchanged(nodes, client, 
     page = open_page(nodes.api_url("n1"), key="app/logo.png")
     for content in (bytes((1 << 20) + 1), png(30, 20)):
         with page.expect_file_chooser() as chooser:
-            page.get_by_role("button", name="Upload…").click()
+            choose_from_menu(page, "Upload…")
         chooser.value.set_files({"name": "logo.png", "mimeType": "image/png", "buffer": content})
         expect(page.get_by_text("the maximum value size is 1 MiB")).to_be_visible()
     page.get_by_role("dialog").get_by_role("button", name="Save", exact=True).click()
@@ -89,7 +90,7 @@ def test_an_image_is_uploaded_previewed_and_downloaded_unchanged(nodes, client, 
     stored = client.get("app/logo.png")
     assert (stored.value, stored.content_type) == (content, "image/png")
     with page.expect_download() as download:
-        page.get_by_role("button", name="Download").click()
+        choose_from_menu(page, "Download")
     assert (download.value.suggested_filename, download.value.path().read_bytes()) == ("logo.png", content)
 
 
@@ -113,7 +114,7 @@ def test_the_preview_of_an_svg_runs_no_script_and_loads_nothing(nodes, client, o
 def test_a_ttl_is_set_survives_an_edit_and_is_removed(nodes, client, open_page):
     client.put("app/brief", "one")
     page = open_page(nodes.api_url("n2"), key="app/brief")
-    page.get_by_role("button", name="Set TTL…").click()
+    choose_from_menu(page, "Set TTL…")
     page.get_by_role("spinbutton").fill("5")
     page.keyboard.press("Enter")
     expect(page.locator(".facts")).to_contain_text("expires in 5 h")
@@ -121,7 +122,7 @@ def test_a_ttl_is_set_survives_an_edit_and_is_removed(nodes, client, open_page):
     save(page)
     expect(page.get_by_text("Saved as revision")).to_be_visible()
     assert client.get_item("app/brief").lease
-    page.get_by_role("button", name="Set TTL…").click()
+    choose_from_menu(page, "Set TTL…")
     page.get_by_role("button", name="Never expire").click()
     expect(page.locator(".facts")).not_to_contain_text("expires")
     item = client.get_item("app/brief")
