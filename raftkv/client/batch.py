@@ -174,9 +174,10 @@ class _BatchSender:
             done_before = self._window.finished_count
             timeout_s = min(attempt_timeout_s, self._open_timeout_s())
             body = _Body(self._window, is_buffered=clock() < self._buffered_until)
-            self._credentials = self._requests.connections.credentials.current()
+            pinned = self._credentials if self._window.may_have_applied_lines else None
+            self._credentials = self._requests.connections.credentials.current(pinned)
             opened = await self._requests.open_once(
-                attempts, request, body.chunks(), origin, timeout_s=timeout_s
+                attempts, request, body.chunks(), origin, timeout_s=timeout_s, pinned=self._credentials
             )
             if isinstance(opened, Stream):
                 body.response_began.set()
@@ -187,6 +188,9 @@ class _BatchSender:
                 step = opened
                 attempt_timeout_s *= 2
             self._window.requeue(refused=attempts.last_outcome == "not_applied")
+            is_rejected = not isinstance(opened, Stream) and attempts.is_unauthenticated
+            if is_rejected and self._has_new_identity():  # Only the old one could learn their outcomes.
+                self._give_up_on(lambda line: line.attempts.in_doubt)
             if self._window.finished_count > done_before:  # Progress resets the backoff.
                 attempts = Attempts(write=True, keyed=True, random=self._requests.random)
             match step:
@@ -198,8 +202,15 @@ class _BatchSender:
                     await asyncio.sleep(delay_s)
                 case Accept():
                     continue
-            for line in self._window.pop_added_before(clock() - self._line_timeout_s):
-                self._finish(line, LineResult(line.number, answer={}, error=line.attempts.out_of_time()))
+            self._give_up_on(lambda line: line.added_at < clock() - self._line_timeout_s)
+
+    def _give_up_on(self, condition: Callable[[_Line], bool]) -> None:
+        for line in self._window.pop_unsent(condition):
+            self._finish(line, LineResult(line.number, answer={}, error=line.attempts.out_of_time()))
+
+    def _has_new_identity(self) -> bool:
+        source = self._requests.connections.credentials
+        return source.current(self._credentials) != source.current()
 
     def _open_timeout_s(self) -> float:
         """Returns how long to wait for a stream to open: not beyond the deadline of its first line."""
@@ -399,11 +410,15 @@ class _Window:
         self._sent.clear()
         self._unsent.extendleft(reversed(pending))
 
-    def pop_added_before(self, time: float) -> list[_Line]:
-        expired = [line for line in self._unsent if line.added_at < time]
-        for line in expired:
+    @property
+    def may_have_applied_lines(self) -> bool:
+        return any(line.attempts.in_doubt for line in self._unsent)
+
+    def pop_unsent(self, condition: Callable[[_Line], bool]) -> list[_Line]:
+        lines = list(filter(condition, self._unsent))
+        for line in lines:
             self._unsent.remove(line)
-        return expired
+        return lines
 
     def release(self, line: _Line) -> None:
         self._numbers.done(line.number)

@@ -7,15 +7,18 @@ use, because a certificate and its key are rarely replaced atomically.
 
 from __future__ import annotations
 
+import base64
+import json
 import logging
 import math
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftkv.errors import ConfigError
 from raftkv.net.tls.contexts import client_context
@@ -50,7 +53,8 @@ def tls_context(
     in `cert_file`. Raises ConfigError if a file cannot be loaded.
 
     A client that uses this context reloads the files when they change. If the new files cannot be loaded, it
-    logs a warning and continues to use the previous ones."""
+    logs a warning and continues to use the previous ones. A reload repeats your own calls on the context,
+    such as `load_cert_chain`, so any files that they refer to must remain readable."""
     files = _TlsFiles(ca_file, cert_file, key_file)
     vars(files.original)["raftkv_files"] = files
     return files.original
@@ -63,6 +67,7 @@ class Credentials:
 
     token: str | None
     tls: ssl.SSLContext | None
+    identity: object  # If two credentials have equal ones, their idempotency keys have the same scope.
 
     def authorize(self, headers: Mapping[str, str]) -> Mapping[str, str]:
         """Returns the headers with the Authorization header added."""
@@ -79,11 +84,16 @@ class CredentialSource:
             self._token_file = _WatchedFiles([token], read_token)
             token = self._token_file.value
         self._tls_files: _TlsFiles | None = getattr(tls, "raftkv_files", None)
-        self._current = Credentials(token and checked_token(token), tls)
+        self._current = Credentials(token and checked_token(token), tls, None)
         self._check_at = -math.inf
 
-    def current(self) -> Credentials:
-        return self._current if monotonic() < self._check_at else self.reload()
+    def current(self, pinned: Credentials | None = None) -> Credentials:
+        """Returns the newest credentials, or the newest that have the identity of `pinned`. A write that may
+        have been applied must keep its identity, or the cluster would apply its retry as another write."""
+        current = self._current if monotonic() < self._check_at else self.reload()
+        if pinned is None or pinned.identity == current.identity:
+            return current
+        return replace(pinned, tls=current.tls) if pinned.token else pinned
 
     def are_outdated(self, sent: Credentials | None, status: int) -> bool:
         """Whether a response with this status rejects credentials that have since been replaced."""
@@ -92,11 +102,19 @@ class CredentialSource:
     def reload(self) -> Credentials:
         """Checks the files now."""
         self._check_at = monotonic() + CHECK_INTERVAL_S
-        self._current = Credentials(
-            self._token_file.reload() if self._token_file else self._current.token,
-            self._tls_files.reload() if self._tls_files else self._current.tls,
-        )
+        token = self._token_file.reload() if self._token_file else self._current.token
+        tls, certificate = self._tls_files.reload() if self._tls_files else (self._current.tls, None)
+        self._current = Credentials(token, tls, _identity_of(token) if token else certificate)
         return self._current
+
+
+def _identity_of(token: str) -> object:
+    """A renewed JWT has the same issuer and subject. Any other token is its own identity."""
+    with suppress(ValueError, KeyError, TypeError):
+        _, payload, _ = token.split(".")
+        claims = json.loads(base64.urlsafe_b64decode(payload + "=="))
+        return claims["iss"], claims["sub"]
+    return token
 
 
 def read_token(file: Path) -> str:
@@ -126,18 +144,24 @@ class _WatchedFiles(Generic[T]):
         self._paths = [path and path.absolute() for path in paths]  # The program may change its directory.
         self._load = load
         self._contents = self._read()
+        self._failed_contents: list[bytes | None] | None = None
+        self._retry_at = -math.inf  # A load can also fail for other reasons than those contents.
         self.value = load(*paths)
 
     def reload(self) -> T:
         contents = self._read()
-        if contents != self._contents:
+        if contents == self._contents:
+            self._failed_contents = None
+        elif contents != self._failed_contents or monotonic() >= self._retry_at:
             try:
                 self.value = self._load(*self._paths)
             except (ConfigError, ValueError, OSError) as error:
-                log.warning('credentials_reload_failed reason="%s" using=previous', error)
+                if contents != self._failed_contents:
+                    log.warning('credentials_reload_failed reason="%s" using=previous', error)
+                self._failed_contents, self._retry_at = contents, monotonic() + CHECK_INTERVAL_S
             else:
+                self._contents = contents  # It follows the value, because other threads may share both.
                 log.info('credentials_reloaded files="%s"', ",".join(map(str, filter(None, self._paths))))
-            self._contents = contents  # This comes last, because clients in other threads may share it.
         return self.value
 
     def _read(self) -> list[bytes | None]:
@@ -152,7 +176,16 @@ def _content_of(path: Path) -> bytes | None:
         return None
 
 
-class _TlsFiles(_WatchedFiles[ssl.SSLContext]):
+def _load_tls(ca: Path | None, certificate: Path | None, key: Path | None) -> _Tls:
+    return _Tls(client_context(ca, certificate, key), _content_of(certificate) if certificate else None)
+
+
+class _Tls(NamedTuple):
+    context: ssl.SSLContext
+    certificate: bytes | None
+
+
+class _TlsFiles(_WatchedFiles[_Tls]):
     """Builds a new context whenever the files change, because OpenSSL can't remove a CA from an existing one.
 
     The program holds the `original` context and may adjust it, for example to load an encrypted key. A
@@ -162,24 +195,24 @@ class _TlsFiles(_WatchedFiles[ssl.SSLContext]):
 
     def __init__(self, *paths: Path | None) -> None:
         self._calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
-        super().__init__(paths, client_context)
-        self.original = self.value
+        super().__init__(paths, _load_tls)
+        self.original = self.value.context
         self._load = self._build_successor
         for name in dir(self.original):
             if name.startswith(_TLS_METHOD_PREFIXES):
                 setattr(self.original, name, partial(self._call_and_record, name))
 
     def _call_and_record(self, name: str, *arguments: Any, **options: Any) -> None:
-        for context in {self.original, self.value}:
+        for context in {self.original, self.value.context}:
             getattr(type(context), name)(context, *arguments, **options)
         call = name, arguments, options
         self._calls = [*(earlier for earlier in self._calls if earlier != call), call]
 
-    def _build_successor(self, *paths: Path | None) -> ssl.SSLContext:
-        context = client_context(*paths)
+    def _build_successor(self, *paths: Path | None) -> _Tls:
+        context, certificate = _load_tls(*paths)
         for name in _TLS_ATTRIBUTES:
             if (value := getattr(self.original, name, None)) != getattr(context, name, None):
                 setattr(context, name, value)
         for name, arguments, options in self._calls:
             getattr(context, name)(*arguments, **options)
-        return context
+        return _Tls(context, certificate)

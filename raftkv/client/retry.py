@@ -98,7 +98,7 @@ class Attempts:
         if response.status < HTTPStatus.BAD_REQUEST:
             return Fail(_redirected(response))
         problem = problem_of(response, write=self._write)
-        if response.has_outdated_credentials:
+        if response.has_outdated_credentials and not self._may_be_applied:
             step = self._retry(replace(problem, retryable=True))
             return REPEAT if problem.outcome == "not_applied" else step  # even if it is not `patient`
         return self.refused(problem, response.headers)
@@ -106,8 +106,7 @@ class Attempts:
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Again | Fail:
         """Returns the next step after a rejection."""
         # A rejection that says "not applied" speaks only for its own attempt.
-        may_be_applied = self.in_doubt or (self._write and self.has_open_attempt)
-        hides_earlier_attempt = may_be_applied and problem.outcome != "unknown"
+        hides_earlier_attempt = self._may_be_applied and problem.outcome != "unknown"
         is_final = not problem.retryable and not hides_earlier_attempt
         if problem.settled or is_final:
             return Fail(error_of(problem, headers))
@@ -139,6 +138,10 @@ class Attempts:
         return self._ambiguous_problem is not None
 
     @property
+    def _may_be_applied(self) -> bool:
+        return self.in_doubt or (self._write and self.has_open_attempt)
+
+    @property
     def is_unapplied_write(self) -> bool:
         """Whether the request is a write that has certainly not been applied so far."""
         return self._write and not self.in_doubt
@@ -148,6 +151,11 @@ class Attempts:
         """Whether the latest attempt has met a limit, of this process or of a node."""
         last = self._last
         return last is not None and (last.code == CLIENT_LIMIT or last.status == HTTPStatus.TOO_MANY_REQUESTS)
+
+    @property
+    def is_unauthenticated(self) -> bool:
+        """Whether a node has rejected the credentials of the latest attempt."""
+        return self._last is not None and self._last.status == HTTPStatus.UNAUTHORIZED
 
     @property
     def last_outcome(self) -> Outcome | None:

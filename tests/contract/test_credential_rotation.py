@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import io
+import json
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
@@ -11,12 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client import BadRequest, Client, Unavailable, credentials, tls_context
+from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, credentials, tls_context
 from raftkv.client.credentials import CredentialSource
+from raftkv.client.transport import requests
+from raftkv.client.transport.connections import Connections, NoResponse
 from tests.certificates import Certificates
 from tests.contract.test_audit import start, stop_and_read_log
 from tests.contract.tokens import install_token, make_token, revoke
-from tests.unit.fake_node import FakeNode, problem
+from tests.unit.fake_node import Drop, FakeNode, Silence, problem, written
 from tests.waiting import HANG_S
 
 
@@ -29,13 +33,13 @@ def clock(monkeypatch) -> list[float]:
 
 
 @asynccontextmanager
-async def rotating(directory: Path, **options: object) -> AsyncIterator[tuple[Client, Callable[[], None]]]:
+async def rotating(directory: Path, **options: object) -> AsyncIterator[tuple[Client, Callable]]:
     node, file, tokens = await start(directory / "audit"), directory / "token", []
 
-    def rotate() -> None:
+    def rotate(*, revokes: bool = True) -> None:
         tokens.append(install_token(make_token(("read", b""), ("write", b"")), node))
         file.write_text(tokens[-1].text)
-        if len(tokens) > 1:
+        if revokes and len(tokens) > 1:
             revoke(tokens[-2], node)
 
     rotate()
@@ -99,6 +103,60 @@ async def test_a_rejected_token_is_never_sent_again(tmp_path: Path, text: str, s
         with pytest.raises(BadRequest, match="unauthenticated"):
             await client.put("k", "")
     assert [request.headers["authorization"].split()[1] for request in node.requests] == sent
+
+
+def jwt(subject: str, expiry: int) -> str:
+    claims = json.dumps({"iss": "issuer", "sub": subject, "exp": expiry}).encode()
+    return f"e30.{base64.urlsafe_b64encode(claims).decode().rstrip('=')}.c2ln"
+
+
+@pytest.mark.parametrize(
+    ("failure", "old", "new", "switches"),
+    [
+        (Drop(), "a", "b", False),
+        (Silence(), "a", "b", False),
+        (problem(503, "no_leader", retryable=True), "a", "b", True),
+        (Drop(), jwt("app", 1), jwt("app", 2), True),
+        (Drop(), jwt("app", 1), jwt("other", 1), False),
+    ],
+    ids=["lost", "hedged", "not applied", "renewed JWT", "another subject"],
+)
+async def test_a_write_that_may_have_been_applied_keeps_its_identity(
+    tmp_path: Path, clock, monkeypatch, failure, old: str, new: str, switches: bool
+) -> None:
+    """Idempotency keys are scoped to a token, so a retry with another one would be applied again."""
+
+    def fail(_request: object):
+        file.write_text(new)
+        clock[0] += 1
+        return failure
+
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 0.05 if failure == Silence() else HANG_S)
+    (file := tmp_path / "token").write_text(old)
+    async with FakeNode(fail, written()) as node, Client(node.url, token=file) as client:
+        await client.put("k", "")
+    assert node.requests[1].headers["authorization"] == f"Bearer {new if switches else old}"
+
+
+@pytest.mark.parametrize("revokes", [False, True])
+async def test_a_batch_that_is_cut_during_a_rotation_repeats_no_write(tmp_path, clock, monkeypatch, revokes):
+    async def lose_response(*arguments, send=Connections.open, **options):
+        monkeypatch.setattr(Connections, "open", send)
+        async with (await send(*arguments, **options)).stream as stream:
+            await stream.content.readline()
+        rotate(revokes=revokes)
+        clock[0] += 1
+        raise NoResponse("reset", connected=True)
+
+    results = []
+    monkeypatch.setattr(Connections, "open", lose_response)
+    async with rotating(tmp_path) as (client, rotate):
+        await client.batch([{"op": "incr", "key": "a"}] * 2, results.append)
+        assert (await client.get("a")).value == b"2"
+    assert [each.error and type(each.error) for each in results] == [
+        OutcomeUnknown if revokes else None,
+        None,
+    ]
 
 
 def test_files_are_checked_each_second_even_after_a_change_of_directory(tmp_path, clock, monkeypatch) -> None:
@@ -172,7 +230,20 @@ def test_invalid_files_are_reported_once_and_replace_nothing(tmp_path: Path, dam
     assert caplog.text.count("credentials_reload_failed") == 1
     for file, content in contents.items():
         file.write_bytes(content)
-    assert source.reload().tls is source.reload().tls is not tls
+    assert source.reload().tls is tls, "the connections were discarded, although nothing has changed"
+
+
+def test_a_failed_reload_is_repeated(tmp_path: Path, clock, caplog) -> None:
+    old, new = issue(tmp_path / "old"), issue(tmp_path / "new")
+    source = CredentialSource(None, tls := tls_context(old.ca))
+    tls.load_verify_locations(new.ca)
+    new.ca.replace(old.ca)
+    for _ in range(2):
+        assert source.current().tls is tls
+        clock[0] += 1
+    new.ca.symlink_to(old.ca)
+    assert source.current().tls is not tls
+    assert caplog.text.count("credentials_reload_failed") == 1
 
 
 async def test_a_reload_keeps_the_programs_own_tls_settings(tmp_path: Path) -> None:

@@ -181,7 +181,7 @@ class Connections:
         connect_s = self._connect_s.get(url.raw_authority, CONNECT_SECONDS)
         if self.predecessors:
             headers = {PREDECESSORS: self.predecessors, **headers}
-        link.credentials = credentials = self.credentials.current()
+        link.credentials = credentials = self.credentials.current(link.credentials)
         current_link.set(link)
         try:
             response = await self.session(fresh=pool.fresh, purpose=pool.purpose).request(

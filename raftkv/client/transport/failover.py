@@ -45,6 +45,7 @@ class Policy:
     pace: Pace
     attempt_s: float  # the timeout of the first attempt; it doubles whenever one is overdue
     hedges: bool = False
+    keeps_identity: bool = False  # whether retries use the same token, as an idempotency key requires
     only: str | None = None  # the URL of the node that gets all attempts
     queued_s: float = 0.0  # how long the call has waited for its slot
     needed_s: float = 0.0  # an attempt with less time than this is unlikely to get its response
@@ -97,7 +98,7 @@ class Failover:
 
     def _add(self, attempt: Attempt) -> None:
         self._open.append(attempt)
-        self._newest = attempt
+        self._newest = self._previous = attempt
         self._rank[attempt.origin] = self._loop.time()
 
     async def _next_ended(self) -> Attempt | None:
@@ -211,7 +212,10 @@ class Failover:
         if len(self._open) == OPEN_ATTEMPTS_MAX:
             self._drop(self._open[-1])
         origin = policy.only or min(nodes.in_order(), key=lambda each: self._rank.get(each, -1.0))
-        self._add(Attempt.in_task(origin, self._send))
+        attempt = Attempt.in_task(origin, self._send)
+        if policy.keeps_identity and (self._open or self._attempts.in_doubt):
+            attempt.link.credentials = self._previous.link.credentials
+        self._add(attempt)
 
     def _drop(self, attempt: Attempt) -> Again | Fail:
         """Ends an open attempt, which counts as lost if it had a connection."""

@@ -19,12 +19,14 @@ import math
 from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
 import msgspec
 from yarl import URL
 
+from raftkv.client.credentials import Credentials
 from raftkv.client.responses import Response, problem_of
 from raftkv.client.transport.attempt import Attempt
 from raftkv.client.transport.connections import Connections, NoResponse, has_lines
@@ -72,7 +74,14 @@ class Batcher:
         self._open: dict[object, _Batch] = {}  # the unsent batches, by what their calls have in common
 
     def start(
-        self, attempt: Attempt, call: Call, due_at: float, purpose: Purpose, *, may_share: bool
+        self,
+        attempt: Attempt,
+        call: Call,
+        due_at: float,
+        purpose: Purpose,
+        *,
+        may_share: bool,
+        pinned: Credentials | None = None,
     ) -> None:
         """Sends the call. The attempt's waiter is woken when it ends, and at the latest at `due_at`."""
         route = self._routes.get(attempt.origin)
@@ -80,13 +89,13 @@ class Batcher:
             route = self._routes[attempt.origin] = _Route(self.connections, attempt.origin)
         is_small = len(call.target) + len(call.body) <= CALL_BYTES_MAX
         if not (may_share and is_small and self._is_enabled and route.is_usable):
-            _Batch(self, route, purpose).add(call, attempt, due_at)
+            _Batch(self, route, purpose, pinned).add(call, attempt, due_at)
             return
         # Reads are kept apart, so that none waits for a disk if a proxy buffers the response.
-        kind = route, call.method == "GET", self.connections.is_instrumented and _context_identity()
+        kind = route, pinned, call.method == "GET", self.connections.is_instrumented and _context_identity()
         batch = self._open.get(kind)
         if batch is None or batch.is_full:
-            batch = self._open[kind] = _Batch(self, route, purpose, kind)
+            batch = self._open[kind] = _Batch(self, route, purpose, pinned, kind)
         batch.add(call, attempt, due_at)
 
     def seal(self, batch: _Batch, kind: object) -> None:
@@ -150,13 +159,20 @@ class _Route:
 class _Batch:
     """One HTTP request, and the task that makes it. Calls are added until that task first runs."""
 
-    def __init__(self, batcher: Batcher, route: _Route, purpose: Purpose, kind: object = None) -> None:
+    def __init__(
+        self,
+        batcher: Batcher,
+        route: _Route,
+        purpose: Purpose,
+        pinned: Credentials | None,
+        kind: object = None,
+    ) -> None:
         self._batcher = batcher
         self._route = route
         self._purpose = purpose
         self._kind = kind
         self._context = copy_context()
-        self._link = Link()
+        self._link = Link(batcher.connections.credentials.current(pinned))
         self._calls: dict[Attempt, Call] = {}  # those that still wait for this batch
         self._sent: list[Attempt] = []  # by their index in the request
         self._has_response = False
@@ -186,10 +202,9 @@ class _Batch:
             self._move_all(may_share=True)
 
     def _move(self, attempt: Attempt, *, may_share: bool = False) -> None:
-        call = self._calls.pop(attempt)
-        self._context.run(
-            self._batcher.start, attempt, call, self._due_at, self._purpose, may_share=may_share
-        )
+        """The call keeps its trace, and its credentials, which a hedged attempt may already have used."""
+        start = partial(self._batcher.start, may_share=may_share, pinned=self._link.credentials)
+        self._context.run(start, attempt, self._calls.pop(attempt), self._due_at, self._purpose)
 
     def _move_all(self, *, may_share: bool = False) -> None:
         for attempt in list(self._calls):

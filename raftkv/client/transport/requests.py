@@ -42,6 +42,7 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from raftkv.client.credentials import Credentials
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, fields_of_key, idempotency_text
 from raftkv.client.responses import (
@@ -383,11 +384,17 @@ class Requests:
         origin: str,
         *,
         timeout_s: float = math.inf,
+        pinned: Credentials | None = None,
     ) -> Stream | Again | Fail:
         """Makes one attempt at a streaming request. Only the caller can retry, with a new body."""
         try:
             response = await self.connections.open(
-                request.method, request.url(origin), body, request.headers, timeout_s=timeout_s
+                request.method,
+                request.url(origin),
+                body,
+                request.headers,
+                timeout_s=timeout_s,
+                link=Link(pinned),
             )
         except NoResponse as failure:
             return note_no_response(failure, origin, attempts, self.nodes)
@@ -539,6 +546,7 @@ def _policy(
         pace=mode.pace,
         attempt_s=attempt_s,
         hedges=mode.hedges,
+        keeps_identity=mode.writes,
         only=only,
         queued_s=started_at - called_at,
         needed_s=min(needed_s, (deadline - called_at) / 4),  # Most of a short timeout is left for retries.

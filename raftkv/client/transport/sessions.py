@@ -123,9 +123,9 @@ class Link:
     """The progress of one HTTP request. Its times are on the event loop's clock."""
 
     established = False  # Until it has a connection, no node can have received the request.
-    credentials: Credentials | None = None  # what the request was sent with
 
-    def __init__(self) -> None:
+    def __init__(self, credentials: Credentials | None = None) -> None:
+        self.credentials = credentials  # what it was sent with; until then, the identity that it must keep
         self._clock = asyncio.get_running_loop().time
         self.start()
 

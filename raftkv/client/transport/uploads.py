@@ -23,6 +23,7 @@ from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
 from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
+from raftkv.client.transport.sessions import Link
 from raftkv.system.threads import in_thread
 
 STREAMED_BYTES_MIN: Final = (1 << 20) + 1  # A shorter value is sent as an ordinary request.
@@ -99,9 +100,11 @@ async def upload(
     attempts = Attempts(write=True, keyed=idempotency_key is not None, random=requests.random)
     origin = requests.nodes.choose(to_leader=True)
     attempt_timeout_s = ATTEMPT_SECONDS_FIRST
+    link = Link()
     while source.is_repeatable and (remaining_s := progress.deadline - loop.time()) > 0:
         attempt = _Attempt(source, progress, accept_s=min(attempt_timeout_s, remaining_s))
-        result = await attempt.run(requests.connections, request, origin)
+        link = Link(link.credentials if attempts.in_doubt else None)
+        result = await attempt.run(requests.connections, request, origin, link)
         if isinstance(result, Response):
             step = attempts.responded(result)
             if isinstance(step, Accept):
@@ -168,13 +171,15 @@ class _Attempt:
         self._body_ended = False  # Once set, the node may have the whole value, and may apply it.
         self._file_error: Exception | None = None  # from `_body`; `run` raises it instead of retrying
 
-    async def run(self, connections: Connections, request: Request, origin: str) -> Response | _Unanswered:
+    async def run(
+        self, connections: Connections, request: Request, origin: str, link: Link
+    ) -> Response | _Unanswered:
         """Sends the request. If reading the file fails, raises that error."""
         url = request.url(origin)
         try:
             async with self._timeout:
                 return await connections.request(
-                    request.method, url, self._body(), request.headers, fresh=True
+                    request.method, url, self._body(), request.headers, fresh=True, link=link
                 )
         except (NoResponse, TimeoutError) as failure:
             if self._file_error is not None:

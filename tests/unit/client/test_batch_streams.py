@@ -47,7 +47,9 @@ class Cluster:
     def pauses_s(self) -> list[int]:
         return [int(later - earlier) for earlier, later in pairwise(at_s for at_s, _ in self.opened)]
 
-    async def _open_once(self, attempts, request, chunks, origin: str, *, timeout_s: float) -> Stream | Again:
+    async def _open_once(
+        self, attempts, request, chunks, origin: str, *, timeout_s: float, **_
+    ) -> Stream | Again:
         async def read() -> None:
             async for chunk in chunks:
                 self.chunks.append((now_s(), [json.loads(line)["key"] for line in chunk.splitlines()]))
