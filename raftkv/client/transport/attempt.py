@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 
 from raftkv.client.responses import Response
@@ -14,11 +15,12 @@ class Attempt:
     """The sending task sets `link` and `withdraw`, and calls `end`. The caller awaits `waiter`, and then
     calls `take` or `abandon`."""
 
-    __slots__ = ("is_superseded", "link", "origin", "outcome", "waiter", "withdraw")
+    __slots__ = ("deadline", "is_superseded", "link", "origin", "outcome", "waiter", "withdraw")
 
     link: Link
 
-    def __init__(self, origin: str) -> None:
+    def __init__(self, origin: str, deadline: float = math.inf) -> None:
+        self.deadline = deadline
         self.origin = origin
         self.waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.outcome: Response | Exception | None = None

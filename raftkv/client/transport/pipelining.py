@@ -43,6 +43,7 @@ PAUSE_S_MAX: Final = 600.0
 
 # A proxy that compresses would hold back the early responses.
 _HEADERS: Final = {"Content-Type": "application/json", "Accept-Encoding": "identity"}
+_LOOP_BUSY: Final = "the event loop was too busy to send the request before its deadline"
 
 
 class Call(msgspec.Struct, omit_defaults=True, gc=False):
@@ -225,10 +226,14 @@ class _Batch:
             wait_s = (self._due_at - self._link.started_at) * PROBE_WAIT_SHARE
             if not await self._route.verify(wait_s):
                 self._move_all()
-        for attempt in [each for each in self._calls if each.waiter.cancelled()]:
-            attempt.abandon()
-        self._sent = list(self._calls)
         self._link.start()
+        for attempt in list(self._calls):
+            if attempt.waiter.cancelled():
+                attempt.abandon()
+            elif attempt.deadline <= self._link.started_at:  # The loop was busy for the whole timeout.
+                del self._calls[attempt]
+                attempt.end(NoResponse(_LOOP_BUSY, connected=False, at_limit=True))
+        self._sent = list(self._calls)
         timer = asyncio.get_running_loop().call_at(self._due_at, self._wake_all)
         try:
             if len(self._sent) > 1:

@@ -46,6 +46,7 @@ from raftkv.client.credentials import Credentials
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import Json, fields_of_key, idempotency_text
 from raftkv.client.responses import (
+    OutcomeUnknown,
     OverQuota,
     Response,
     Unavailable,
@@ -427,7 +428,7 @@ class Requests:
             mode = replace(mode, pace=Pace.RELAXED, purpose=Purpose.WAIT)
         slots, called_at = state.slots_for(request, mode), state.loop.time()
         now = await slots.acquire(deadline)
-        sequence, first = None, None
+        sequence, first, has_result = None, None, True
         try:
             if now >= deadline:
                 raise deadline_exceeded()
@@ -438,7 +439,7 @@ class Requests:
             if self._limits.are_known(now):
                 request = request.within(self._limits)
             if mode.hedges:
-                first = Attempt(only or self.nodes.choose(to_leader=mode.to_leader))
+                first = Attempt(only or self.nodes.choose(to_leader=mode.to_leader), deadline)
                 call = Call(request.method, request.target, request.current_headers(), request.body)
                 due_at = now + min(ATTEMPT_SECONDS_FIRST, (deadline - now) / 2)  # It is never overdue sooner.
                 may_share = mode.purpose is Purpose.CALL and only is None and request.is_for_one_key
@@ -458,10 +459,13 @@ class Requests:
                         raise error_of(problem, response.headers)
             policy = _policy(request, mode, only, called_at=called_at, started_at=now, deadline=deadline)
             return await self._fail_over(request, mode, policy, first)
+        except (Unavailable, OutcomeUnknown, asyncio.CancelledError):
+            has_result = False
+            raise
         finally:
             if sequence is not None:
                 sequence.done(number)
-            slots.release(now)
+            slots.release(now, deadline - called_at, has_result=has_result)
 
     async def _fail_over(
         self, request: Request, mode: _Mode, policy: Policy, first: Attempt | None

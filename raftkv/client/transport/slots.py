@@ -6,6 +6,10 @@ runs: it has no node, no attempt timeout and no idempotency key yet.
 The earliest deadline goes first, which for equal timeouts is the order of arrival. Under sustained overload,
 that rule alone would start every call just before its deadline, and none would finish. So calls that probably
 have too little time left are passed over while others are waiting.
+
+A very slow node may not even finish one call per slot within the timeout. The queue is then inside the node,
+where every call waits too long. As in TCP's congestion control, a timeout therefore withdraws most slots, and
+timely results bring them back. All return as soon as no call is waiting.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ DURATION_MARGIN: Final = 3  # A call needs this many times the average duration,
 DURATION_SAMPLES: Final = 16  # The moving average covers about this many calls.
 # Failing a call takes CPU time. If thousands failed in one loop iteration, they would delay lease renewals.
 EXPIRIES_PER_ITERATION: Final = 64
+CONGESTED_SLOTS: Final = 4
 
 _deadline_of: Final = itemgetter(0)
 
@@ -32,17 +37,22 @@ class Slots:
 
     def __init__(self, count: int, problem: Problem) -> None:
         self._loop = asyncio.get_running_loop()
-        self._free = count
+        self._count = count
+        self._limit: float = count  # lower while the node is congested
+        self._used = 0
         self._problem = problem
         # Sorted by deadline. The result of a future says whether its call has got a slot.
         self._waiters: deque[tuple[float, asyncio.Future[bool]]] = deque()
         self._timer: asyncio.Handle | None = None  # fires no later than the first deadline
         self._duration_s = 0.0
+        self._result_s = 0.0  # how long the latest result took
+        self._congested_at = -math.inf
+        self._fastest_s = math.inf  # the shortest time to a result since then
 
     async def acquire(self, deadline: float) -> float:
         """Returns the current time, to be passed to `release`. Raises Unavailable at the deadline."""
-        if self._free:
-            self._free -= 1
+        if self._used < self._limit:
+            self._used += 1
             return self._loop.time()
         waiter = self._enqueue(deadline)
         try:
@@ -50,14 +60,32 @@ class Slots:
                 return self._loop.time()
         except asyncio.CancelledError:
             if not waiter.cancelled() and waiter.result():  # It got its slot in the same loop iteration.
-                self._hand_over(self._loop.time())
+                self._used -= 1
+                self._admit(self._loop.time())
             raise
         raise Unavailable(self._problem)
 
-    def release(self, acquired_at: float) -> None:
+    def release(self, acquired_at: float, timeout_s: float = math.inf, *, has_result: bool = True) -> None:
+        """`timeout_s` is the call's whole timeout, including its time in the queue."""
         now = self._loop.time()
         self._duration_s += (now - acquired_at - self._duration_s) / DURATION_SAMPLES
-        self._hand_over(now)
+        self._used -= 1
+        if has_result:
+            self._result_s = now - acquired_at
+        if self._waiters:
+            if acquired_at >= self._congested_at:
+                self._adjust_limit(now, now - acquired_at, timeout_s, has_result=has_result)
+            self._admit(now)
+
+    def _adjust_limit(self, now: float, duration_s: float, timeout_s: float, *, has_result: bool) -> None:
+        if has_result:
+            self._fastest_s = min(self._fastest_s, duration_s)
+            if duration_s <= max(timeout_s / 4, 1.5 * self._fastest_s):  # A distant node is never fast.
+                self._limit = min(self._limit + 0.5, self._count)
+        # If results were fast, then this call was slow by itself or the node is down. Fewer slots won't help.
+        elif duration_s > 0.9 * timeout_s and self._result_s > timeout_s / 2:
+            self._limit = min(CONGESTED_SLOTS, self._count)
+            self._congested_at, self._fastest_s, self._result_s = now, math.inf, 0.0
 
     def _enqueue(self, deadline: float) -> asyncio.Future[bool]:
         waiters, waiter = self._waiters, self._loop.create_future()
@@ -69,8 +97,10 @@ class Slots:
             self._set_timer()
         return waiter
 
-    def _hand_over(self, now: float) -> None:
-        while self._waiters and self._waiters[-1][0] > now and not self._loop.is_closed():
+    def _admit(self, now: float) -> None:
+        while self._used < self._limit and self._waiters:
+            if self._waiters[-1][0] <= now or self._loop.is_closed():
+                break
             waiter = self._pop_next(now)
             # A caller may have a timeout of its own, such as `asyncio.wait_for`. If that has cancelled this
             # call, it is about to cancel the next one too, so the newest has the best chance.
@@ -78,8 +108,9 @@ class Slots:
                 _, waiter = self._waiters.pop()
             if not waiter.cancelled():
                 waiter.set_result(True)
-                return
-        self._free += 1
+                self._used += 1
+        if not self._waiters:
+            self._limit = self._count
 
     def _pop_next(self, now: float) -> asyncio.Future[bool]:
         """Removes the first call that has enough time left, or else the one with the most."""
@@ -105,4 +136,5 @@ class Slots:
             _, waiter = self._waiters.popleft()
             if not waiter.cancelled():
                 waiter.set_result(False)
+        self._admit(now)
         self._set_timer()

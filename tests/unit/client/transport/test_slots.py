@@ -72,6 +72,36 @@ async def test_tenfold_overload_keeps_the_throughput_and_the_locks(call, interva
     assert "DELETE" in {attempt.method for attempt in nodes.attempts}, "the lock was not released"
 
 
+@pytest.mark.parametrize("bottleneck", ["the node", "the distance", "hanging calls"])
+@in_virtual_time
+async def test_slots_are_withdrawn_only_while_calls_queue_inside_the_node(monkeypatch, bottleneck) -> None:
+    async def serve(attempt, _link) -> Response:
+        if attempt.url.name == "hangs" or bottleneck == "the distance":
+            return await asyncio.sleep(NEVER_S if attempt.url.name == "hangs" else 0.8, RESULT)
+        async with worker:
+            return await asyncio.sleep(0.1 if bottleneck == "the node" else 0, RESULT)
+
+    monkeypatch.setattr(requests, "BRIEF_REQUESTS_MAX", 40)
+    rate = {"the node": 10, "the distance": 40 / 0.8, "hanging calls": 40 / 1.5}[bottleneck]
+    client, worker, calls, random = Network(serve, timeout_s=1.5).client, asyncio.Lock(), [], Random(1)
+    while now_s() < 15:
+        key = random.choice(["k", "hangs"]) if bottleneck == "hanging calls" else "k"
+        calls.append(asyncio.create_task(succeeds(client.get(key))))
+        await asyncio.sleep(0.01)
+    assert sum(await asyncio.gather(*calls)) >= 0.8 * rate * 15
+    *_, last = await asyncio.gather(*(succeeds(client.get(key)) for key in ["hangs"] * 39 + ["k"]))
+    assert last
+
+
+@pytest.mark.parametrize(("blocked_s", "nodes_asked"), [(3, [N1]), (6, [])])
+@in_virtual_time
+async def test_a_blocked_loop_is_no_evidence_against_the_node(blocked_s: float, nodes_asked) -> None:
+    nodes, loop = busy_cluster(), asyncio.get_running_loop()
+    loop.call_soon(loop._selector.select, blocked_s)
+    assert await succeeds(nodes.client.put("k", "")) == bool(nodes_asked)
+    assert ([attempt.node for attempt in nodes.attempts], nodes.client.node) == (nodes_asked, N1)
+
+
 @in_virtual_time
 async def test_slow_reads_delay_no_write_renewal_or_long_poll() -> None:
     async def serve(attempt, _link) -> Response:
