@@ -26,7 +26,7 @@ from raftkv.access.audit import Touched
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
 from raftkv.api.authentication import Admission
-from raftkv.api.request import KeyAccess, Request, guarded_key
+from raftkv.api.request import KeyAccess, Lookup, Request, guarded_key
 from raftkv.errors import Forbidden, RaftkvError
 from raftkv.kv.operations import Command, EndLease, Get, Put
 from raftkv.service.kv_service import KVService
@@ -51,15 +51,26 @@ def permit(request: Request, operation: KeyAccess) -> None:
 
 def permit_another(request: Request, operation: KeyAccess) -> None:
     """Like `permit`, but `Request.permitted` stays what is checked again after a wait."""
-    admission, touched = request.pipeline.admission, request.touched
-    if admission.guard is not None:
+    if request.pipeline.admission.guard is not None:
         request.recheck_rights()
         operation.permit(request.caller)
-    if touched is not None:
-        request.touched = None  # Nothing is recorded if the audit log rejects these keys.
-        operation.permit(touched)
-        admission.audit.check_touched(touched)
-        request.touched = touched
+    if request.touched is not None:
+        _note_keys(request, request.touched, operation)
+
+
+def permit_lookup(request: Request, lookup: Lookup) -> None:
+    """Like `permit`, for the fast path. It has only just identified the caller, whose rights are current."""
+    request.permitted = lookup
+    lookup.permit(request.caller)
+    if request.touched is not None:
+        _note_keys(request, request.touched, lookup)
+
+
+def _note_keys(request: Request, touched: Touched, operation: KeyAccess) -> None:
+    request.touched = None  # Nothing is recorded if the audit log rejects these keys.
+    operation.permit(touched)
+    request.pipeline.admission.audit.check_touched(touched)
+    request.touched = touched
 
 
 def is_forbidden(request: Request, command: Command) -> bool:

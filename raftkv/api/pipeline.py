@@ -55,6 +55,7 @@ from raftkv.api.authorization import (
     forwarded_check,
     is_forbidden,
     permit,
+    permit_lookup,
     permit_renewal,
 )
 from raftkv.api.ledger import Ledger
@@ -316,7 +317,7 @@ class Pipeline(RequestPipeline):
         self.admission.check_rate(request.caller)
         authorize_route(request)
         if type(plan) is Lookup:
-            permit(request, plan)
+            permit_lookup(request, plan)
 
     def _write(self, request: Request, plan: Write, *, is_checked: bool) -> None:
         self.service.writes.write_soon(

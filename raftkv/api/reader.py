@@ -97,10 +97,13 @@ class Reader:
 
     def value_bytes(self, key: Key) -> int:
         """Returns a value's length, to schedule a read that will be authorized and audited later. A
-        forbidden key counts as absent."""
+        forbidden key counts as absent. After a wait, call `Request.recheck_rights` first."""
         request = self._request
-        request.recheck_rights()
-        stored = request.service.machine.lookup(key) if request.caller.may("read", key) else None
+        stored = (
+            request.pipeline.service.consensus.machine.lookup(key)
+            if request.caller.may("read", key)
+            else None
+        )
         return 0 if stored is None else record.value_length(stored)
 
     def lease_ttl_ms(self, lease: int) -> int | None:

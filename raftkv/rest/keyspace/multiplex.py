@@ -81,6 +81,7 @@ async def multiplex(server: Server, request: Request) -> Response | Streamed:
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadRequest(f"body: {error}; expected requests with method, target, headers and body") from error
     _reject_ignored_headers(request, body.requests)
+    request.recheck_rights()
     connection = _InnerConnection(server, request)
     connection.start_all(body.requests)
     # From here on nothing may fail with a status, which would claim that no request has run.
