@@ -31,7 +31,7 @@
     failover     tests/campaigns/failover.py: PostgreSQL failover with Patroni on raftkv
     fuzz         scripts/campaigns/fuzz.py: coverage-guided fuzzing of every parser of untrusted input
     crashes      tests/fault: a crash at every operation of the journal, with new workloads
-    examples     tests/unit: every Hypothesis test with new examples
+    examples     tests/unit: every Hypothesis test with new examples; tests/isolation with new seeds
     mutation     tests/campaigns/mutation: plants small bugs, and reports those that no test notices
     compiled-*   simulation, nemesis and fuzz on the compiled build, which robustness, kubernetes and
                  etcd-suite always use
@@ -281,7 +281,9 @@ def campaigns() -> list[Campaign]:
         Campaign("fuzz", 0.10, fuzz, modes=2),
         Campaign("crashes", 0.10, pytest(*WITH_SOAK_TESTS, "tests/fault")),
         Campaign(
-            "examples", 0.10, pytest(*WITH_SOAK_TESTS, "tests/unit", "tests/contract/test_delegation.py")
+            "examples",
+            0.10,
+            pytest(*WITH_SOAK_TESTS, "tests/unit", "tests/contract/test_delegation.py", "tests/isolation"),
         ),
         Campaign("mutation", 0.10, mutation, overrun_s=2 * 3600),
         Campaign("compiled-simulation", 0.10, compiled(simulation(*SIMULATIONS)), modes=len(SIMULATIONS)),
