@@ -18,7 +18,7 @@ applied while the state is being captured.
 
     replica.py              `Replica`: the block during which the objects are replicated
     consumers.py            the objects of a replica
-    interceptor.py          catches each call to a `@replicated` method, and sends it or runs it on the spot
+    interceptor.py          catches each call to a `@replicated` method, and sends it or runs it inline
     calls.py                a call in the log, and the future that its caller gets
     results.py              futures that raise where waiting could only hang
     log.py                  the stored keys, and why a repeated append does no harm

@@ -1,12 +1,12 @@
 """Runs the calls of the log on this process's objects. No I/O.
 
 An exception in a method is an outcome like any other, because every replica gets the same one. But some
-exceptions show that this process is not like the others: its code has changed, or it is out of memory. Going
-on would make it diverge, so these become a ReplicaError, which stops it.
+exceptions show that this process is not like the others: its code has changed, or it is out of memory.
+Continuing would make it diverge, so these become a ReplicaError, which stops it.
 
 A method may call other replicated methods. Such a *nested* call runs at once, in every replica. But a call
 that comes from a *hook*, which is a callback that only some processes may have, goes through the log.
-`hooks.py` names those calls, so that each takes effect once.
+`hooks.py` gives those calls deduplication keys, called *origins*, so that each takes effect once.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import threading
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from raftkv.objects.calls import LoggedCall, decode_call, fits, method_called_by
+from raftkv.objects.calls import LoggedCall, accepts_arguments, decode_call, method_called_by
 from raftkv.objects.hooks import Origins
 from raftkv.objects.log import ReplicaError, Rule
 from raftkv.objects.pysyncobj_adapter import (
@@ -26,7 +26,7 @@ from raftkv.objects.pysyncobj_adapter import (
     ReplicatedMethod,
     Versions,
     body_of,
-    is_of_battery,
+    is_built_in,
     is_replicated,
 )
 from raftkv.objects.results import is_program_exit
@@ -59,12 +59,12 @@ class CallOutcome(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class Applying:
+class RunningCall:
     """The call from the log that is running. Other threads may make calls of their own meanwhile."""
 
     thread: int
     encoded: bytes
-    version: int  # for its nested calls
+    version: int  # Its nested calls use this code version.
     origins: Origins | None  # None only if the rule is NESTED
     rule: Rule
     is_replay: bool  # whether its entry is from before the replica started
@@ -82,11 +82,11 @@ class Applier:
         self.version = version
         self._consumers = consumers
         self._codec = codec
-        self._applying: Applying | None = None
-        self._warned: set[tuple[str, type]] = set()  # about these exceptions of these replayed methods
+        self._applying: RunningCall | None = None
+        self._warned: set[tuple[str, type]] = set()  # The methods and exceptions that were logged.
         self._warned_of_drops: set[str] = set()
 
-    def current(self) -> Applying | None:
+    def current(self) -> RunningCall | None:
         """Returns the call from the log that this thread is running, if any."""
         applying = self._applying
         return applying if applying is not None and applying.thread == threading.get_ident() else None
@@ -112,12 +112,14 @@ class Applier:
         writer_version = self.version.chosen if version is None else version
         # Whatever was assumed, the writer had at least the version of the method that it called.
         nested_version = max(method.ver, writer_version)
-        applying = Applying(threading.get_ident(), encoded, nested_version, origins, rule, is_replay)
+        applying = RunningCall(threading.get_ident(), encoded, nested_version, origins, rule, is_replay)
         result, error = self._run(call, method, applying)
         if applying.missing_version is not None:
             raise applying.missing_version
-        if isinstance(error, TypeError) and not fits(body_of(method), len(call.args), *call.kwargs):
-            _check_misfit(call, error)
+        if isinstance(error, TypeError) and not accepts_arguments(
+            body_of(method), len(call.args), *call.kwargs
+        ):
+            _check_argument_mismatch(call, error)
         elif error is not None and is_replay:
             self._check_replayed_error(call, error)
         if inspect.iscoroutine(result):
@@ -130,8 +132,9 @@ class Applier:
             )
         return CallOutcome(result, error)
 
-    def note_match(self, own: bytes, logged: bytes) -> None:
-        """Warns, once for each method, if the call that stands for a hook's own has other arguments."""
+    def warn_if_arguments_differ(self, own: bytes, logged: bytes) -> None:
+        """Warns, once for each method, if a hook's call was dropped as a duplicate of one with other
+        arguments."""
         if own == logged or (method := method_called_by(own)) in self._warned_of_drops:
             return
         # Equal arguments may have different encodings, as sets do.
@@ -144,14 +147,14 @@ class Applier:
             )
             log.warning("hook_call_dropped method=%s advice=%s", method, advice)
 
-    def nested_method(self, applying: Applying, name: str, versions: Versions) -> ReplicatedMethod:
+    def nested_method(self, applying: RunningCall, name: str, versions: Versions) -> ReplicatedMethod:
         """Returns the version of a method that the writer of the current call would have run."""
         version = applying.version
         method = versions.at(version)
         # `at` returns a newer version only if no older one is left. If this process has moved on to it, the
         # writer's version is taken to be removed. Otherwise the writer got the same method from `at`.
-        # PySyncObj's batteries are exempt: ReplList has a method that only ever had version 1.
-        was_removed = version < method.ver <= self.version.chosen and not is_of_battery(method)
+        # PySyncObj's built-in classes are exempt: ReplList has a method that only ever had version 1.
+        was_removed = version < method.ver <= self.version.chosen and not is_built_in(method)
         if was_removed or version > self.version.newest:
             applying.missing_version = ReplicaError(
                 f"the log calls {name}.{method.origName} with code version {version}, which is missing "
@@ -174,14 +177,14 @@ class Applier:
             )
         return method
 
-    def _run(self, call: LoggedCall, method: ReplicatedMethod, applying: Applying) -> CallOutcome:
+    def _run(self, call: LoggedCall, method: ReplicatedMethod, applying: RunningCall) -> CallOutcome:
         self._applying = applying
         try:
             return CallOutcome(body_of(method)(self._consumers[call.object_name], *call.args, **call.kwargs))
         except BaseException as error:
             if is_program_exit(error):
                 raise
-            # Other replicas may have had enough room, and no signal.
+            # Other replicas may have had enough memory, and no signal.
             if isinstance(error, MemoryError | RecursionError) or not isinstance(error, Exception):
                 raise ReplicaError(f"{call.label} raised {type(error).__name__}") from error
             return CallOutcome(error=error)
@@ -210,10 +213,10 @@ class Applier:
         return any(field.init and field.name == name for field in dataclasses.fields(value))
 
 
-def _check_misfit(call: LoggedCall, error: TypeError) -> None:
+def _check_argument_mismatch(call: LoggedCall, error: TypeError) -> None:
     """Handles arguments that don't fit the method. If they fitted in the writer, the parameters have changed.
     Otherwise the call may always have been wrong, and have failed in every process."""
-    if call.fitted_in_writer:
+    if call.was_valid_in_writer:
         raise ReplicaError(
             f"the log calls {call.label} with arguments that don't fit its parameters here ({error}). Keep "
             "the old parameters, and give new ones defaults or add the new method with @replicated(ver=N)"

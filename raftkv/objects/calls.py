@@ -37,17 +37,18 @@ log = logging.getLogger("raftkv.objects")
 # PySyncObj's form: it takes the result, and a FAIL_REASON or the exception that the method raised.
 Callback = Callable[[Any, Any], object]
 
-_NAMES: Final = re.compile(rb'\["(?:list|tuple)",("(?:[^"\\]|\\.)*"),("[^"]*")')  # at the start of a call
+# Matches the names of the object and the method at the start of an encoded call.
+_NAMES: Final = re.compile(rb'\["(?:list|tuple)",("(?:[^"\\]|\\.)*"),("[^"]*")')
 
 
 class LoggedCall(NamedTuple):
     object_name: str
-    method_name: str  # with its version
+    method_name: str  # It includes the version, as in `put_v0`.
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
     # Whether the arguments are known to have fitted the method in the calling process. If they did, and don't
     # fit here, the code has changed and the replica stops. Otherwise such a call is skipped with a warning.
-    fitted_in_writer: bool
+    was_valid_in_writer: bool
 
     @property
     def label(self) -> str:
@@ -59,7 +60,7 @@ def encode_call(
 ) -> bytes:
     """Encodes a call to the object `name`. Raises TypeError or ValueError if it would stop every replica."""
     body = body_of(method)
-    is_known_to_fit = fits(body, len(args), *kwargs)
+    is_known_to_fit = accepts_arguments(body, len(args), *kwargs)
     if not is_known_to_fit:  # It may still fit if a decorator supplies arguments.
         try:
             inspect.signature(body, follow_wrapped=False).bind(None, *args, **kwargs)
@@ -79,7 +80,7 @@ def decode_call(codec: Codec, encoded: bytes) -> LoggedCall:
         raise ReplicaError(str(error)) from error
     match fields:
         case (str(name), str(method), tuple(args), dict(kwargs)):
-            return LoggedCall(name, method, args, kwargs, fitted_in_writer=isinstance(fields, list))
+            return LoggedCall(name, method, args, kwargs, was_valid_in_writer=isinstance(fields, list))
     raise ReplicaError("the log has an entry that is not a call")
 
 
@@ -98,7 +99,7 @@ def method_called_by(encoded: bytes) -> str:
 
 
 @lru_cache(maxsize=4096)
-def fits(body: Callable[..., Any], positional: int, /, *keywords: str) -> bool:
+def accepts_arguments(body: Callable[..., Any], positional: int, /, *keywords: str) -> bool:
     """Returns whether a method takes that many arguments after `self`, and those keywords."""
     try:
         inspect.signature(body).bind(None, *range(positional), **dict.fromkeys(keywords))
@@ -110,7 +111,8 @@ def fits(body: Callable[..., Any], positional: int, /, *keywords: str) -> bool:
 class Call(Result[Any]):
     """The result of a replicated call. Like an asyncio task, it logs an error that nobody has retrieved.
 
-    Awaiting it, or `result()`, raises CallFailed once `timeout_s` have passed since the call.
+    Awaiting it, or `result()`, raises CallFailed once `timeout_s` have passed since the call. `home`
+    identifies the process and thread of the replica's event loop.
     """
 
     def __init__(self, name: str, home: Home, timeout_s: float | None = None) -> None:

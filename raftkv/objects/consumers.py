@@ -1,4 +1,4 @@
-"""The objects of one replica, and the parts that work on them.
+"""The objects of one replica, which PySyncObj calls *consumers*.
 
 Creating `Consumers` checks the objects and records their initial state. Their replicated methods then raise,
 until `attach` routes the calls to the replica (`interceptor.py`). Each call comes back from the log through
@@ -59,7 +59,7 @@ class Consumers:
         self._guesser = HookGuesser((*kinds, *codec.types), self._applier, hook_rule or HookRule("", None))
         self.version = self._applier.version.chosen
         self.apply = self._applier.apply
-        self.note_match = self._applier.note_match
+        self.warn_if_arguments_differ = self._applier.warn_if_arguments_differ
         self.checkpoints = Checkpoints(self._attributes, codec)
         for consumer in self._consumers.values():
             consumer._syncObj = NOT_STARTED

@@ -1,10 +1,10 @@
-"""Declares hooks, and names their calls so that each takes effect as often as it should. No I/O.
+"""Declares hooks, and deduplicates their calls so that each takes effect as often as it should. No I/O.
 
 A *hook* is a function that a replicated method calls, and that only some processes may have:
 
     settings.on_change = hook("reindex")(lambda name: jobs.put(name))  # `jobs` is replicated too
 
-A method's own code runs in every process, so the replicated calls that it makes are applied on the spot, as
+A method's own code runs in every process, so the replicated calls that it makes are applied inline, as
 *nested* calls. If `jobs.put` were applied like that, only the processes with the hook would have the job. So
 a hook's call goes through the log. `Origins` says when the calls of two processes are the same.
 
@@ -54,7 +54,7 @@ def hook(
     declared = DeclaredHook(name, each_process, by_arguments=match == "arguments" and not each_process)
 
     def declare(function: Callable[P, T]) -> Callable[P, T]:
-        _check_runs_at_once(name, function)
+        _check_is_synchronous(name, function)
 
         @wraps(function)
         def run(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -76,7 +76,7 @@ def run_as(declared: DeclaredHook, function: Callable[P, T], /, *args: P.args, *
         _running.hook = outer
 
 
-def _check_runs_at_once(name: str, function: Callable[..., object]) -> None:
+def _check_is_synchronous(name: str, function: Callable[..., object]) -> None:
     if not callable(function):
         raise TypeError(f"the hook {name!r} must be a function, not {function!r}")
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
@@ -108,9 +108,9 @@ def running_hook() -> DeclaredHook | None:
 
 
 class Origins:
-    """Names the calls that hooks make during call `number` of an entry. `given` has the names so far.
+    """Issues deduplication keys for the calls that hooks make during call `number` of an entry.
 
-    Such a name is the call's *origin*, and the log takes each origin once. Calls of two processes have the
+    Such a key is the call's *origin*, and the log accepts each origin once. Calls of two processes have the
     same origin if all of these are the same:
 
         the cause        the entry, and the call in it, that ran the hook
@@ -121,7 +121,7 @@ class Origins:
     """
 
     def __init__(self, entry_id: str, number: int) -> None:
-        self.given: list[str] = []
+        self.issued: list[str] = []
         self._cause = entry_id, number
         self._counts: dict[str, int] = {}  # how often each call was made, by its digest
 
@@ -133,5 +133,5 @@ class Origins:
         """
         digest = fingerprint((*self._cause, hook, call)).removeprefix("#")
         self._counts[digest] = self._counts.get(digest, 0) + 1
-        self.given.append(f"{digest}-{self._counts[digest]}")
-        return self.given[-1]
+        self.issued.append(f"{digest}-{self._counts[digest]}")
+        return self.issued[-1]

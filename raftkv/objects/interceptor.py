@@ -6,11 +6,11 @@ overrides each replicated method. The original classes are not modified, and sti
 
     who calls                            what happens
     the application                      the call goes to the log
-    a replicated method's own code       it runs on the spot, as a nested call (`hooks.py`)
-    a hook                               it goes to the log, with an origin
+    a replicated method's own code       it runs inline, as a nested call (`hooks.py`)
+    a hook                               it goes to the log, with a deduplication key, its *origin*
     a hook, for an entry from before     it is dropped, or every restart would repeat it
       the replica started
-    anyone, with `_doApply=True`         it runs on the spot
+    anyone, with `_doApply=True`         it runs inline
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, NamedTuple, NoReturn, Protocol
 
-from raftkv.objects.applier import Applier, Applying
+from raftkv.objects.applier import Applier, RunningCall
 from raftkv.objects.calls import Call, Callback, encode_call
 from raftkv.objects.hooks import DeclaredHook, running_hook
 from raftkv.objects.log import Rule
@@ -43,7 +43,7 @@ log = logging.getLogger("raftkv.objects")
 
 
 class Sender(Protocol):
-    """The replica, as its objects see it."""
+    """The replica, as its objects see it. `home` identifies the process and thread of its event loop."""
 
     home: Home
 
@@ -59,7 +59,7 @@ class _Options(NamedTuple):
     callback: Callback | None
     timeout_s: float | None
     waits: bool
-    runs_on_the_spot: bool
+    runs_inline: bool
 
     @classmethod
     def pop_from(cls, kwargs: dict[str, Any], sync_by_default: bool) -> _Options:
@@ -68,14 +68,14 @@ class _Options(NamedTuple):
             callback=callback,
             timeout_s=kwargs.pop("timeout", None),
             waits=kwargs.pop("sync", sync_by_default) and callback is None,
-            runs_on_the_spot=kwargs.pop("_doApply", False),
+            runs_inline=kwargs.pop("_doApply", False),
         )
 
 
 class _Request(NamedTuple):
     """A call that is to go to the log."""
 
-    name: str  # of the object
+    name: str  # The object's name.
     method: ReplicatedMethod
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
@@ -94,7 +94,7 @@ class Interceptor:
         self._sender = sender
         self._applier = applier
         self._guesser = guesser
-        self._process = secrets.token_hex(8)  # sets this replica's calls apart where each process counts
+        self._process = secrets.token_hex(8)  # It makes origins unique for hooks with `each_process`.
 
     def subclass_for(self, name: str, kind: type, descriptors: Mapping[str, object]) -> type:
         """Returns the class for the object `name`. Its MRO has overrides in front of each class with
@@ -131,11 +131,11 @@ class Interceptor:
             options = _Options.pop_from(kwargs, sync_by_default)
             applying = self._applier.current()
             if applying is None:  # No replicated method is running on this thread.
-                if options.runs_on_the_spot:
+                if options.runs_inline:
                     return body_of(chosen)(consumer, *args, **kwargs)
                 return self._send(_Request(name, chosen, args, kwargs, options))
             hook: DeclaredHook | GuessedHook | None
-            if options.runs_on_the_spot or applying.rule is Rule.NESTED:
+            if options.runs_inline or applying.rule is Rule.NESTED:
                 hook = None
             elif applying.rule is Rule.DECLARED:
                 hook = running_hook()
@@ -155,8 +155,11 @@ class Interceptor:
         self._sender.submit(encoded, call, None)
         return call.result() if request.options.waits else call
 
-    def _send_for_hook(self, request: _Request, applying: Applying, hook: DeclaredHook | GuessedHook) -> Call:
-        """Ignores `sync=True`. A hook can't wait, and an error would cut the method short here only."""
+    def _send_for_hook(
+        self, request: _Request, applying: RunningCall, hook: DeclaredHook | GuessedHook
+    ) -> Call:
+        """Ignores `sync=True`. A hook can't wait, and an error would abort the method in this process
+        only."""
         encoded, call = self._prepare(request)
         if applying.is_replay:
             call.discard("a hook made this call for a change that predates the start of this Replica")
@@ -164,7 +167,7 @@ class Interceptor:
             self._sender.submit(encoded, call, self._origin_of(request, applying, hook))
         return call
 
-    def _origin_of(self, request: _Request, applying: Applying, hook: DeclaredHook | GuessedHook) -> str:
+    def _origin_of(self, request: _Request, applying: RunningCall, hook: DeclaredHook | GuessedHook) -> str:
         assert applying.origins is not None
         # This leaves out the method's version, which each process chooses for itself.
         target = (request.name, request.method.origName)

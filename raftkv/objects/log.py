@@ -1,19 +1,27 @@
 """The log of calls and its checkpoints, as keys under a prefix. `Log` writes them, and `LogParser` reads.
 
-The log is a sequence of *segments*, and each segment a sequence of *entries*. Only the last segment is *open*
-for appends. A checkpoint replaces whole segments.
+**An example.** Two processes, A and B, replicate a counter under `shop/`. Segment numbers have 12 digits, and
+entry IDs are random. Both are shortened here.
 
-    PREFIX/segment                      the number of the segment that is open for appends
-    PREFIX/log/000000000007             the ids of that segment's entries, in order
-    PREFIX/log/000000000007/ID          an entry: calls of one process, one per line after a header
-    PREFIX/log/000000000007+ORIGIN      says that a hook made call N of an entry: "ID N"
-    PREFIX/checkpoints/000000000007/2-of-3      a chunk of the state as it was before segment 7
-    PREFIX/checkpoints/000000000007/disputed    exists if a process had another state at that position
+1. A calls `counter.inc()`. One transaction writes three keys:
 
-An ID is a random token, any marks, and the code version of its writer, as in `h3Yq0c~declared.1`. Release
-0.2.0 wrote only the token, and 0.3.0 no marks. Both ignore marks and origins, and delete origins together
-with their segment. So processes of all releases can share a log, until one of them declares its hooks.
-Earlier releases would misapply its entries, so those have a header at which they stop.
+       shop/segment      "1"          the *segment* of the log that is open for appends
+       shop/log/1        "a1 "        the IDs of that segment's entries, in order
+       shop/log/1/a1     the call     an *entry*: a header, and then one line for each call
+
+2. B calls `counter.add(5)`. It writes `shop/log/1/b1`, and appends to `shop/log/1`, which becomes "a1 b1 ".
+   Both processes watch `shop/` and apply the entries in that order, so both counters are now 6.
+3. Once segment 1 is full, A's next entry opens segment 2. A then saves the state from before that entry as a
+   *checkpoint*, in one or more chunks:
+
+       shop/segment                 "2"
+       shop/log/2                   "a2 "
+       shop/log/2/a2                the call
+       shop/checkpoints/2/1-of-1    the counter after segment 1
+
+4. B compares the checkpoint with the state that it had at the same position. If they differ, B *disputes* it
+   by writing `shop/checkpoints/2/disputed`, and both processes stop. Otherwise A deletes segment 1 a moment
+   later, and a new process starts from the checkpoint.
 
 The order is stored rather than derived from revisions, so the log survives an export and an import. Writers
 don't compete for positions: the cluster orders their appends.
@@ -22,17 +30,24 @@ don't compete for positions: the cluster orders their appends.
 that the writer saw. Entries are deleted only from closed segments. So an append can be repeated for any
 length of time, and a writer that sees the segment close without its entry knows that it will never appear.
 
-Several processes may try to append the same call of a hook, which has the same *origin* in all of them
-(`hooks.py`). Each has seen the log since the entry that ran the hook, apart from the end of the open
-segment. So an append also requires that the open segment has none of the entry's origins.
+**Hooks.** A hook is a callback that a replicated method runs (`hooks.py`). If A and B have the same hook,
+both try to append the calls that it makes. Such a call has a deduplication key, its *origin*, which is the
+same in both. The entry is written together with `shop/log/2+ORIGIN`, whose value "a3 0" means call 0 of entry
+a3. The append requires that this key doesn't exist. Only the open segment needs that check, because each
+writer has already read the closed ones.
 
-**Checkpoints.** The writer that opens a segment saves the state before it. A checkpoint counts once all of
-its chunks exist, and only then is anything older deleted. A crash at any point leaves a complete log.
-Until then, any process can dispute the checkpoint. It then replaces nothing, and readers pass over it. An
-empty dispute marks a checkpoint that was given up, and stops no process.
+**Checkpoints.** A checkpoint is valid once all of its chunks exist, and only then is anything older deleted,
+so a crash at any point leaves a complete log. A disputed checkpoint replaces nothing, and readers skip it. An
+empty `disputed` key flags an abandoned checkpoint, and stops no process.
 
-**Swaps.** If there is no room for a checkpoint beside what it replaces, one transaction appends the entry,
-writes the checkpoint, and deletes the older ones and the closed segments. It counts by its net effect.
+A quota may be too small for both a checkpoint and what it replaces. Then one transaction, a *swap*, appends
+the entry, writes the checkpoint, and deletes the older checkpoints and the closed segments. Only its net size
+counts against the quota.
+
+**Compatibility.** A full entry ID is a random token, any flags, and the code version of its writer, as in
+`h3Yq0c~declared.1`. Release 0.2.0 wrote only the token, and 0.3.0 no flags. Both ignore flags and origins,
+and delete origins together with their segment. So processes of all releases can share a log, until one of
+them declares its hooks. Earlier releases would misapply its entries, so those have a header that stops them.
 """
 
 from __future__ import annotations
@@ -55,8 +70,9 @@ NO_SEGMENT: Final = 0  # comes before every segment, and is the open one of an e
 FIRST_SEGMENT: Final = 1
 SEGMENT_KEY: Final = "segment"
 
-VALUE_BYTES: Final = 256 << 10  # of a checkpoint's chunk, and of an entry with several calls
-DISPUTED_SEGMENTS_MAX: Final = 32  # in one transaction
+# The size limit for a checkpoint's chunk, and for an entry with several calls.
+VALUE_BYTES: Final = 256 << 10
+DISPUTED_SEGMENTS_MAX: Final = 32  # One transaction disputes at most this many.
 APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
 ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
 
@@ -81,13 +97,15 @@ class ReplicaError(Exception):
 
 
 class Rule(Enum):
-    """Which of the calls that an entry's methods make are those of hooks. The value is the entry's mark."""
+    """How to tell a hook's calls from a method's own while an entry is applied. The value is a flag in the
+    entry's ID."""
 
-    DECLARED = "~declared"  # those of declared hooks
-    NESTED = "~no-hooks"  # none
-    GUESSED_ONCE = "~once"  # those that `older/` finds; equal ones of several processes count as one
-    GUESSED_EACH = "~each"  # the same, but they count for each process
-    GUESSED = ""  # one of those two: releases 0.3.0 and 0.4.0 wrote no mark. It fits any id, so it is last
+    DECLARED = "~declared"  # Only functions with the decorator `@hook` are hooks.
+    NESTED = "~no-hooks"  # Nothing is a hook.
+    GUESSED_ONCE = "~once"  # `older/` guesses. Equal calls from several processes take effect once.
+    GUESSED_EACH = "~each"  # `older/` guesses. The calls of every process take effect.
+    # Either of the last two, since releases 0.3.0 and 0.4.0 wrote no flag. It matches any ID, so it is last.
+    GUESSED = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,12 +116,13 @@ class Entry:
     id: str
     calls: Sequence[bytes]
     starts_checkpoint: bool = False
-    origins: Mapping[int, str] = field(default_factory=dict)  # of the calls that hooks made, by position
+    # The origin of each call that a hook made, by its position in `calls`.
+    origins: Mapping[int, str] = field(default_factory=dict)
 
     @property
     def token(self) -> str:
-        marked, _, _ = self.id.partition(".")
-        token, _, _ = marked.partition("~")
+        with_flags, _, _ = self.id.partition(".")
+        token, _, _ = with_flags.partition("~")
         return token
 
     @property
@@ -126,10 +145,10 @@ class Entry:
 
 
 def entry_id(token: str, version: int, *, rule: Rule, is_quiet_checkpoint: bool) -> str:
-    marks = rule.value
+    flags = rule.value
     if is_quiet_checkpoint:
-        marks += QUIET_CHECKPOINT
-    return f"{token}{marks}.{version}"
+        flags += QUIET_CHECKPOINT
+    return f"{token}{flags}.{version}"
 
 
 def new_token() -> str:
@@ -168,10 +187,10 @@ class Swap(NamedTuple):
 
 
 class Leftovers(NamedTuple):
-    """What takes room while checkpoints are under way, or after their writers have died."""
+    """The keys that use extra space while checkpoints are under way, or after their writers have died."""
 
     untruncated: int  # the segment of a complete checkpoint whose log still exists, or NO_SEGMENT
-    incomplete: Mapping[tuple[int, int], int]  # how many chunks exist, by segment and their full number
+    incomplete: Mapping[tuple[int, int], int]  # how many chunks exist, by segment and expected count
 
 
 class Dispute(NamedTuple):
@@ -189,7 +208,7 @@ class Sizes:
     segment_bytes_max: int
     entry_overhead_bytes: int
     queued_calls_max: int
-    cluster_limits: Mapping[str, int]  # by name; no request may exceed them
+    cluster_limits: Mapping[str, int]  # No request may exceed these.
 
     @property
     def value_bytes(self) -> int:
@@ -224,11 +243,11 @@ class Log:
     async def append(self, entry: Entry, open_segment: int) -> None:
         """Appends the entry if `open_segment` is still open. An entry for the following segment opens that
         one. Only the watch tells whether the entry was appended."""
-        await self._client.txn(*self._appending(entry, open_segment))
+        await self._client.txn(*self._append_transaction(entry, open_segment))
 
     async def swap(self, entry: Entry, open_segment: int, swap: Swap) -> None:
         """Like `append`, with the checkpoint before the entry. No other entry may have come first."""
-        conditions, writes = self._appending(entry, open_segment)
+        conditions, writes = self._append_transaction(entry, open_segment)
         open_order = self.prefix + _order_key(open_segment)
         conditions.append(Compare(open_order, "mod_revision", "<", swap.revision + 1))
         # The open segment stays until `truncate`. Readers would take its deletion for a revert.
@@ -241,7 +260,9 @@ class Log:
             writes.append({"put": {**fields_of_key(name), **value}})
         await self._client.txn(conditions, writes)
 
-    def _appending(self, entry: Entry, open_segment: int) -> tuple[list[Compare], list[Put | Append | Json]]:
+    def _append_transaction(
+        self, entry: Entry, open_segment: int
+    ) -> tuple[list[Compare], list[Put | Append | Json]]:
         order = self.prefix + _order_key(entry.segment)
         key = f"{order}/{entry.id}"
         conditions = [self._is_open(open_segment), _is_missing(key)]
@@ -259,8 +280,8 @@ class Log:
     async def stored_bytes(self) -> int:
         return int((await self._client.usage(self.prefix))["bytes"])
 
-    async def room(self, sizes: Sizes) -> Room:
-        """Returns the room that is left. It has no limits if the cluster knows none, or does not tell."""
+    async def remaining_quota(self, sizes: Sizes) -> Room:
+        """Returns what is left of the quotas. It is unlimited if the cluster reports none."""
         if "quota_bytes" in sizes.cluster_limits:
             with suppress(ClientError):
                 return await Room.read(self._client)
@@ -349,7 +370,7 @@ class Log:
 class LogParser:
     """Parses the keys that a watch reports under a prefix, which ends with a slash. It keeps no state.
 
-    Anyone with access to the prefix can change them, and a replica that passed over a missing entry would
+    Anyone with access to the prefix can change them, and a replica that skipped a missing entry would
     diverge unnoticed. So a log that replicas can't have written raises ReplicaError.
     """
 
@@ -483,8 +504,8 @@ def _complete_checkpoints(values: Mapping[str, bytes]) -> dict[int, list[Chunk]]
 
 
 def _newest_checkpoint(values: Mapping[str, bytes]) -> tuple[int, bytes | None]:
-    """Returns the segment to start from, and the state before it, which is None for the initial one. Passes
-    over a disputed checkpoint as long as the log before it exists."""
+    """Returns the segment to start from, and the state before it, which is None for the initial one. Skips a
+    disputed checkpoint as long as the log before it exists."""
     complete = _complete_checkpoints(values)
     newest, *older = sorted({FIRST_SEGMENT, *complete}, reverse=True)
     for segment in older:

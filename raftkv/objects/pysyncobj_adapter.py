@@ -159,13 +159,13 @@ def is_sync_by_default(method: ReplicatedMethod) -> bool:
     return wrapper.startswith("replicated_sync")
 
 
-def is_of_battery(method: ReplicatedMethod) -> bool:
+def is_built_in(method: ReplicatedMethod) -> bool:
     """Returns whether the method belongs to one of the consumers that come with PySyncObj."""
     return bool(method.__module__ == ReplList.__module__)
 
 
 def body_of(method: ReplicatedMethod) -> Any:
-    """Returns the function that applies a call. For two faulty batteries, that is a replacement."""
+    """Returns the function that applies a call. For two faulty built-in methods, that is a replacement."""
     return _FIXED.get(method.__wrapped__, method.__wrapped__)
 
 

@@ -31,8 +31,8 @@ SEGMENT_BYTES_MAX: Final = 1 << 20
 ENTRY_OVERHEAD_BYTES: Final = 200  # the key and the record around an entry
 QUEUED_CALLS_MAX: Final = 100_000  # as in PySyncObj
 RETRY_S: Final = 0.5  # the pause after an append or a watch has failed
-WATCH_TIMEOUT_S: Final = 2.5  # for the watch to deliver an append; doubled each time it runs out
-DISPUTE_S: Final = 1.0  # how long the log outlives a checkpoint, so that other processes can dispute it
+WATCH_TIMEOUT_S: Final = 2.5  # The wait for the watch to deliver an append. It doubles after each timeout.
+DISPUTE_S: Final = 1.0  # how long the log outlives a checkpoint, so that other processes can compare it
 
 
 class Replica:
@@ -74,7 +74,7 @@ class Replica:
         """
         if not prefix.strip("/"):
             raise ValueError("prefix must not be empty")
-        self.home = Home()
+        self.home = Home()  # The process and thread of the replica's event loop.
         self.stopped: Completion[None] = Result(self.home)  # has the error if the replica fails
         self._thread = None  # the thread of a SyncClient; None for a Client
         if isinstance(client, SyncClient):
@@ -85,7 +85,7 @@ class Replica:
         self._hook_rule = HookRule(self._log.prefix, hooks)
         self._consumers = Consumers(objects, Codec(types), version, self._hook_rule)
         self._requests = requests_of(client)
-        self._replicator: Replicator | None = None  # from the start on, even after it has stopped
+        self._replicator: Replicator | None = None  # It is set at the start, and kept after the stop.
         self._block = ExitStack()  # cancels the body of `async with` if the replica fails
 
     @property

@@ -41,8 +41,8 @@ class _Definition(NamedTuple):
 
     module: str
     name: str  # with the enclosing classes and functions
-    words: frozenset[str]  # see `_words_of`; two programs may share both names
-    twin: int | _Position  # which one it is, of the module's functions with this name and these words
+    symbols: frozenset[str]  # see `_symbols_of`; two programs may share both names
+    ordinal: int | _Position  # which one it is, of the module's functions with this name and these symbols
 
 
 class _Position(NamedTuple):
@@ -65,7 +65,9 @@ def _digest_of(frame: FrameType) -> str:
 def _digest(code: CodeType, qualname: str, imported_as: str | None, file: str) -> str:
     """Equal code objects may differ in their `qualname` and `file`, so the cache's key includes those."""
     module = imported_as or _module_of_script(Path(file))
-    return fingerprint(tuple(_Definition(module, _portable_name(qualname), _words_of(code), _twin_of(code))))
+    return fingerprint(
+        tuple(_Definition(module, _portable_name(qualname), _symbols_of(code), _ordinal_of(code)))
+    )
 
 
 def _module_of_script(path: Path) -> str:
@@ -82,17 +84,17 @@ def _portable_name(qualname: str) -> str:
     return ".".join(scope for scope in qualname.split(".") if scope not in {"<locals>", *_COMPREHENSIONS})
 
 
-def _words_of(code: CodeType) -> frozenset[str]:
+def _symbols_of(code: CodeType) -> frozenset[str]:
     """Returns the globals and attributes that a function uses, and for a lambda also its literals.
 
     The lambdas of a table often differ only in a literal. If their order had to tell them apart, a new row
     would rename all the later ones. Special names are left out, since they differ between versions of Python.
     """
     parts = list(_with_comprehensions(code))
-    words = {word for part in parts for word in part.co_names if not word.startswith("__")}
+    symbols = {symbol for part in parts for symbol in part.co_names if not symbol.startswith("__")}
     if code.co_name == "<lambda>":
-        words.update(literal for part in parts for literal in _literals_of(part))
-    return frozenset(words)
+        symbols.update(literal for part in parts for literal in _literals_of(part))
+    return frozenset(symbols)
 
 
 def _with_comprehensions(code: CodeType) -> Iterator[CodeType]:
@@ -122,8 +124,8 @@ def _scalars_in(constant: object) -> Iterator[str]:
         yield ascii(constant)
 
 
-def _twin_of(code: CodeType) -> int | _Position:
-    """Counts this function's *twins*, which have its name and its words, that come before it in its file.
+def _ordinal_of(code: CodeType) -> int | _Position:
+    """Counts the earlier functions in the same file that have this function's name and symbols.
 
     Python drops a module's code once it has run, so this compiles the source again. Code without a file, as
     that of `python -c`, is identified by its position instead.
@@ -135,14 +137,15 @@ def _twin_of(code: CodeType) -> int | _Position:
         module = compile("".join(linecache.getlines(file)), file, "exec", dont_inherit=True)
     except (SyntaxError, ValueError):
         return 0
-    name, words = _portable_name(code.co_qualname), _words_of(code)
-    twins = {
+    name, symbols = _portable_name(code.co_qualname), _symbols_of(code)
+    duplicates = {
         _position_of(each)
         for each in _functions_in(module)
-        if _portable_name(each.co_qualname) == name and _words_of(each) == words
+        if _portable_name(each.co_qualname) == name and _symbols_of(each) == symbols
     }
-    # If the file has been replaced since it was loaded, 0 is still right for any function without a twin.
-    return sorted(twins).index(position) if position in twins else 0
+    # If the file has been replaced since it was loaded, 0 is still right for any function without a
+    # duplicate.
+    return sorted(duplicates).index(position) if position in duplicates else 0
 
 
 def _position_of(code: CodeType) -> _Position:

@@ -18,10 +18,10 @@ from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from raftkv.objects import hooks
-from raftkv.objects.applier import Applier, Applying
+from raftkv.objects.applier import Applier, RunningCall
 from raftkv.objects.log import Rule
 from raftkv.objects.older.definitions import GuessedHook
-from raftkv.objects.older.rules import HookRule, Place
+from raftkv.objects.older.rules import HookRule, SourceLocation
 
 # Their frames only pass a call on, as `contextlib`'s do.
 _TRANSPARENT: Final = sys.stdlib_module_names | {"raftkv", "pysyncobj"}
@@ -48,7 +48,7 @@ class HookGuesser:
         """
         return _Method(inside, outside, self._is_inside)
 
-    def running_hook(self, method: str, applying: Applying, *, is_hook: bool) -> GuessedHook | None:
+    def running_hook(self, method: str, applying: RunningCall, *, is_hook: bool) -> GuessedHook | None:
         """Returns the hook that is calling `method`, or None if the call is nested. Only an override may call
         this, and only directly."""
         frames = _application_frames(Applier.apply.__code__)
@@ -56,21 +56,23 @@ class HookGuesser:
             frame, callers = frames[depth], frames[:depth]
             is_own = self._is_in_class(frame) or any(_refers_to(caller, frame) for caller in callers)
             if not is_own:
-                return self._guessed(_place_of(frame), frames[depth:], method, applying)
+                return self._guessed(_location_of(frame), frames[depth:], method, applying)
         caller = _outside_declarations(sys._getframe(2))
         if is_hook:  # The override is itself the hook, so its caller's frame identifies the call.
-            return self._guessed(_place_of(caller)._replace(name=method), [caller], method, applying)
+            return self._guessed(_location_of(caller)._replace(name=method), [caller], method, applying)
         if hooks.running_hook() is not None:
-            self._hook_rule.warn_of_guess(_place_of(caller), Rule.NESTED, hooks.running_hook())
+            self._hook_rule.warn_of_guess(_location_of(caller), Rule.NESTED, hooks.running_hook())
         return None
 
-    def _guessed(self, place: Place, frames: list[FrameType], method: str, applying: Applying) -> GuessedHook:
+    def _guessed(
+        self, location: SourceLocation, frames: list[FrameType], method: str, applying: RunningCall
+    ) -> GuessedHook:
         rule = applying.rule
         if rule is Rule.GUESSED:
             rule = self._hook_rule.release.rule_for_hook(applying.encoded, method)
         guessed = GuessedHook(frames, each_process=rule is Rule.GUESSED_EACH)
-        place = place._replace(digest=guessed.identity()[0].removeprefix("#"))
-        self._hook_rule.warn_of_guess(place, rule, hooks.running_hook())
+        location = location._replace(digest=guessed.identity()[0].removeprefix("#"))
+        self._hook_rule.warn_of_guess(location, rule, hooks.running_hook())
         return guessed
 
     def _is_inside(self) -> bool:
@@ -121,15 +123,15 @@ def _application_frames(outermost: CodeType) -> list[FrameType]:
 
 
 def _outside_declarations(frame: FrameType) -> FrameType:
-    """Passes over the wrappers of `@hook`, which must not change a guess."""
+    """Skips the wrappers of `@hook`, which must not change a guess."""
     while frame.f_globals is vars(hooks) and frame.f_back is not None:
         frame = frame.f_back
     return frame
 
 
-def _place_of(frame: FrameType) -> Place:
+def _location_of(frame: FrameType) -> SourceLocation:
     code = frame.f_code
-    return Place(code.co_qualname.replace("<locals>.", ""), code.co_filename, code.co_firstlineno)
+    return SourceLocation(code.co_qualname.replace("<locals>.", ""), code.co_filename, code.co_firstlineno)
 
 
 def _refers_to(caller: FrameType, callee: FrameType) -> bool:

@@ -1,9 +1,9 @@
 """Chooses the `Rule` of each entry, and warns a program whose hooks have to be guessed. No I/O.
 
     release    its entries    what it does with a call that looks like a hook's
-    0.2.0      no version     runs it on the spot                     Rule.NESTED
-    0.3.0      no mark        appends it in each process              Rule.GUESSED_EACH
-    0.4.0      no mark        appends it once for all processes       Rule.GUESSED_ONCE
+    0.2.0      no version     runs it inline                          Rule.NESTED
+    0.3.0      no flag        appends it in each process              Rule.GUESSED_EACH
+    0.4.0      no flag        appends it once for all processes       Rule.GUESSED_ONCE
 
 The entries of 0.3.0 and 0.4.0 look alike, so `Release` tells them apart by their traces in the log.
 """
@@ -48,13 +48,13 @@ class HookWarning(UserWarning):
     """A replica has had to guess whether a function is a hook, so its totals may be wrong."""
 
 
-class Place(NamedTuple):
+class SourceLocation(NamedTuple):
     """A function that a warning is about."""
 
     name: str
     file: str
     line: int
-    digest: str = ""  # of its definition; it tells apart the functions of one name, such as lambdas
+    digest: str = ""  # A hash of its definition, which tells apart functions of one name, such as lambdas.
 
 
 class HookRule:
@@ -68,18 +68,19 @@ class HookRule:
     def __init__(self, prefix: str, choice: Choice) -> None:
         self._prefix = prefix
         self._chosen = _rule_for(choice)  # None if the program has made no choice
-        self._of_log = Rule.NESTED if Compat.LIVE_RESULTS.enabled() else Rule.GUESSED_ONCE  # rules 2 and 3
+        self._log_rule = Rule.NESTED if Compat.LIVE_RESULTS.enabled() else Rule.GUESSED_ONCE  # rules 2 and 3
         # Release 0.4.0 introduced the choice, so a program that makes one is not from 0.3.0.
         self.release = Release(Rule.GUESSED if self._chosen is None else Rule.GUESSED_ONCE)
         # Whether any entry so far held a call that a hook made, which shows that the program uses hooks.
         self._hooks_are_in_use = False
         self._has_guessed_entries = False
-        self._warned: set[str | Place] = set()  # the log events and the functions; each gets one warning
+        # The log events and the functions; each gets one warning.
+        self._warned: set[str | SourceLocation] = set()
         self.raised_warning: HookWarning | None = None  # the first that a filter has turned into an error
 
     @property
     def for_writes(self) -> Rule:
-        rule = self._chosen or self._of_log
+        rule = self._chosen or self._log_rule
         return self.release.rule if rule is Rule.GUESSED else rule
 
     @property
@@ -101,10 +102,11 @@ class HookRule:
             self._warn_of_old_writer()
         else:
             # A writer that has seen no trace of 0.4.0 must not lead the others back to 0.3.0's rule.
-            self._of_log = Rule.GUESSED if is_guessed else entry.rule
+            self._log_rule = Rule.GUESSED if is_guessed else entry.rule
 
     def note_call_of_hook(self, rule: Rule) -> None:
-        """Tells the log of a program that has made no choice, because it may expect the call to be nested."""
+        """Logs a warning for a program that has made no choice, because it may expect the call to be
+        nested."""
         if self._chosen is None and rule in _GUESSES and self._is_first("call_deferred"):
             advice = (
                 "a replicated method made a call through a hook, a table or an alias, so that call runs "
@@ -113,20 +115,20 @@ class HookRule:
             )
             log.warning("call_deferred prefix=%r advice=%s", self._prefix, advice)
 
-    def warn_of_guess(self, place: Place, rule: Rule, declared: DeclaredHook | None) -> None:
+    def warn_of_guess(self, location: SourceLocation, rule: Rule, declared: DeclaredHook | None) -> None:
         """Warns once of a function that was guessed to be a hook, or not to be one although it is declared.
 
         This runs inside a replicated method, which an error would cut short in this process only. So if a
         filter makes the warning an error, it is kept in `raised_warning`.
         """
-        if self._chosen is Rule.DECLARED or not self._is_first(place):
+        if self._chosen is Rule.DECLARED or not self._is_first(location):
             return
         guess = f"is a hook: {_GUESSES[rule]}" if rule in _GUESSES else "is part of a replicated method"
-        text = f"raftkv guesses that {place.name} {guess}. "
+        text = f"raftkv guesses that {location.name} {guess}. "
         text += f'Add hooks="declared" to the Replica for {self._prefix!r}'
-        text += _advice(place, rule, declared)
+        text += _advice(location, rule, declared)
         try:
-            warnings.warn_explicit(text, HookWarning, place.file, place.line)
+            warnings.warn_explicit(text, HookWarning, location.file, location.line)
         except HookWarning as warning:
             self.raised_warning = self.raised_warning or warning
 
@@ -138,18 +140,18 @@ class HookRule:
             )
             log.warning("hooks_unsupported prefix=%r reason=%s", self._prefix, reason)
 
-    def _is_first(self, subject: str | Place) -> bool:
+    def _is_first(self, subject: str | SourceLocation) -> bool:
         is_first = subject not in self._warned
         self._warned.add(subject)
         return is_first
 
 
-def _advice(place: Place, rule: Rule, declared: DeclaredHook | None) -> str:
+def _advice(location: SourceLocation, rule: Rule, declared: DeclaredHook | None) -> str:
     """Ends a warning with the declaration under which the function keeps the results of this guess."""
     counts_each = rule is Rule.GUESSED_EACH
     option = "each_process=True" if counts_each else 'match="arguments"'
     if declared is None:
-        name = place.name if counts_each else f"{place.digest[:6]}/{place.name}"
+        name = location.name if counts_each else f"{location.digest[:6]}/{location.name}"
         arguments = f'"{name}", {option}' if counts_each else f'{option}, name="{name}"'
         return (
             ". To keep these results, first deploy it with the decorator "
@@ -169,17 +171,19 @@ class Release:
 
     trace                                                         release
     an origin, or a checkpoint that is marked as quiet            0.4.0; this outranks any other trace
-    a checkpoint without that mark, of objects that need it       0.3.0
+    a checkpoint without that flag, of objects that need it       0.3.0
     a hook's calls from several processes, without origins        0.3.0; see `_shows_hook_of_0_3_0`
 
-    Otherwise both releases store the same bytes. Hooks then count once, as in the newer one, and a warning
-    says so. Until there is a trace, `rule` is GUESSED, so this process writes what 0.4.0 would.
+    An origin is a hook call's deduplication key, and a quiet checkpoint has `QUIET_CHECKPOINT` in its entry's
+    ID. Otherwise both releases store the same bytes. Hooks then count once, as in the newer one, and a
+    warning says so. Until there is a trace, `rule` is GUESSED, so this process writes what 0.4.0 would.
     """
 
     def __init__(self, rule: Rule) -> None:
         self.rule = rule
-        self._entries = 0  # how many have been studied
-        self._calls: deque[_StoredCall] = deque(maxlen=CALLS_STUDIED_MAX)  # the latest of unmarked entries
+        self._entries = 0  # how many have been examined
+        # The latest calls from entries whose IDs have no flag.
+        self._calls: deque[_StoredCall] = deque(maxlen=CALLS_STUDIED_MAX)
         self._begins_at_checkpoint = False
         # The causes and methods that `_calls` has no trace of. A replay would search again for each call.
         self._searched: set[tuple[str, str]] = set()
@@ -198,7 +202,7 @@ class Release:
                 self._calls += (_StoredCall.of(call, self._entries) for call in entry.calls)
 
     def rule_for_hook(self, cause: bytes, method: str) -> Rule:
-        """Returns how a hook counts that calls `method`, while the encoded call `cause` of an unmarked entry
+        """Returns how a hook counts that calls `method`, while the encoded call `cause` of an unflagged entry
         is being applied. That is GUESSED if nothing in the log tells."""
         running = _StoredCall.of(cause, self._entries)
         if self.rule is Rule.GUESSED and (running.method, method) not in self._searched:
@@ -224,7 +228,7 @@ def _shows_hook_of_0_3_0(
 ) -> bool:
     """Returns whether the calls of `method` are those that 0.3.0 stores for a hook that `cause` runs.
 
-    Such a call has no mark, so it may as well be one that a program of 0.4.0 has made itself. It takes both
+    Such a call has no flag, so it may as well be one that a program of 0.4.0 has made itself. It takes both
     of these to tell them apart:
 
     - No call of the method lacks a cause. Unless the log `is_whole`, it may begin with the calls for one.

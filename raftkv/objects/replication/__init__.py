@@ -1,4 +1,4 @@
-"""Moves calls through the log, and keeps this process's objects in step with it.
+"""Moves calls through the log, and keeps this process's objects in sync with it.
 
     a call -> Outbox -> Replicator -> the log in the cluster -> a watch -> Player -> the objects
 
@@ -8,7 +8,7 @@ a checkpoint, the player turns to the `Checkpointer`, which also finds out wheth
     replicator.py      starts and stops the tasks that append to the log and watch it
     outbox.py          this process's calls, until they have their results
     player.py          applies the entries in order, and keeps the position that the objects have reached
-    checkpointer.py    writes checkpoints, and disputes those that differ from this process's state
-    room_keeper.py     asks for a checkpoint while a quota still has room for it
+    checkpointer.py    writes checkpoints, and reports those that differ from this process's state
+    quota_guard.py     asks for a checkpoint while a quota still has space for it
     monitor.py         lets these tasks wait for each other
 """

@@ -28,8 +28,9 @@ from raftkv.objects.state.checkpoints import Checkpoints
 
 log = logging.getLogger("raftkv.objects")
 
-COMPARISONS_MAX: Final = 4  # that wait for their checkpoints, which never come if the writer has died
-CLEAN_UP_ROUNDS_MAX: Final = 60  # of `dispute_s` each, while other processes keep writing checkpoints
+# A captured state waits for its checkpoint, which never comes if the writer has died.
+COMPARISONS_MAX: Final = 4
+CLEAN_UP_ROUNDS_MAX: Final = 60  # Bounds the wait while other processes keep writing checkpoints.
 
 _ADVICE: Final = (
     "Replicated methods must be deterministic, nothing else may change the objects, and every process must "
@@ -78,13 +79,13 @@ class Checkpointer:
     def restore(self, contents: Contents, *, is_disputed: bool) -> None:
         """Puts the objects into the state before the first stored entry."""
         # That entry is from the checkpoint's writer, and so shows which rules the writer followed.
-        keeps_individual = bool(contents.entries) and contents.entries[0].rule is Rule.NESTED
-        self._checkpoints.restore(contents.checkpoint, keeps_individual=keeps_individual)
+        keeps_per_process = bool(contents.entries) and contents.entries[0].rule is Rule.NESTED
+        self._checkpoints.restore(contents.checkpoint, keeps_per_process=keeps_per_process)
         self._comparisons.clear()
         self._own_checkpoint = None if is_disputed else contents.first_segment
 
     def begin_checkpoint(self, segment: int, *, is_stored: bool) -> None:
-        """Captures the state now, and saves it in the background, unless a swap has stored it.
+        """Captures the state now, and saves it in the background, unless it was written with its entry.
 
         A checkpoint that fails loses nothing. The log grows until a later one succeeds.
         """
@@ -107,7 +108,7 @@ class Checkpointer:
     async def _save(self, segment: int, state: bytes | None) -> None:
         try:
             if state is not None:
-                await self._check_room(len(state))
+                await self._check_quota(len(state))
                 await self._log.save_checkpoint(segment, state, self._sizes.value_bytes)
             await asyncio.sleep(self._dispute_s)
             await self._log.truncate(segment)
@@ -119,11 +120,11 @@ class Checkpointer:
             self._saves_running -= 1
             self._monitor.notify()
 
-    async def _check_room(self, size: int) -> None:
+    async def _check_quota(self, size: int) -> None:
         """Raises ClientError instead of filling the quota with the first chunks of a state that can't fit."""
         if size > self._sizes.value_bytes:
             needed = Size(size // self._sizes.value_bytes, size, size)
-            if error := (await self._log.room(self._sizes)).refusal([(self._log.prefix, needed)]):
+            if error := (await self._log.remaining_quota(self._sizes)).refusal([(self._log.prefix, needed)]):
                 raise error
 
     async def wait_and_clean_up(self, open_segment: int) -> None:
@@ -132,7 +133,7 @@ class Checkpointer:
         await self._clean_up(expects_chunks=open_segment in self._comparisons)
 
     async def _clean_up(self, *, expects_chunks: bool) -> None:
-        """A checkpoint counts as abandoned once it has not changed for the time that disputes get."""
+        """A checkpoint counts as abandoned once it has not changed for `dispute_s`."""
         with suppress(ClientError):
             earlier = None
             for _ in range(CLEAN_UP_ROUNDS_MAX):

@@ -1,7 +1,8 @@
 """The calls of one process, from the moment they are made until they have their results. No I/O.
 
 A call waits in the queue, then in the batch that is being appended, and is then applied. The call of a hook
-can leave earlier: if another process appends a call with the same origin, that one stands for both.
+can leave earlier: if another process appends a call with the same deduplication key, or *origin*, that one
+counts for both.
 
 A call gets its result once the calls of the hooks that it ran here have been applied too, so that its caller
 sees their effects. Results stay in the order of the log.
@@ -46,7 +47,7 @@ class CallBatch:
 
     calls: list[Outgoing] = field(default_factory=list)
     token: str = field(default_factory=new_token)  # identifies its entry
-    segment: int = NO_SEGMENT  # of the latest attempt to append them; see `Outbox.skip_to`
+    segment: int = NO_SEGMENT  # The latest append went to this segment; see `Outbox.skip_to`.
 
 
 class Outbox:
@@ -174,7 +175,7 @@ class Outbox:
             outgoing.call.fail(CallFailed(UNKNOWN_OUTCOME, detail))
 
     def _must_send(self, outgoing: Outgoing) -> bool:
-        """Returns whether the call must still be sent, since no other process's call has stood for it."""
+        """Returns whether the call must still be sent, since no other process has appended its duplicate."""
         return outgoing.origin is None or self._unapplied.get(outgoing.origin) is outgoing
 
     def _deliver_results(self) -> None:

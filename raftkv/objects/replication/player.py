@@ -3,6 +3,8 @@
 The log arrives in two forms. A *listing* has all keys under the prefix: it comes first, and again whenever
 the watch has missed revisions. Every other update has the changes of one revision, and at most one entry.
 
+A *dispute* is another process's report that its state differs from a checkpoint.
+
 Nothing here awaits, so other tasks always see objects that agree with the position.
 """
 
@@ -57,13 +59,13 @@ class Player:
         self._sizes = sizes
         self._copies_results = not Compat.LIVE_RESULTS.enabled()
 
-        self.revision: int | None = None  # of the last update; None before the first
+        self.revision: int | None = None  # The last update's revision, or None before the first.
         self.segment = OpenSegment()
-        self._last_entry: str | None = None  # the id of the last one applied
-        self._log_bytes = self.log_entries = 0  # since the last checkpoint
-        self.checkpoint_bytes = 0  # roughly, of the last checkpoint
+        self._last_entry: str | None = None  # The ID of the last applied entry.
+        self._log_bytes = self.log_entries = 0  # Both count from the last checkpoint.
+        self.checkpoint_bytes = 0  # The approximate size of the last checkpoint.
         self.announced_bytes = 0  # a high estimate of the checkpoint that is being written, if there is one
-        self.applied_bytes = 0  # of all entries so far
+        self.applied_bytes = 0  # The total size of all applied entries.
 
     @property
     def is_loaded(self) -> bool:
@@ -117,7 +119,7 @@ class Player:
                 self._log_bytes = self.log_entries = 0
             self._study([entry])
             self._apply(entry, is_stored=bool(chunks))
-            for chunk in chunks:  # Those of a swap come with the entry that announces them.
+            for chunk in chunks:  # They may be in the same transaction as the entry that announces them.
                 self._checkpointer.on_chunk(chunk)
         self.revision = update.revision
 
@@ -182,12 +184,12 @@ class Player:
             result, error = self._consumers.apply(
                 encoded, version, origins, rule, is_replay=not self.is_loaded
             )
-            if origins.given:
+            if origins.issued:
                 self._hook_rule.note_call_of_hook(rule)
             if number in entry.origins and (own := self._outbox.call_with(entry.origins[number])):
-                self._consumers.note_match(own.encoded, encoded)
+                self._consumers.warn_if_arguments_differ(own.encoded, encoded)
             if (call := self._outbox.call_at(entry, number)) is not None:
                 result = self._consumers.copy_of(result) if self._copies_results else result
-                applied = Applied(result, error, origins.given)
+                applied = Applied(result, error, origins.issued)
                 self._outbox.call_applied(call, entry.origins.get(number), applied)
         self._outbox.entry_applied(entry)

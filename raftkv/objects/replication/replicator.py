@@ -1,4 +1,4 @@
-"""Keeps a replica's objects in step with the log: appends this process's calls, and watches for all calls.
+"""Keeps a replica's objects in sync with the log: appends this process's calls, and watches for all calls.
 
 One entry is in flight at a time, which keeps the calls in order. Calls that arrive meanwhile share the next
 entry. The response to an append settles nothing, unless it is a rejection: the append is repeated until the
@@ -30,7 +30,7 @@ from raftkv.objects.replication.checkpointer import Checkpointer
 from raftkv.objects.replication.monitor import Monitor
 from raftkv.objects.replication.outbox import CallBatch, Outbox, Outgoing
 from raftkv.objects.replication.player import Player
-from raftkv.objects.replication.room_keeper import RoomKeeper
+from raftkv.objects.replication.quota_guard import QuotaGuard
 from raftkv.objects.results import Home, Refresh
 from raftkv.system.futures import Completion
 
@@ -39,7 +39,7 @@ log = logging.getLogger("raftkv.objects")
 # Opens a watch for the updates after a revision. For None, it begins with a listing.
 OpenUpdates = Callable[[int | None], AsyncGenerator[Update, None]]
 
-_NO_ROOM: Final = (
+_OUT_OF_SPACE: Final = (
     "the objects have no space left for this call. Shrink them, for example with `clear()`, or delete other "
     "keys, but none under {prefix!r}. If even `clear()` is rejected, they temporarily need extra space for a "
     "checkpoint. Server error: {error}"
@@ -49,7 +49,7 @@ _NO_ROOM: Final = (
 class Timing(NamedTuple):
     retry_s: float  # the pause after a request has failed
     watch_timeout_s: float  # how long the watch may at first take to deliver an entry that exists
-    dispute_s: float  # how long other processes have to dispute a checkpoint
+    dispute_s: float  # how long other processes have to report that a checkpoint differs
 
 
 class Replicator:
@@ -69,7 +69,7 @@ class Replicator:
         home: Home,
         stopped: Completion[None],
     ) -> None:
-        self.home = home
+        self.home = home  # The process and thread of the event loop.
         self._requests = requests  # for the client's timeout
         self._log = call_log
         self._consumers = consumers
@@ -98,7 +98,7 @@ class Replicator:
             checkpointer=self._checkpointer,
             sizes=sizes,
         )
-        self._room = RoomKeeper(call_log, self._player, self._checkpointer, sizes)
+        self._quota = QuotaGuard(call_log, self._player, self._checkpointer, sizes)
         self._watch = _LogWatch(
             prefix=call_log.prefix,
             open_updates=open_updates,
@@ -134,7 +134,7 @@ class Replicator:
             await self._abort()
 
     def submit(self, encoded: bytes, call: Call, origin: str | None) -> None:
-        """Queues a call for the log. Only the call of a hook has an `origin`."""
+        """Queues a call for the log. `origin` is the deduplication key of a hook's call."""
         self.home.check_not_forked()
         self._outbox.add(Outgoing(encoded, call, origin))
 
@@ -205,34 +205,35 @@ class Replicator:
             await self._monitor.until(lambda: not self._outbox.is_empty and self._player.is_loaded)
             batch = self._outbox.next_batch(self._sizes.value_bytes, self._sizes.origins_max)
             while batch.calls:
-                await self._append_within_room(batch)
+                await self._append_within_quota(batch)
             self._monitor.notify()
 
-    async def _append_within_room(self, batch: CallBatch) -> None:
-        """Like `_append`, but frees room if there is none. If that fails, a prefix's quota fails the calls.
+    async def _append_within_quota(self, batch: CallBatch) -> None:
+        """Like `_append`, but frees space if there is none. If that fails, a prefix's quota fails the calls.
         They wait for a cluster that is full, as for one that is down."""
-        room = self._room
-        is_tight = await room.needs_checkpoint(batch)
-        if not (room.refusal(batch) or await self._append(batch, forces_checkpoint=is_tight)):
+        quota = self._quota
+        is_nearly_full = await quota.needs_checkpoint(batch)
+        if not (quota.rejection(batch) or await self._append(batch, forces_checkpoint=is_nearly_full)):
             return
-        await room.clean_up()
-        refusal = room.refusal(batch) or await self._append(batch)
-        if refusal is None or (room.has_changed(batch) and await self._swap(batch)):
+        await quota.clean_up()
+        rejection = quota.rejection(batch) or await self._append(batch)
+        if rejection is None or (quota.has_changed(batch) and await self._swap(batch)):
             return
-        reason = _NO_ROOM.format(prefix=self._log.prefix, error=refusal)
-        if isinstance(refusal, BadRequest):
+        reason = _OUT_OF_SPACE.format(prefix=self._log.prefix, error=rejection)
+        if isinstance(rejection, BadRequest):
             self._outbox.fail_batch(REQUEST_DENIED, reason)
         else:
             log.warning("append_retried prefix=%r reason=%s", self._log.prefix, reason)
             await asyncio.sleep(self._timing.retry_s)
 
     async def _swap(self, batch: CallBatch) -> bool:
-        """Appends the batch with a checkpoint that replaces the log at once. Returns False if even that does
-        not fit. A swap can't free the open segment, so it gets a second attempt after closing that."""
+        """Appends the batch and replaces the log with a checkpoint, in one transaction. Returns False if even
+        that does not fit. A swap can't free the open segment, so it gets a second attempt after closing
+        that."""
         for may_close in (True, False):
             state = self._checkpointer.serialize() if self._player.segment.number != NO_SEGMENT else None
             revision, position = self._player.revision or 0, self._player.applied_bytes
-            if state is None or not await self._room.allows_swap(batch, len(state)):
+            if state is None or not await self._quota.allows_swap(batch, len(state)):
                 return False
             if self._player.applied_bytes != position:  # The state is out of date, so the caller starts over.
                 return True
@@ -270,7 +271,7 @@ class Replicator:
                 return True
             return len(batch.calls) < len(entry.calls) or player.segment.number != open_segment
 
-        in_doubt = False  # whether an attempt may have appended the entry
+        may_be_appended = False
         timeout_s = self._timing.watch_timeout_s
         while not is_settled():
             try:
@@ -279,15 +280,17 @@ class Replicator:
                     if swap
                     else self._log.append(entry, open_segment)
                 )
-                in_doubt = True
+                may_be_appended = True
                 timeout_s = await self._watch.expect(is_settled, timeout_s)
             except ClientError as error:
-                if not in_doubt and (lacks_room(error) or (swap and isinstance(error, BadRequest))):
+                if not may_be_appended and (lacks_room(error) or (swap and isinstance(error, BadRequest))):
                     return error
                 if isinstance(error, BadRequest):
-                    self._outbox.fail_batch(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
+                    self._outbox.fail_batch(
+                        UNKNOWN_OUTCOME if may_be_appended else REQUEST_DENIED, str(error)
+                    )
                     break
-                in_doubt |= error.outcome == "unknown"
+                may_be_appended |= error.outcome == "unknown"
                 log.warning("append_retried prefix=%r reason=%s", self._log.prefix, error)
                 await asyncio.sleep(self._timing.retry_s)
         return None

@@ -64,7 +64,7 @@ class Attributes(ABC):
 
     @abstractmethod
     def state(self) -> Any:
-        """Returns the state without copying it. It includes the candidates that have been adopted so far."""
+        """Returns the state without copying it. It includes the candidates that have become state so far."""
 
     @abstractmethod
     def by_name(self, state: Any) -> Mapping[str, Any]:
@@ -93,7 +93,7 @@ class Attributes(ABC):
         their names."""
         return []
 
-    def leave_individual_local(self, defaults: Mapping[str, str]) -> list[str]:
+    def leave_per_process_local(self, defaults: Mapping[str, str]) -> list[str]:
         """Stops saving the attributes that are set before `super().__init__()`, and whose initial values
         differ from another process's `defaults`. Returns their names."""
         return []
@@ -209,7 +209,7 @@ class _Ordinary(Attributes):
         early = {name: state[name] for name in self._early_by_choice() & state.keys()}
         return self._leave_local(self.unsavable(early))
 
-    def leave_individual_local(self, defaults: Mapping[str, str]) -> list[str]:
+    def leave_per_process_local(self, defaults: Mapping[str, str]) -> list[str]:
         names = self._early_by_choice() & defaults.keys()
         return self._leave_local([name for name in names if defaults[name] != self.defaults.get(name)])
 

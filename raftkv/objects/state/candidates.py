@@ -182,9 +182,9 @@ class Candidates(Collection[str]):
         if value is MISSING:
             return None
         if isinstance(value, defaultdict):  # looking up a key is no change
-            value = {key: item for key, item in value.items() if _is_filled(item)}
+            value = {key: item for key, item in value.items() if _is_nonempty(item)}
         with suppress(TypeError):
-            return fingerprint(value, self._is_foreign)
+            return fingerprint(value, self._is_not_data)
         return self._data_in_parts(value, depth)
 
     def _data_in_parts(self, value: Any, depth: int) -> str | None:
@@ -195,11 +195,11 @@ class Candidates(Collection[str]):
         if depth == _MIXED_DEPTH_MAX or not isinstance(value, (*CONTAINERS, tuple)):
             return None
         items = value.items() if isinstance(value, dict) else ((None, item) for item in value)
-        parts = [(repr(key), self._data_in(item, depth + 1)) for key, item in items if _is_filled(item)]
+        parts = [(repr(key), self._data_in(item, depth + 1)) for key, item in items if _is_nonempty(item)]
         data = [(key, found) for key, found in parts if found is not None]
         return fingerprint(data) if data else None
 
-    def _is_foreign(self, value: object) -> bool:
+    def _is_not_data(self, value: object) -> bool:
         """Returns whether the value is a hook, a resource, or another replicated object."""
         if callable(value) or is_consumer(value):
             return True
@@ -283,7 +283,7 @@ def _is_resource(kind: type) -> bool:
     return any(base.__module__.partition(".")[0] in _RESOURCES for base in kind.__mro__)
 
 
-def _is_filled(item: object) -> bool:
+def _is_nonempty(item: object) -> bool:
     """An empty container among hooks, such as a topic without subscribers, is not data."""
     return not isinstance(item, CONTAINERS) or len(item) > 0
 

@@ -7,8 +7,9 @@ Each object is encoded separately, but two objects may hold the same list, and m
 restore. The first object that has a value is its *owner*, and the later ones refer to it.
 
 Not every attribute is state. One that PySyncObj would not save, for example because it is set before
-`super().__init__()`, is a *candidate*: it stays out of checkpoints until a replicated method changes it
-(`candidates.py`). It is *individual* if processes start with different values in it, such as their own names.
+`super().__init__()`, is a *candidate*: it stays out of checkpoints until a replicated method changes it, and
+is then *adopted* (`candidates.py`). It is *per-process* if processes start with different values in it, such
+as their own names.
 
 Equal digests settle the comparison of an object. Equal states can still have different digests, so those are
 decoded, and compared attribute by attribute through their fingerprints (`fingerprints.py`). Two kinds of
@@ -58,7 +59,8 @@ class Checkpoints:
             kind.__qualname__: names for kind in codec.types if (names := positional_fields(kind))
         }
         self._initial = self.capture()  # stands in for the objects that a checkpoint leaves out
-        self._warned: set[tuple[str, str]] = set()  # about differences in these attributes of these objects
+        # The objects and attributes whose differences were logged.
+        self._warned: set[tuple[str, str]] = set()
 
     def capture(self) -> Capture:
         """Returns the state of all objects, for a comparison. An attribute that can't be encoded, such as one
@@ -80,10 +82,10 @@ class Checkpoints:
         self._verify(needed, saved)
         return encode_checkpoint(self._codec, saved)
 
-    def restore(self, checkpoint: bytes | None, *, keeps_individual: bool = False) -> None:
+    def restore(self, checkpoint: bytes | None, *, keeps_per_process: bool = False) -> None:
         """Replaces the state of all objects; None stands for the initial state. Raises ReplicaError.
 
-        With `keeps_individual`, an attribute that PySyncObj would not save stays as it is if the writer
+        With `keeps_per_process`, an attribute that PySyncObj would not save stays as it is if the writer
         started with another value in it. Like `leave_unsavable_local`, that suits programs of release 0.2.0.
         """
         saved = {} if checkpoint is None else decode_checkpoint(self._codec, checkpoint).objects
@@ -99,8 +101,8 @@ class Checkpoints:
             for name, attributes in self._objects.items():
                 each = saved.get(name, self._initial[name])
                 state = states.get(name, initial[name]).value
-                if keeps_individual:
-                    _warn_not_saved(name, attributes.leave_individual_local(each.defaults))
+                if keeps_per_process:
+                    _warn_not_saved(name, attributes.leave_per_process_local(each.defaults))
                 attributes.restore(each, state=state, initial=initial[name].value)
         except Exception as error:  # including whatever an object's `_deserialize` raises
             raise ReplicaError(f"the checkpoint can't be loaded: {error}") from error

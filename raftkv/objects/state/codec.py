@@ -32,7 +32,7 @@ from typing import Any, Final, Literal, NamedTuple
 # Far below the recursion limit, so that what one process can encode, every process can decode.
 DEPTH_MAX: Final = 100
 
-_INT_BITS_MAX: Final = 64  # of a JSON number
+_INT_BITS_MAX: Final = 64  # A longer integer is not written as a JSON number.
 _PROTOCOL: Final = 4  # the pickle protocol with which `copy` takes instances apart
 _PLAIN: Final = (bool, int, float, str, bytes, list, tuple, dict, set, frozenset)
 _COLLECTIONS: Final = (deque, OrderedDict, defaultdict, Counter)
@@ -131,7 +131,7 @@ def may_have_references(encoded: bytes) -> bool:
     return b'["ref",' in encoded
 
 
-def take_apart(instance: Any) -> Parts:
+def reduce_instance(instance: Any) -> Parts:
     """Raises TypeError if the instance can't be rebuilt from its class alone."""
     kind = type(instance)
     reduced = (kind, (instance.value,)) if isinstance(instance, Enum) else instance.__reduce_ex__(_PROTOCOL)
@@ -200,7 +200,7 @@ class _Encoder:
 
     def _instance(self, value: Any, depth: int) -> str:
         name = self._name_of(type(value))
-        tag, arguments, state, items, pairs = take_apart(value)
+        tag, arguments, state, items, pairs = reduce_instance(value)
         head = f'"{tag}",{name},[{self._encode_all(arguments, depth)}]'
         self._remember(value)
         body = f"{self.encode(state, depth + 1)},[{self._encode_all(items, depth)}]"

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
 
-from raftkv.objects.state.codec import DEPTH_MAX, take_apart
+from raftkv.objects.state.codec import DEPTH_MAX, reduce_instance
 
 ROUNDS_MAX: Final = 2 * DEPTH_MAX  # each round looks one level deeper
 
@@ -38,10 +38,10 @@ class _Container:
         return _hash([self.label, *(rows if self.is_ordered else sorted(rows))])
 
 
-def fingerprint(value: object, is_foreign: Callable[[object], bool] = lambda _: False) -> str:
+def fingerprint(value: object, is_not_data: Callable[[object], bool] = lambda _: False) -> str:
     """Works for types that aren't registered too. Raises TypeError if the value is not data: if it contains a
-    part that `is_foreign`, or one that can't be copied, such as a function or a lock."""
-    containers = _containers_in((value,), is_foreign)
+    part that `is_not_data`, or one that can't be copied, such as a function or a lock."""
+    containers = _containers_in((value,), is_not_data)
     hashes, distinct = [""] * len(containers), 0
     for _ in range(ROUNDS_MAX):
         hashes = [container.hash(hashes) for container in containers]
@@ -56,7 +56,7 @@ def is_cached_property(kind: type, name: object) -> bool:
     return isinstance(name, str) and isinstance(getattr(kind, name, None), cached_property)
 
 
-def _containers_in(root: object, is_foreign: Callable[[object], bool]) -> list[_Container]:
+def _containers_in(root: object, is_not_data: Callable[[object], bool]) -> list[_Container]:
     """Returns the containers that can be reached from `root`, by number. The root is the first."""
     found, numbers = [root], {id(root): 0}
 
@@ -67,7 +67,7 @@ def _containers_in(root: object, is_foreign: Callable[[object], bool]) -> list[_
             return hex(value)
         if isinstance(value, type):
             return f"<{value.__qualname__}>"
-        if is_foreign(value):
+        if is_not_data(value):
             raise TypeError(f"{type(value).__qualname__} is not data")
         if id(value) not in numbers:
             numbers[id(value)] = len(found)
@@ -92,7 +92,7 @@ def _rows_of(value: Any) -> tuple[Iterable[Iterable[Any]], bool]:
     if kind in (set, frozenset):
         return ([member] for member in value), False
     try:
-        _, arguments, state, items, pairs = take_apart(value)
+        _, arguments, state, items, pairs = reduce_instance(value)
     except Exception as error:  # a class may refuse with any error
         raise TypeError(f"{kind.__qualname__} is not data") from error
     if isinstance(value, set | frozenset):

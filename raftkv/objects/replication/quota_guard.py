@@ -1,10 +1,11 @@
-"""Keeps room for the next checkpoint, under a prefix's quota or the cluster's.
+"""Keeps space for the next checkpoint, under a prefix's quota or the cluster's.
 
-A checkpoint needs room for the whole state before it frees any. What is left beyond that is the *slack*. A
-checkpoint is due once the log has taken half of the slack, because the state may have grown by as much as the
-log. So objects of a constant size work for ever in a little more than twice that size.
+A checkpoint needs space for the whole state before it frees any. What is left beyond that is the *headroom*.
+A checkpoint is due once the log has taken half of the headroom, because the state may have grown by as much
+as the log. So objects of a constant size work for ever in a little more than twice that size.
 
-Other writers take room too, so the room is read again each time the log has used a quarter of the slack.
+Other writers take space too, so the remaining quota is read again each time the log has used a quarter of the
+headroom.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from raftkv.objects.replication.checkpointer import Checkpointer
 from raftkv.objects.replication.outbox import CallBatch
 from raftkv.objects.replication.player import Player
 
-READINGS_PER_SLACK: Final = 4
+READINGS_PER_HEADROOM: Final = 4
 # Enough to close a segment, and for one short call in the next.
 RESERVED_BYTES: Final = 1 << 10
 RESERVED_KEYS: Final = 4
 
 
-class RoomKeeper:
+class QuotaGuard:
     """Only the task that appends may use it."""
 
     def __init__(self, call_log: Log, player: Player, checkpointer: Checkpointer, sizes: Sizes) -> None:
@@ -34,39 +35,42 @@ class RoomKeeper:
         self._player = player
         self._checkpointer = checkpointer
         self._sizes = sizes
-        self._room = Room({})
-        self._next_reading_at = RESERVED_BYTES / 2  # in the player's `applied_bytes`; less is not worth it
+        self._remaining = Room({})
+        # The quota is read when the player's `applied_bytes` reaches this. A tiny log needs no reading.
+        self._next_reading_at = RESERVED_BYTES / 2
         self._tried: tuple[object, ...] = ()  # the situation at the last `has_changed`
 
     async def needs_checkpoint(self, batch: CallBatch) -> bool:
-        """Whether the batch should begin a checkpoint, because there may be no room for a later one."""
+        """Whether the batch should begin a checkpoint, because there may be no space for a later one."""
         size = self._size_of(batch)
         if self._player.applied_bytes + size < self._next_reading_at:
             return False
         await self._read()
-        if not self._is_tight(size):
+        if not self._is_nearly_full(size):
             return False
-        await self.clean_up()  # A checkpoint may be under way, and further calls must not take its room.
-        return self._is_tight(size)
+        await self.clean_up()  # A checkpoint may be under way, and further calls must not take its space.
+        return self._is_nearly_full(size)
 
     async def clean_up(self) -> None:
         await self._checkpointer.wait_and_clean_up(self._player.segment.number)
         self._player.stop_expecting_checkpoint()
         await self._read()
 
-    def refusal(self, batch: CallBatch) -> ClientError | None:
-        """Keeps the last room for calls such as `clear()`, without which the objects could never shrink."""
-        if not self._must_leave_room(batch):
+    def rejection(self, batch: CallBatch) -> ClientError | None:
+        """Returns an error if the batch would use the reserve. That is kept for calls such as `clear()`,
+        without which the objects could never shrink."""
+        if not self._must_keep_reserve(batch):
             return None
         size = self._size_of(batch) + RESERVED_BYTES
-        return self._room.refusal([(self._log.prefix, Size(1 + RESERVED_KEYS, size, size))])
+        return self._remaining.refusal([(self._log.prefix, Size(1 + RESERVED_KEYS, size, size))])
 
     async def allows_swap(self, batch: CallBatch, state_bytes: int) -> bool:
-        """Whether the swap fits into a request, and would leave the same room as `refusal` does."""
+        """Whether a transaction that replaces the log with a checkpoint fits into a request, and would leave
+        the same space as `rejection` does."""
         if state_bytes > self._sizes.swapped_bytes_max:
             return False
-        left = self._room.left(self._log.prefix, "bytes", "stored_bytes")
-        if left == math.inf or not self._must_leave_room(batch):
+        left = self._remaining.left(self._log.prefix, "bytes", "stored_bytes")
+        if left == math.inf or not self._must_keep_reserve(batch):
             return True
         try:
             growth = state_bytes + self._size_of(batch) - await self._log.stored_bytes()
@@ -74,39 +78,42 @@ class RoomKeeper:
             return False
         return growth <= max(0, left - RESERVED_BYTES)
 
-    def _must_leave_room(self, batch: CallBatch) -> bool:
+    def _must_keep_reserve(self, batch: CallBatch) -> bool:
         has_much_to_free = self._player.checkpoint_bytes + self._player.applied_bytes > RESERVED_BYTES
         return (
-            self._room.is_limited
+            self._remaining.is_limited
             and has_much_to_free
             and any(has_arguments(each.encoded) for each in batch.calls)
         )
 
     def has_changed(self, batch: CallBatch) -> bool:
-        """Whether the log, the room or the batch's size differ from the last call's. A program that repeats a
-        refused call must not send its whole state each time."""
-        before, self._tried = self._tried, (self._player.applied_bytes, self._slack(), self._size_of(batch))
+        """Whether the log, the space or the batch's size differ from the last call's. A program that repeats
+        a rejected call must not send its whole state each time."""
+        before, self._tried = (
+            self._tried,
+            (self._player.applied_bytes, self._headroom(), self._size_of(batch)),
+        )
         return self._tried != before
 
     async def _read(self) -> None:
         sizes = self._sizes
-        self._room = await self._log.room(sizes)
-        keys, size = self._slack()
-        step = min(keys * sizes.entry_overhead_bytes, size) / READINGS_PER_SLACK
+        self._remaining = await self._log.remaining_quota(sizes)
+        keys, size = self._headroom()
+        step = min(keys * sizes.entry_overhead_bytes, size) / READINGS_PER_HEADROOM
         self._next_reading_at = self._player.applied_bytes + min(step, sizes.segment_bytes_max)
 
-    def _is_tight(self, batch_bytes: int) -> bool:
-        player, (keys, size) = self._player, self._slack()
+    def _is_nearly_full(self, batch_bytes: int) -> bool:
+        player, (keys, size) = self._player, self._headroom()
         return player.log_entries > 0 and (
             player.log_entries >= keys or player.log_bytes + 2 * batch_bytes >= size
         )
 
-    def _slack(self) -> tuple[float, float]:
-        """Returns it in keys and in bytes. If the last checkpoint would not fit again, all room counts: a new
-        one is still worth a try now and then, since the state may have shrunk."""
+    def _headroom(self) -> tuple[float, float]:
+        """Returns the headroom in keys and in bytes. If the last checkpoint would not fit again, all space
+        counts: a new one is still worth a try now and then, since the state may have shrunk."""
         prefix, needed = self._log.prefix, self._player.checkpoint_bytes
-        keys = self._room.left(prefix, "keys") - needed // self._sizes.value_bytes - RESERVED_KEYS
-        size = self._room.left(prefix, "bytes", "stored_bytes")
+        keys = self._remaining.left(prefix, "keys") - needed // self._sizes.value_bytes - RESERVED_KEYS
+        size = self._remaining.left(prefix, "bytes", "stored_bytes")
         if self._player.announced_bytes:  # Its first chunks must not suggest that the state no longer fits.
             return keys, size - self._player.announced_bytes
         return keys, size - needed if size >= needed else size
