@@ -17,15 +17,15 @@ from raftkv.errors import StoreUnavailable
 
 
 @dataclass(frozen=True, slots=True)
-class Holdings:
-    """The backups in one store at one moment."""
+class StoreContents:
+    """The backups in one store at one time."""
 
     store: BackupStore
     catalogue: Catalogue
     newest: NewestRange | None  # the end of its log; None if it has none
 
     @classmethod
-    def read(cls, store: BackupStore, cluster: str) -> Holdings:
+    def read(cls, store: BackupStore, cluster: str) -> StoreContents:
         # The end of the log is read first, so that ranges which are sealed in between are found after it.
         newest = LogReader(store, cluster).newest()
         return cls(store, store.catalogue(cluster), newest)
@@ -44,16 +44,16 @@ class Holdings:
 class Comparison:
     """What the `origin` has, and what its `copy` had just before."""
 
-    origin: Holdings
-    copy: Holdings
+    origin: StoreContents
+    copy: StoreContents
 
 
 def compare(
     origin: BackupStore, copy: BackupStore, cluster: str, applied_index: Callable[[], int]
 ) -> Comparison:
     """Raises StoreUnavailable if `copy` has another history than the cluster, whose store is `origin`."""
-    theirs = Holdings.read(copy, cluster)
-    ours = Holdings.read(origin, cluster)
+    theirs = StoreContents.read(copy, cluster)
+    ours = StoreContents.read(origin, cluster)
     if theirs.last_index > applied_index():
         detail = f"it has entries up to {theirs.last_index}, and the cluster's log ends before that"
     elif theirs.newest is not None and not _continues(ours, theirs.newest):
@@ -67,7 +67,7 @@ def compare(
     )
 
 
-def _continues(origin: Holdings, copied: NewestRange) -> bool:
+def _continues(origin: StoreContents, copied: NewestRange) -> bool:
     """Compares the copy's last entry with the same entry in the origin, if that has it."""
     if origin.newest is None:
         return True

@@ -1,8 +1,8 @@
 """The stores that one node can reach, and which of them is the cluster's.
 
 The replicated membership lists the cluster's stores by id (`StoreList`). A node's flags say how to reach
-stores, and which one its operator wants. The two differ during a move (`replicas/migration.py`), and on a
-node with outdated flags. Such a node still uses the recorded store, for its backups and for its clients'
+stores, and which one its operator wants. The two differ during a migration (`replicas/migration.py`), and on
+a node with outdated flags. Such a node still uses the recorded store, for its backups and for its clients'
 values.
 
 A recorded URL is only a hint where to look, because it leaves out which Ceph cluster is meant. A node tries
@@ -60,7 +60,7 @@ class Stores:
         # The routes that no flag names, by URL and by whether they use the node's backup keys.
         self._opened: dict[tuple[str, bool], list[BackupStore]] = {}
         self._addresses = addresses or (lambda url: [url])
-        self._ids: dict[BackupStore, str] = {}  # of the routes that have led to a store of the cluster
+        self._ids: dict[BackupStore, str] = {}  # The store id that each route has led to.
         self._lock = threading.Lock()  # so that two threads don't open the same routes
 
     def of(self, recorded: StoreIdentity | None) -> BackupStore:
@@ -96,7 +96,7 @@ class Stores:
         """Returns the mirror, unless this node has none or the cluster uses it as its store."""
         return None if self.of(recorded) is self.mirror else self.mirror
 
-    def look_at_own(self, cluster: str, recorded: StoreIdentity) -> str:
+    def read_own_id(self, cluster: str, recorded: StoreIdentity) -> str:
         """Reads the id of this node's own store into `own_id`, and returns it. Blocks, and raises
         StoreUnavailable.
 
@@ -128,7 +128,8 @@ class Stores:
     def source(self, cluster: str, identity: StoreIdentity) -> BackupStore:
         """Finds a store, to read from it. Blocks, and raises the StoreUnavailable of the best route.
 
-        It may be unencrypted although this node has keys, since a move is how encryption is turned on."""
+        It may be unencrypted although this node has keys, since a migration is how encryption is turned
+        on."""
         routes = self._routes(identity)
         if self.has_found(identity):
             routes = routes[:1]

@@ -146,7 +146,7 @@ class StoredBackups:
 
         def supply(number: int) -> bool:
             self._step()
-            if self.snapshots.sound_chunk(snapshot, number, manifest.chunks[number]):
+            if self.snapshots.read_intact_chunk(snapshot, number, manifest.chunks[number]):
                 return True
             try:
                 data = copies.read_chunk(manifest.id, number)
@@ -369,7 +369,9 @@ class AnyCopy:
         wanted = self.manifest(snapshot).chunks[number]
         for reader, upload, manifest in self._candidates(snapshot):
             for position, chunk in enumerate(manifest.chunks):
-                if chunk.sha256 == wanted.sha256 and (data := reader.sound_chunk(upload, position, wanted)):
+                if chunk.sha256 == wanted.sha256 and (
+                    data := reader.read_intact_chunk(upload, position, wanted)
+                ):
                     return data[offset:][:size]
         raise SnapshotMissing(f"no backup store has chunk {number} of {snapshot}")
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.backup.buckets.timeouts import is_refusal
+from raftkv.backup.buckets.timeouts import is_permission_denied
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
 from raftkv.backup.layout.damage import NO_END, UNCHECKED, Damage, Extent
 from raftkv.backup.layout.snapshots import PublishedSnapshots, read_object_table
@@ -181,7 +181,7 @@ class Check:
 
 def _is_proven(error: ValueLost) -> bool:
     """The nodes may have a permission that this process lacks, or a backup key while that is changed."""
-    return error.reason != "other_key" and not is_refusal(error.__cause__)
+    return error.reason != "other_key" and not is_permission_denied(error.__cause__)
 
 
 def _if_possible() -> AbstractContextManager[None]:

@@ -154,14 +154,14 @@ class Migration:
 
         def own_has_recorded_id() -> bool:
             with suppress(StoreUnavailable):
-                own_id = stores.look_at_own(cluster, recorded)
+                own_id = stores.read_own_id(cluster, recorded)
                 return own_id == recorded.id and not successor_of(stores.own, cluster)
             return False
 
         # `is_own` is asked twice, because looking at the store can change the answer.
         has_same_id = stores.is_own(recorded) or await self._job.call(own_has_recorded_id)
         found = stores.own if stores.is_own(recorded) else await self._values.reach(recorded)
-        if stores.is_own(recorded):  # `reach` may have found it where `look_at_own` had not.
+        if stores.is_own(recorded):  # `reach` may have found it where `read_own_id` had not.
             stores.own_id = recorded.id
         self._is_alias = has_same_id and found is None
         return found

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.backup.buckets.bucket import is_full
-from raftkv.backup.comparison import Comparison, Holdings
+from raftkv.backup.comparison import Comparison, StoreContents
 from raftkv.backup.expiry.retention import Retention, horizon_ms
 from raftkv.backup.layout.catalogue import Catalogue, describe_lost_pin
 from raftkv.backup.layout.store import BackupStore
@@ -209,7 +209,7 @@ class Mirroring:
             known.pruned_for, known.pruned_at = (origin, forgotten()), time.monotonic()
 
 
-def has_expired(mirror: Holdings, keep: Retention, now_log_ms: int) -> bool:
+def has_expired(mirror: StoreContents, keep: Retention, now_log_ms: int) -> bool:
     """Whether even the newest moment in the mirror is older than what retention has to keep."""
     times_ms = [upload.log_time_ms for upload in mirror.catalogue.snapshots]
     if mirror.newest is not None:

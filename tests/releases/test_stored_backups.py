@@ -29,7 +29,7 @@ def test_every_offered_moment_is_sound(archive: Path, tmp_path: Path, monkeypatc
             check, history = Check(store), History(store, status["cluster"])
             for snapshot in status["bytes_of"]:
                 check.snapshot(history.cluster, snapshot)
-            assert all(history.accepts(each.time_ms) for each in history.landmarks() if each.time_ms)
+            assert all(history.accepts(each.time_ms) for each in history.listed_points() if each.time_ms)
             for span in history.offered:
                 for end in (span.begin, span.end):
                     assert not check.values(history.cluster, check.state(Target(to_index=end.index)).machine)

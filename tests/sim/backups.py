@@ -619,7 +619,7 @@ class BackupWorld(World):
         dates_ms = self._dates_ms().values()
         went_back = any(before > time_ms >= after for before, after in pairwise(dates_ms))
         return went_back and any(
-            (each.index, each.time_ms) == (last, time_ms) for each in history.landmarks()
+            (each.index, each.time_ms) == (last, time_ms) for each in history.listed_points()
         )
 
     def _pruned_before_clock_went_back(self, history: History, last: int, time_ms: int) -> int:
@@ -653,7 +653,7 @@ def small_backup_limits(rng: random.Random) -> Iterator[None]:
         (stored_log, "SEAL_BYTES", rng.choice((300, 2_000))),
         (stored_log, "SECTION_RANGES", rng.choice((2, 5))),
         (log_additions, "SLICE_ENTRIES_MAX", rng.choice((3, 50, 4_000))),
-        (log_additions, "STATEMENT_S", rng.choice((0.5, 2.0))),
+        (log_additions, "HEARTBEAT_S", rng.choice((0.5, 2.0))),
         (log_shipper, "FOLLOWER_POLL_S", 1.0),
         (publishing, "SMALL_BYTES", rng.choice((0, 1 << 24))),
         (publishing, "LOG_SHARE", rng.choice((0.5, 50.0))),

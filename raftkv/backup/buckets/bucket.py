@@ -109,7 +109,7 @@ def is_full(error: BaseException | None) -> bool:
 
 @contextmanager
 def unless_full() -> Iterator[None]:
-    """Skips the rest of the block if the store has no room for it."""
+    """Skips the rest of the block if the store has no space for it."""
     try:
         yield
     except StoreUnavailable as error:
@@ -178,7 +178,7 @@ class WrappedBucket:
 
 
 class KnownCatalogues(WrappedBucket):
-    """Remembers each catalogue, so that an idle cluster does not fetch it again in every pass.
+    """Remembers each catalogue, so that an idle cluster does not fetch it again in every scrub.
 
     Encrypted or not, a register ends with a checksum of its content. So if the stored one still ends like
     the remembered one, nobody has changed it. Threads share this; each step is one operation on a dict.
@@ -200,7 +200,7 @@ class KnownCatalogues(WrappedBucket):
         return register
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
-        self._known.pop(name, None)  # If it has rotted, the swap fails, and the next load must see why.
+        self._known.pop(name, None)  # If it is corrupt, the swap fails, and the next load must see why.
         return self._bucket.swap(name, data, version)
 
 

@@ -4,6 +4,8 @@
     lock               flock: held while a name is taken or a register changes; released when its process ends
     index, index.lock  format 1, which has no registers
 
+A *register* is a file that changes only by compare-and-swap.
+
 Only `prepare` creates the directory. A file system that is not mounted must not become a store.
 
 An administrator may run `raftkv backup …` as root. Files that root creates are given to the owner of their
@@ -31,7 +33,8 @@ from raftkv.system.sync import sync_fully
 # hangs.
 LOCK_WAIT_S = 15.0
 _LOCK_POLL_S = 0.02
-_NO_LINKS = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EMLINK)  # as link(2) says it
+# Link(2) fails with one of these if the file system has no hard links.
+_NO_LINKS = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EMLINK)
 _REASONS: Mapping[int | None, str] = {
     errno.ENOSPC: "full",
     errno.EDQUOT: "full",

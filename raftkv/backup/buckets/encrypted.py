@@ -37,16 +37,16 @@ class UnencryptedBucket(WrappedBucket):
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
         data = self._bucket.read(name, offset, size)
         if not offset:
-            self._refuse_encrypted(data)
+            self._reject_encrypted(data)
         return data
 
     def load(self, name: str) -> Register | None:
         register = self._bucket.load(name)
         if register is not None:
-            self._refuse_encrypted(register.data)
+            self._reject_encrypted(register.data)
         return register
 
-    def _refuse_encrypted(self, data: bytes) -> None:
+    def _reject_encrypted(self, data: bytes) -> None:
         if data.startswith(MAGIC):
             raise StoreUnavailable(
                 f"the backup store {self.url} is encrypted: give its key with {_KEY_SETTINGS}",
@@ -101,7 +101,7 @@ class EncryptedBucket(WrappedBucket):
         if register is None:
             return None
         if register.data.startswith(b"{"):  # JSON, which the first registers of an unencrypted store hold
-            self._refuse_unencrypted()
+            self._reject_unencrypted()
         try:
             return Register(register.version, self._decrypted(name, register.data))
         except SnapshotDamaged:
@@ -112,7 +112,7 @@ class EncryptedBucket(WrappedBucket):
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
         if self._bucket.index_of_format_1():
-            self._refuse_unencrypted()
+            self._reject_unencrypted()
         return {}
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
@@ -159,7 +159,7 @@ class EncryptedBucket(WrappedBucket):
                 reason="newer_format",
             )
         key = self._keys.get(key_id_of_file(header))
-        if key is None and any(_is_nearly(known, key_id_of_file(header)) for known in self._keys):
+        if key is None and any(_is_damaged_copy(known, key_id_of_file(header)) for known in self._keys):
             raise SnapshotDamaged(f"{name} in {self.url} has a damaged header")
         if key is None:
             raise StoreUnavailable(
@@ -176,7 +176,7 @@ class EncryptedBucket(WrappedBucket):
         except Altered as error:
             raise SnapshotDamaged(f"{name} in {self.url} was altered since it was encrypted") from error
 
-    def _refuse_unencrypted(self) -> NoReturn:
+    def _reject_unencrypted(self) -> NoReturn:
         raise StoreUnavailable(
             f"the backup store {self.url} is not encrypted, but a backup key is set: send encrypted backups "
             f"to another, empty store. To read this store, omit {_KEY_SETTINGS}",
@@ -184,7 +184,7 @@ class EncryptedBucket(WrappedBucket):
         )
 
 
-def _is_nearly(known: bytes, found: bytes) -> bool:
+def _is_damaged_copy(known: bytes, found: bytes) -> bool:
     """Whether `found` is a damaged copy of an id. Two keys' ids hardly ever share half of their bytes."""
     equal = [ours for ours, theirs in zip(known, found, strict=True) if ours == theirs]
     return len(equal) >= len(known) / 2

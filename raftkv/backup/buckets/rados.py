@@ -4,6 +4,8 @@
                      write operation compares the version, sets the next one and writes the data
     raftkv.index     format 1: an object without data, with an omap instead of registers
 
+A *register* is an object that changes only by compare-and-swap.
+
 The binding is Debian's `python3-rados`, tested with 16.2, 18.2 and 20.2. Its pitfalls, and the workarounds:
 
 - `list_objects` ends early after any error, and says nothing. So `Bucket.names` does not promise a complete
@@ -47,7 +49,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
-from raftkv.backup.buckets.timeouts import FACTORS, Pace, long_listing
+from raftkv.backup.buckets.timeouts import FACTORS, AdaptiveTimeout, long_listing
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 log = logging.getLogger("raftkv.backup")
@@ -58,7 +60,8 @@ LOADS_MAX: Final = 5  # attempts to read a register whose version and data chang
 INDEX_OBJECT_OF_FORMAT_1: Final = "raftkv.index"
 OMAP_PAGE_ENTRIES: Final = 1024
 
-FIRST_READ_BYTES: Final = 16 << 10  # of an object whose size is unknown. Most registers are smaller.
+# The first read of an object whose size is unknown. Most registers are smaller.
+FIRST_READ_BYTES: Final = 16 << 10
 READ_BYTES: Final = (8 << 20) + 1  # so that one read gets an object of 8 MiB, and shows that it ends there
 
 DEFAULT_CONF: Final = "/etc/ceph/ceph.conf"
@@ -143,7 +146,7 @@ class RadosBucket:
     def __init__(self, location: Location) -> None:
         self._rados = load_binding()
         self._location = location
-        self._pace = Pace(OPERATION_S)
+        self._timeouts = AdaptiveTimeout(OPERATION_S)
         self._connections = {each: Connection(self._rados, location, each * OPERATION_S) for each in FACTORS}
 
     @property
@@ -312,7 +315,7 @@ class RadosBucket:
     @contextlib.contextmanager
     def _io(self, size: int = 0) -> Iterator[Any]:
         """Yields an ioctx whose timeout suffices for a transfer of `size` bytes."""
-        with self._pace.transfer(size) as factor, self._connections[factor].io() as io:
+        with self._timeouts.transfer(size) as factor, self._connections[factor].io() as io:
             yield io
 
 
@@ -560,7 +563,7 @@ class Handling(NamedTuple):
     After most errors, including a timeout, the handle is replaced. An old one keeps its blocklisted
     address and its former capabilities. If all daemons have new addresses, it never finds them."""
 
-    reason: str  # of the StoreUnavailable
+    reason: str  # It becomes `StoreUnavailable.reason`.
     advice: str
     reconnects: bool = True
 
@@ -570,7 +573,7 @@ _FULL: Final = Handling(
     "pool {pool} is full: free some space, raise its quota, or shorten the retention (--backup-window)",
     reconnects=False,
 )
-_SILENT: Final = Handling(
+_TIMED_OUT: Final = Handling(
     "timed_out", "Ceph did not respond in time: are its monitors and OSDs up? (`ceph -s`)"
 )
 _TOO_LARGE: Final = Handling(
@@ -582,7 +585,7 @@ _WRONG_KEY: Final = Handling(
     "{keyring}",
 )
 _ERRORS: Final = {
-    **dict.fromkeys((errno.ETIMEDOUT, errno.EINTR, errno.EAGAIN, errno.ENOTCONN, errno.ENXIO), _SILENT),
+    **dict.fromkeys((errno.ETIMEDOUT, errno.EINTR, errno.EAGAIN, errno.ENOTCONN, errno.ENXIO), _TIMED_OUT),
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), _FULL),
     **dict.fromkeys((errno.EFBIG, errno.EMSGSIZE), _TOO_LARGE),
     errno.ESHUTDOWN: Handling(

@@ -38,7 +38,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 from raftkv.backup.buckets.bucket import CONCURRENCY, Register, run_concurrently
-from raftkv.backup.buckets.timeouts import Pace
+from raftkv.backup.buckets.timeouts import AdaptiveTimeout
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ T = TypeVar("T")
 CONNECT_S: Final = 3.0
 RESPONSE_S: Final = 10.0
 RETRY_S: Final = 15.0  # no new attempt after this time
-PAUSE_S: Final = 0.1  # before the second attempt; doubles each time
+PAUSE_S: Final = 0.1  # The initial backoff, which doubles with each attempt.
 # A server that restarts refuses connections for a moment. Reads wait only this long for it, counted from its
 # first refusal, because they may turn to the mirror.
 RESTART_S: Final = 3.0
@@ -83,7 +83,7 @@ class S3Bucket:
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
         self._connection = _Connection(self.url, bucket)
-        self._pace = Pace(RESPONSE_S)
+        self._timeouts = AdaptiveTimeout(RESPONSE_S)
         self._bare_etags = False  # whether If-Match needs ETags without quotes
         self._has_seen_versions = False
         self._is_safe_with_versions = False
@@ -162,7 +162,8 @@ class S3Bucket:
             register = self._get(name, **options)
         except StoreUnavailable as error:
             if _status_of(error) == HTTPStatus.INTERNAL_SERVER_ERROR:
-                # The outcome of a read is never in doubt. This is how a server reports an unreadable object.
+                # A read has no effect, so its outcome is not unknown. This is how a server reports an
+                # unreadable object.
                 raise StoreUnavailable(str(error), reason="io") from error
             raise
         if register is None:
@@ -284,10 +285,12 @@ class S3Bucket:
                     return None
                 raise
 
-        in_doubt: list[Exception] = []
-        with self._pace.transfer(len(data)) as factor:
-            version = self._connection.request(put, on_doubt=in_doubt.append, is_upload=True, factor=factor)
-        if version is not None or not in_doubt:
+        unknown_outcomes: list[Exception] = []
+        with self._timeouts.transfer(len(data)) as factor:
+            version = self._connection.request(
+                put, on_unknown_outcome=unknown_outcomes.append, is_upload=True, factor=factor
+            )
+        if version is not None or not unknown_outcomes:
             return version
         # The condition may have failed only because an earlier attempt has succeeded.
         current = self.load(name)
@@ -298,7 +301,7 @@ class S3Bucket:
         raise StoreUnavailable(
             f"{self.url}: a write of {name} failed, and may have happened before another writer changed it",
             reason="timed_out",
-        ) from in_doubt[-1]
+        ) from unknown_outcomes[-1]
 
 
 class _Connection:
@@ -308,8 +311,8 @@ class _Connection:
         self._url = url
         self._bucket = bucket
         self._lock = threading.Lock()  # guards `_clients`
-        self._clients: dict[int, Any] = {}  # boto3's, by the factor of their timeouts
-        self._refused_at: float | None = None  # the first of the latest refusals in a row
+        self._clients: dict[int, Any] = {}  # One boto3 client for each timeout multiplier.
+        self._refused_at: float | None = None  # Since when the server has refused connections.
 
     def close(self) -> None:
         with self._lock:
@@ -321,11 +324,12 @@ class _Connection:
         self,
         work: Callable[[Any], T],
         *,
-        on_doubt: Callable[[Exception], None] = lambda _: None,
+        on_unknown_outcome: Callable[[Exception], None] = lambda _: None,
         is_upload: bool = False,
         factor: int = 1,
     ) -> T:
-        """Retries a failed request if that can help. `on_doubt` gets each error that may hide a success."""
+        """Retries a failed request if that can help. `on_unknown_outcome` gets each error that may hide a
+        success."""
         until = time.monotonic() + RETRY_S
         pause_s = PAUSE_S
         while True:
@@ -339,9 +343,9 @@ class _Connection:
                 if reason == "unreachable" and not is_upload:
                     self._refused_at = refused_at = self._refused_at or time.monotonic()
                     until = refused_at + RESTART_S
-                if remedy is Remedy.RETRY_IN_DOUBT:
-                    on_doubt(error)
-                may_retry = remedy in (Remedy.RETRY, Remedy.RETRY_IN_DOUBT)
+                if remedy is Remedy.RETRY_UNKNOWN_OUTCOME:
+                    on_unknown_outcome(error)
+                may_retry = remedy in (Remedy.RETRY, Remedy.RETRY_UNKNOWN_OUTCOME)
                 if not may_retry or time.monotonic() + pause_s > until:
                     advice = advice.format(status=_status(error), bucket=self._bucket)
                     message = f"{self._url}: {advice} [{_code(error)}]"
@@ -412,11 +416,11 @@ class Remedy(Enum):
     NONE = auto()  # Fail at once, so that a read can turn to the mirror.
     RECONNECT = auto()  # Fail, and read the AWS settings again: they may have been renewed.
     RETRY = auto()  # The request had no effect.
-    RETRY_IN_DOUBT = auto()  # It may have had one, so a conditional write may conflict with itself.
+    RETRY_UNKNOWN_OUTCOME = auto()  # It may have had one, so a conditional write may conflict with itself.
 
 
 class Handling(NamedTuple):
-    reason: str  # of the StoreUnavailable
+    reason: str  # It becomes `StoreUnavailable.reason`.
     remedy: Remedy
     advice: str
 
@@ -432,9 +436,11 @@ _TABLE: Final = {
         "error", Remedy.RETRY, "the request did not arrive intact (status {status})"
     ),
     "HTTPClientError IncompleteReadError": Handling(
-        "timed_out", Remedy.RETRY_IN_DOUBT, "the server did not respond in time, or the connection broke"
+        "timed_out",
+        Remedy.RETRY_UNKNOWN_OUTCOME,
+        "the server did not respond in time, or the connection broke",
     ),
-    "5xx": Handling("timed_out", Remedy.RETRY_IN_DOUBT, "the server failed with status {status}"),
+    "5xx": Handling("timed_out", Remedy.RETRY_UNKNOWN_OUTCOME, "the server failed with status {status}"),
     "ConnectTimeoutError": Handling("timed_out", Remedy.NONE, "the server did not respond in time"),
     "ConnectionError": Handling(
         "unreachable",

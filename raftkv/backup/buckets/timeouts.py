@@ -1,11 +1,12 @@
 """The two rules for a request that a store does not answer in time.
 
-**A large transfer gets more time.** `Pace` stretches a backend's timeout with the size of a request, and with
-the rate that earlier ones have reached. So a thin link makes a store slower, and does not stop it.
+**A large transfer gets more time.** `AdaptiveTimeout` stretches a backend's timeout with the size of a
+request, and with the rate that earlier ones have reached. So a slow link makes a store slower, and does not
+stop it.
 
 **A request that fails while the store answers others concerns its object.** Ceph never returns an error for
 an object of which it has no good copy. Requests for it block, and everything else is served. `ObjectErrors`
-tells that from an outage, so that the caller can go on with another copy, or with the other objects.
+tells that from an outage, so that the caller can continue with another copy, or with the other objects.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def slowest_transfer_s(size: int) -> float:
     return size / SLOWEST_BYTES_PER_S
 
 
-class Pace:
+class AdaptiveTimeout:
     """Measures the transfers to one store, whose small requests time out after `timeout_s`.
 
     Threads share it. Each update stores one number, and it does no harm if one is lost."""
@@ -204,11 +205,11 @@ class ObjectErrors(WrappedBucket):
                     raise
         elif self._clock() < blocked_at + known_s:
             raise self._blocks(name)
-        self._check_answers(name)
+        self._probe_object(name)
         return request()
 
-    def _check_answers(self, name: str) -> None:
-        """Asks for a single byte, which even a thin link delivers. Two timeouts in a row also outlast the
+    def _probe_object(self, name: str) -> None:
+        """Asks for a single byte, which even a slow link delivers. Two timeouts in a row also outlast the
         time that Ceph takes to replace an OSD that has stopped responding."""
         self.overdue = name
         try:
@@ -227,7 +228,7 @@ class ObjectErrors(WrappedBucket):
         return error.reason == "timed_out" and self._responds()
 
     def _responds(self) -> bool:
-        """Raises StoreUnavailable in an outage. Without its record, the store may not be mounted."""
+        """Raises StoreUnavailable in an outage. Without its identity record, the store may not be mounted."""
         return self._bucket.load(RECORD) is not None
 
     def _blocks(self, name: str) -> ObjectUnreadable:
@@ -244,19 +245,19 @@ class BlockedRegisters(ObjectErrors):
             return Register(version="", data=b"")
 
 
-class ExceptRefusals(ObjectErrors):
+class ExceptDenials(ObjectErrors):
     """Wraps an `ObjectErrors`, and raises StoreUnavailable for an object that this user may not read."""
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
         try:
             return self._bucket.read(name, offset, size)
         except ObjectUnreadable as error:
-            if is_refusal(error):
+            if is_permission_denied(error):
                 raise StoreUnavailable(str(error), reason=error.reason) from error
             raise
 
 
-def is_refusal(error: BaseException | None) -> bool:
+def is_permission_denied(error: BaseException | None) -> bool:
     return isinstance(error, ObjectUnreadable) and error.reason == "refused"
 
 

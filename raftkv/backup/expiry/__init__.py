@@ -3,5 +3,5 @@
 retention.py          decides which snapshots and log entries have expired
 agreed_retention.py   the longest retention that any member was started with
 pruning.py            removes what has expired, once its replacement was read back
-restorable.py         decides which objects of values the backups still need
+restorable.py         decides which value objects the backups still need
 """

@@ -26,7 +26,7 @@ class AgreedRetention:
         self._changed_at = 0.0  # when those last changed; monotonic
 
     def announcement(self, name: str, table: ObjectTable) -> NameRetention | None:
-        """Returns the command that this member has to propose, if the others have a wrong idea of it."""
+        """Returns the command that this member has to propose, if the log has another setting for it."""
         if (_announced_by(name, table) or DEFAULT_RETENTION) == self.own:
             return None
         seconds = self.own.seconds if isinstance(self.own, Window) else self.own.age_s

@@ -3,7 +3,7 @@
 A store can lose an object at any time. So before a snapshot replaces older ones, or the log before it, it is
 read back completely. If it is damaged, it stays listed as such, and retention keeps more.
 
-Ranges are removed before the catalogue records it, because a full store takes no write until there is room.
+Ranges are removed before the catalogue records it, because a full store takes no write until there is space.
 If that is interrupted, the catalogue lists ranges that are gone, and the next call finishes the work.
 """
 
@@ -52,14 +52,14 @@ def prune(
     if term is not None:
         publishing.check_leads(snapshots.catalogue(), term, "this node")
     unfinished: tuple[str, ...] = ()
-    with unless_full():  # Deleting snapshots makes room, and the next prune finishes this.
+    with unless_full():  # Deleting snapshots frees space, and the next prune finishes this.
         unfinished = tuple(snapshots.remove_unfinished(term))
     if keep is None:
         return Pruned(snapshots=(), unfinished=unfinished)
 
     superseded, log_index = _confirm_prunable(snapshots, keep, now_log_ms, spared, step)
     expired = [each.upload for each in superseded]
-    # A full store may have no room to record the removal of the snapshots until the log is gone too. So that
+    # A full store may have no space to record the removal of the snapshots until the log is gone too. So that
     # is tried before and after.
     with unless_full():
         snapshots.delete_all(expired)
@@ -70,8 +70,8 @@ def prune(
 
 
 def release_values(snapshots: PublishedSnapshots, index: int) -> Restorable:
-    """Gives up the moments before `index`, except for snapshots, and returns what remains. A full store can't
-    record that, but it still applies, because deleting values makes room."""
+    """Gives up the restore points before `index`, except for snapshots, and returns what remains. A full
+    store can't record that, but it still applies, because deleting values frees space."""
     with unless_full():
         snapshots.change(lambda known: raise_floor(known, index))
     return Restorable.of(raise_floor(snapshots.catalogue(), index))

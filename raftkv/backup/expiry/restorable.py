@@ -1,16 +1,19 @@
-"""Decides whether a backup still needs an object of values (`raftkv/values`). No I/O.
+"""Decides whether a backup still needs a value object (`raftkv/values`). No I/O.
+
+A value object holds offloaded values. It is *retired* when no key refers to it any more.
 
 An object can be referenced from the log entry that makes it live until the entry that retires it. A backup
 needs it if the state after any entry in that interval can be restored:
 
     pinned snapshot            floor
-          |                      |==========  every moment, including those that are not uploaded yet
+          |                      |==========  every restore point, including those that are not uploaded yet
       [--kept--)  [--garbage--) [--kept--)    objects
 
-The *floor* is the oldest log index from which every moment must be restorable.
+The *floor* is the oldest log index from which every state must be restorable.
 
-The log is pruned only in whole ranges, so it may begin before the floor. The values of those moments may be
-gone. The catalogue therefore records the floor, and `raftkv backup status` does not offer earlier moments.
+The log is pruned only in whole ranges, so it may begin before the floor. The values of those restore points
+may be gone. The catalogue therefore records the floor, and `raftkv backup status` does not offer earlier
+restore points.
 
 The floor rises when a newer snapshot is in the store, and a full store takes none. So there, an object also
 expires by its age: once it was retired before the backup window began, only a pin keeps it.

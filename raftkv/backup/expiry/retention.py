@@ -1,7 +1,11 @@
 """Decides which snapshots, and how much of the log, a store no longer has to keep. No I/O.
 
-The *base* is the snapshot from which the oldest moment that has to be kept is restored. Everything before it
-goes, except pinned snapshots. Snapshots after it only make restores faster, so a window thins them out.
+The *base* is the snapshot from which the oldest state that has to be kept is restored. Everything
+before it goes, except pinned snapshots. Snapshots after it only make restores faster, so a window thins them
+out.
+
+Ages are in *log time*, which advances only with the leaders' monotonic clocks. So a wrong wall clock can't
+expire a backup.
 """
 
 from __future__ import annotations
@@ -15,8 +19,8 @@ from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.uploads import Upload
 
 # A snapshot may be removed if its neighbours are no further apart than this share of its age. About fifty
-# snapshots then cover a week, and a restore of any moment reads less of the log than an eighth of that
-# moment's age.
+# snapshots then cover a week, and a restore to any point reads less of the log than an eighth of that
+# restore point's age.
 SPACING_SHARE: Final = 1 / 8
 
 
@@ -59,7 +63,8 @@ def longest(retentions: Sequence[Retention]) -> Retention:
 
 
 def horizon_ms(keep: Retention, now_log_ms: int) -> int:
-    """Returns the log time before which no moment has to be restorable. It is 0 if age does not decide."""
+    """Returns the log time before which no state has to be restorable. It is 0 if age does not
+    decide."""
     if isinstance(keep, Window):
         return now_log_ms - round(keep.seconds * 1000)
     return now_log_ms - round(keep.age_s * 1000) if keep.age_s else 0
@@ -95,7 +100,7 @@ def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int
             # The oldest of the `count` snapshots that stay in any case can still be the base.
             candidates = intact[: max(len(intact) - keep.count, 0) + 1]
             before_window = _count_until(candidates, horizon_ms(keep, now_log_ms))
-            if before_window == 0:  # Only the log leads to the first moments of the window.
+            if before_window == 0:  # Only the log leads to the first restore points of the window.
                 return Prunable(_thinned(catalogue, candidates, now_log_ms), log_index=0)
             base = candidates[before_window - 1]
             thinned = _thinned(catalogue, candidates[before_window - 1 :], now_log_ms)

@@ -1,9 +1,9 @@
 """The catalogue of one cluster's backups. No I/O.
 
-A `Catalogue` is the content of the register `<cluster>.catalogue`. A decision takes a catalogue and returns
-the next one. `BackupStore.change` writes it, and decides again if another writer has changed the register,
-so a decision must allow for a catalogue that is newer than its caller's. The decisions about the log are
-here, and those about snapshots in `publishing.py`.
+A `Catalogue` is the content of the register `<cluster>.catalogue`, an object that changes only by
+compare-and-swap. A decision takes a catalogue and returns the next one. `BackupStore.change` writes it, and
+decides again if another writer has changed the register, so a decision must allow for a catalogue that is
+newer than its caller's. The decisions about the log are here, and those about snapshots in `publishing.py`.
 
 It lists two things. Each snapshot is an `Upload` (`uploads.py`). The log is stored as ranges (`ranges.py`),
 which are too many to list, so the catalogue only summarizes them. A *chain* is a part of the log that was
@@ -95,7 +95,7 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
     log: tuple[Chain, ...] = ()
     written_by_format: int = 2  # the store format of the log; format 1 did not record where it ends
     rebuilt: bool = False  # it was rebuilt from the remaining objects, and nothing was published since
-    is_behind: bool = False  # it was rebuilt, and no pass has compared it with another store's yet
+    is_behind: bool = False  # it was rebuilt, and no repair pass has compared it with another store's yet
     values_floor: int = 0  # before this index, only snapshots still have their values (`restorable.py`)
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
     # What `damage` needs beyond `lost` and each upload's own field. An older release drops this, and the next
@@ -140,12 +140,12 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
 
     @cached_property
     def without_values(self) -> tuple[Extent, ...]:
-        """The states that need an object of values which could not be read, and so can't be restored."""
+        """The states that need a value object which could not be read, and so can't be restored."""
         return merged(self.damaged_values)
 
     @cached_property
     def with_lost_values(self) -> tuple[Extent, ...]:
-        """Those of them whose object is lost, and not only a suspect."""
+        """The states whose value object is confirmed to be lost, rather than only suspected."""
         return merged(each for each in self.damaged_values if each.is_lost and self.has_state(each.extent))
 
     def has_state(self, states: Extent) -> bool:
@@ -222,8 +222,8 @@ def describe_lost_pin(lost: Iterable[Upload], url: str) -> str:
 
 
 def restorable_since_s(catalogue: Catalogue) -> float | None:
-    """Returns the Unix time since which every moment can be restored, if there is one. That is the time of
-    the first undamaged snapshot from which the log continues without a gap.
+    """Returns the Unix time since which every state can be restored, if there is one. That is the
+    time of the first undamaged snapshot from which the log continues without a gap.
     """
     if not catalogue.log:
         return None
@@ -237,7 +237,7 @@ def restorable_since_s(catalogue: Catalogue) -> float | None:
 
 
 def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[ChunkLocation]) -> Catalogue:
-    """Records the result of reading `upload` back. Its damaged `chunks` also spoil whatever shares them."""
+    """Records the result of reading `upload` back. Its damaged `chunks` also damage whatever shares them."""
     affected = (
         snapshot
         for snapshot in catalogue.snapshots
@@ -264,10 +264,10 @@ def decode(data: bytes) -> Catalogue:
 
 def _without_false_damage(catalogue: Catalogue) -> Catalogue:
     """The commands of earlier releases record a snapshot as damaged if its format is too new for them."""
-    sound = [upload for upload in catalogue.uploads if _TOO_NEW.search(upload.damage)]
-    if not sound:
+    intact = [upload for upload in catalogue.uploads if _TOO_NEW.search(upload.damage)]
+    if not intact:
         return catalogue
-    return catalogue.with_uploads(*(replace(upload, damage="") for upload in sound))
+    return catalogue.with_uploads(*(replace(upload, damage="") for upload in intact))
 
 
 def begin_chain(catalogue: Catalogue, first: int, ended: int) -> Catalogue:

@@ -1,4 +1,4 @@
-"""The record of what is wrong in a store: one entry for each damaged object of values, snapshot or part of
+"""The record of what is wrong in a store: one entry for each damaged value object, snapshot or part of
 the log. No I/O.
 
 The record is in the catalogue (`Catalogue.damage`). The status, the alarms and the restorable spans all
@@ -7,7 +7,7 @@ derive from it, and the pass that repairs the store works through it (`raftkv/re
     suspect ---a read fails---> lost ---another store has it---> no entry
 
 Only a read makes something *lost*. What a listing omits, or what another node reports, is read first. An
-object of values that gets no response stays a suspect for a while, because the remedy for a lost value can't
+value object that gets no response stays a suspect for a while, because the remedy for a lost value can't
 be undone. It counts against the restorable spans at once, since a restore would fail meanwhile.
 """
 
@@ -35,7 +35,8 @@ class Extent(NamedTuple):
 
 
 class Damage(msgspec.Struct, frozen=True, array_like=True):
-    """One entry of the record. A pass also uses it for something that the store has yet to get."""
+    """One entry of the record. A repair pass also uses it for something that has yet to be copied to the
+    store."""
 
     kind: Literal["value", "snapshot", "log"]
     name: str  # the object's number, the snapshot's id, or the entries' indexes

@@ -12,7 +12,7 @@ an hour.
 
 **Shared chunks.** A new upload references chunks that an earlier snapshot has, instead of sending them again.
 Only `claim` adds such references, and only to chunks of a complete snapshot, so a deleted upload gains no new
-ones. An object is removed when no upload references it.
+ones. A *sweep* removes an object when no upload references it.
 
 A snapshot never shares an object with its immediate predecessor. One damaged object therefore can't destroy
 both, and a restore falls back to the other one and the log. The store thus has two copies of unchanged data.
@@ -102,13 +102,13 @@ def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
     return replace(catalogue.with_uploads(replace(upload, state="whole")), rebuilt=False)
 
 
-def give_up(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
+def abort(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
     """Aborts the upload, unless its commit has arrived after all."""
     known = [other for other in catalogue.uploads if other.name == upload.name and other.state == "uploading"]
     return catalogue.with_uploads(*(upload.with_stage(Stage.ABORTED, now_ms) for upload in known))
 
 
-def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Catalogue:
+def abort_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Catalogue:
     """Aborts abandoned uploads. With `term`, the caller is the leader and has no upload in progress, so all
     are abandoned. Otherwise an upload is abandoned after ten minutes, or once a later leader has published.
     """
@@ -141,7 +141,7 @@ def with_gone(catalogue: Catalogue, gone: Sequence[Upload]) -> Catalogue:
 
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
     """Returns the uploads that have objects to remove: those that were never swept, those whose late writes
-    have all arrived, and those that lend fewer chunks than at their last sweep."""
+    have all arrived, and those with fewer shared chunks than at their last sweep."""
     needed = referenced_chunks(catalogue)
     return [
         upload
@@ -160,7 +160,7 @@ def swept(catalogue: Catalogue, gone: Mapping[str, int], now_ms: int) -> Catalog
         if upload.name not in gone:
             after.append(upload)
             continue
-        stage = Stage.AWAITING_WRITES if _may_get_writes(upload, now_ms) else Stage.LENDING
+        stage = Stage.AWAITING_WRITES if _may_get_writes(upload, now_ms) else Stage.ONLY_SHARED_LEFT
         if gone[upload.name] or stage is Stage.AWAITING_WRITES:
             after.append(replace(upload.with_stage(stage, upload.since_ms), lent=gone[upload.name]))
     return replace(catalogue, uploads=tuple(after))

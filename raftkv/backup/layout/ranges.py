@@ -39,7 +39,7 @@ FORMAT: Final = 2
 RAW_BYTES_MAX: Final = 1 << 30  # the most that a reader decompresses
 HEAD_BYTES: Final = 4096  # the size of the first read; few heads are longer
 COMMANDS: Final = b"\x00"  # the first byte of an entry that is a batch of commands
-MEMBERSHIP: Final = b"\x02"  # and of one that is a membership in JSON
+MEMBERSHIP: Final = b"\x02"  # the first byte of an entry that is a membership in JSON
 PATCH: Final = "patch"  # see `Head.previous`
 _COMPRESSION_LEVEL: Final = 1
 

@@ -16,7 +16,7 @@ Removing an upload takes three steps, so that the next sweep can finish one that
     2  remove   its objects, except the chunks that other uploads share already
     3  record   how many chunks are left; the catalogue may then forget the upload (`publishing.swept`)
 
-A full store has no room for step 1, so there step 2 comes first. Another process may then be about to share
+A full store has no space for step 1, so there step 2 comes first. Another process may then be about to share
 the chunks. A sweep therefore deletes the manifest, and then checks which chunks are shared. A publisher
 does the opposite: it records the chunks that it shares, and then checks that the manifest exists. So at least
 one of the two notices the other.
@@ -141,7 +141,7 @@ class SnapshotReader:
             locations = upload.locations()
             for number, chunk in enumerate(self._manifest(upload, self.store.guarded).chunks):
                 step()
-                if self.sound_chunk(upload, number, chunk) is None:
+                if self.read_intact_chunk(upload, number, chunk) is None:
                     bad.add(locations[number])
                     damage = damage or str(damaged(self, chunk.name, f"chunk {number} is gone or altered"))
         except SnapshotDamaged as error:
@@ -150,7 +150,7 @@ class SnapshotReader:
         self.store.record_finding(self.cluster, upload.name, record)
         return record(catalogue)
 
-    def sound_chunk(self, upload: Upload, number: int, chunk: Chunk) -> bytes | None:
+    def read_intact_chunk(self, upload: Upload, number: int, chunk: Chunk) -> bytes | None:
         """Returns a chunk of the upload as it is stored, or None unless it can be read and equals `chunk`."""
         with contextlib.suppress(SnapshotMissing, SnapshotDamaged):
             data = b"".join(map(self.store.guarded.read, upload.chunk_objects(number)))
@@ -302,7 +302,7 @@ class PublishedSnapshots(SnapshotReader):
         for run in upload.runs:
             for number in run.numbers:
                 step()
-                if not self.sound_chunk(upload, number, manifest.chunks[number]):
+                if not self.read_intact_chunk(upload, number, manifest.chunks[number]):
                     return False
         return True
 
@@ -373,20 +373,20 @@ class PublishedSnapshots(SnapshotReader):
         # Unless the store has refused it, a commit may still arrive. No object may then go before the mark.
         mark: Callable[[Decision], object] = self._mark_gone if is_full(cause) else self.change
         with suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
-            mark(lambda known: publishing.give_up(known, upload, self.store.now_ms()))
+            mark(lambda known: publishing.abort(known, upload, self.store.now_ms()))
             self._sweep([other for other in self.catalogue().uploads if other.name == upload.name])
 
     def remove_unfinished(self, term: int | None) -> list[str]:
         """Aborts abandoned uploads, and finishes earlier sweeps. Returns the names of all uploads that were
         marked as gone. `term` is the caller's, if it is the leader."""
         now_ms = self.store.now_ms()
-        self._mark_gone(lambda known: publishing.give_up_abandoned(known, term, now_ms))
+        self._mark_gone(lambda known: publishing.abort_abandoned(known, term, now_ms))
         gone = [upload.name for upload in self.catalogue().uploads if upload.state == "gone"]
         self._sweep(publishing.to_sweep(self.catalogue(), now_ms))
         return gone
 
     def _mark_gone(self, decide: Decision) -> None:
-        """Stores a decision that marks uploads as gone. If the store is full, their objects make room. That
+        """Stores a decision that marks uploads as gone. If the store is full, their objects free space. That
         may take several deletions, so the mark counts in this process even before it can be stored."""
         try:
             self.change(decide)
@@ -405,22 +405,22 @@ class PublishedSnapshots(SnapshotReader):
         """Removes the objects of those uploads that are gone, and records that."""
         gone = [upload for upload in uploads if upload.state == "gone"]
         if gone:
-            lent = self._remove_objects(self.catalogue(), gone)
-            self.change(lambda known: publishing.swept(known, lent, self.store.now_ms()))
+            still_shared = self._remove_objects(self.catalogue(), gone)
+            self.change(lambda known: publishing.swept(known, still_shared, self.store.now_ms()))
 
     def _remove_objects(self, catalogue: Catalogue, gone: Sequence[Upload]) -> dict[str, int]:
         """Returns how many chunks of each upload stay, because others in `catalogue` share them. An upload
         with an object that blocks is left out, so a later sweep tries it again."""
         needed = publishing.referenced_chunks(catalogue)
-        lent = {}
+        still_shared = {}
         for upload in gone:
             kept = needed.get(upload.name, set())
             chunks = (number for number in upload.own_chunks() if number not in kept)
             with suppress(ObjectUnreadable):
                 self.store.guarded.remove([upload.manifest_object, upload.pin_object])
                 self.store.guarded.remove(name for number in chunks for name in upload.chunk_objects(number))
-                lent[upload.name] = len(kept)
-        return lent
+                still_shared[upload.name] = len(kept)
+        return still_shared
 
 
 def _objects(source: Reader, manifest: Manifest, upload: Upload, step: Step) -> Iterator[tuple[str, bytes]]:

@@ -3,8 +3,9 @@
     store                  register: {"id": <32 hex digits>, "clusters": [<cluster id>, …], "format": 3}
     <cluster>.catalogue    register: the snapshots and the log of one cluster (`catalogue.py`)
 
-The register `store` is the store's *record*. A cluster remembers the id in it, and checks that before each
-job, because a URL may lead elsewhere one day: to an empty mount point, for example.
+A *register* is an object that changes only by compare-and-swap. The register `store` is the store's *record*.
+A cluster remembers the id in it, and checks that before each job, because a URL may lead elsewhere one day:
+to an empty mount point, for example.
 
 Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
 from the objects (`rebuild.py`).
@@ -32,7 +33,7 @@ from msgspec.structs import replace
 
 from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, is_full
 from raftkv.backup.buckets.encrypted import EncryptedBucket
-from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptRefusals, ObjectErrors
+from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptDenials, ObjectErrors
 from raftkv.backup.layout.catalogue import Catalogue, decode
 from raftkv.backup.layout.damage import UNCHECKED
 from raftkv.backup.layout.documents import Loaded, checked, encode
@@ -44,7 +45,7 @@ from raftkv.model import StoreIdentity
 
 T = TypeVar("T")
 Decision = Callable[[Catalogue], Catalogue]
-# By cluster and subject, the findings that a full store had no room to record. Threads share them without a
+# By cluster and subject, the findings that a full store had no space to record. Threads share them without a
 # lock: each step is a single operation on a dict, and readers take a copy.
 _Findings = defaultdict[str, dict[Hashable, Decision]]
 
@@ -69,7 +70,7 @@ class BackupStore:
 
     No register is cached, because other nodes and commands write them too. The methods block, so call them
     on an executor thread. `clock` returns Unix time in seconds. `guarded` is the same bucket for callers that
-    go on without an unreadable object.
+    continue without an unreadable object.
     """
 
     def __init__(
@@ -79,7 +80,8 @@ class BackupStore:
         self._clock = clock
         self.guarded = bucket if isinstance(bucket, ObjectErrors) else ObjectErrors(bucket, clock)
         self._has_record = False  # whether a record was seen, after which the store never has format 1 again
-        self._created_empty: StoreRecord | None = None  # by this object, until it has seen a catalogue
+        # The record of an empty store that this object has created, until it has seen a catalogue there.
+        self._created_empty: StoreRecord | None = None
         self._unrecorded = _Findings(dict) if unrecorded is None else unrecorded  # shared with the views
 
     @property
@@ -95,13 +97,13 @@ class BackupStore:
         return int(self._clock() * 1000)
 
     def with_object_errors(self) -> BackupStore:
-        """Returns this store for a reader that goes on without an unreadable object. See `ObjectErrors`."""
+        """Returns this store for a reader that continues without an unreadable object. See `ObjectErrors`."""
         return BackupStore(self.guarded, self._clock, self._unrecorded)
 
     def for_findings(self) -> BackupStore:
-        """Like `with_object_errors`, for a command that records damage. Its lack of a permission is none,
-        because the nodes may run as another user."""
-        return BackupStore(ExceptRefusals(self.guarded, self._clock), self._clock, self._unrecorded)
+        """Like `with_object_errors`, for a command that records damage. A denied read does not count as
+        damage, because the nodes may run as another user."""
+        return BackupStore(ExceptDenials(self.guarded, self._clock), self._clock, self._unrecorded)
 
     def for_restore(self) -> BackupStore:
         """Like `with_object_errors`, but a register that blocks counts as damaged too. Use it only to
@@ -304,11 +306,11 @@ class BackupStore:
             self._unrecorded[cluster][subject] = dated
 
     def has_unrecorded(self, cluster: str) -> bool:
-        """Whether findings wait for room. It does no I/O."""
+        """Whether findings wait for space. It does no I/O."""
         return bool(self._unrecorded[cluster])
 
     def flush(self, cluster: str) -> None:
-        """Stores the findings that had to wait for room, if there are any."""
+        """Stores the findings that had to wait for space, if there are any."""
         if self.has_unrecorded(cluster):
             self.change(cluster, lambda known: known, flushes=True)
 

@@ -3,10 +3,10 @@
     C.…0002.range   C.…0371.range   C.…0802.range   C.log
     sealed          sealed          sealed          the newest range: entries from 1093 on, perhaps none yet
 
-The newest range is a register. The leader rewrites it at every interval, until it holds `SEAL_BYTES`. Then
-the range is sealed: it becomes an object that never changes, and the next one begins. So a store has few
-objects, however short the interval is. A write that leaves no backlog also records a time up to which the
-stored log is complete.
+A *range* is a segment of the log. The newest one is a *register*, which changes by compare-and-swap. The
+leader rewrites it at every interval, until it holds `SEAL_BYTES`. Then the range is sealed: it becomes an
+object that never changes, and the next one begins. So a store has few objects, however short the interval is.
+A write that leaves no backlog also records a time up to which the stored log is complete.
 
 The newest range is also sealed at the last entry of a new snapshot, if it has that entry. Retention always
 cuts the log at a snapshot, so it can remove old entries even if a cluster writes too few to fill a range.
@@ -15,9 +15,10 @@ A range is sealed before the register continues. If the leader dies in between, 
 range, checks that it has the same entries, and continues after it. A deposed leader can only seal committed
 entries, which does no harm. Its `swap` fails if its successor has rewritten the register meanwhile.
 
-The catalogue records where each chain and section begins. A range is named after its first index, so from
-there on the end of one range gives the name of the next. The reader lists the store only to get past an
-unreadable range, because a listing may be incomplete.
+The catalogue records where each *chain* (a part of the log without a gap) and each *section* (a group of its
+ranges) begins. A range is named after its first index, so from there on the end of one range gives the name
+of the next. The reader lists the store only to get past an unreadable range, because a listing may be
+incomplete.
 
 There are two ways to read. `walk` is for a restore, and fails unless it can deliver every entry. All other
 methods skip what is unreadable, so that copies, repairs and reports can use what is left.
@@ -52,7 +53,7 @@ from raftkv.backup.layout.uploads import Upload
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import log_time_of
 
-SEAL_BYTES: Final = 512 << 10  # bytes of entries; bounds what one interval rewrites
+SEAL_BYTES: Final = 512 << 10  # This bounds what one interval rewrites.
 # An idle cluster seals a smaller range too, so that it does not rewrite and reread the same entries for ever.
 IDLE_SEAL_BYTES: Final = 16 << 10
 SECTION_RANGES: Final = 64  # sealed ranges in one section of the catalogue
@@ -64,7 +65,7 @@ class NewestRange:
     """The newest range, which marks the end of the stored log."""
 
     range: Range
-    version: str | None  # of the register, or None if there is none
+    version: str | None  # The register's version, or None if there is no register.
     # Whether a leader has stated that the log ends here. If the register is lost or damaged, `range` is only
     # an empty one after the last sealed range, and later entries may have existed.
     stated: bool = True
@@ -116,7 +117,7 @@ class LogReader:
         self.cluster = cluster
         self._store = store
         self._bucket = store.bucket
-        self._reader = store.guarded  # for reads that go on without an unreadable range
+        self._reader = store.guarded  # for reads that continue without an unreadable range
         self._register = ranges.register_name(cluster)
 
     @property
@@ -324,7 +325,7 @@ class StoredLog(LogReader):
     Only one thread may write at a time.
     """
 
-    _too_few: Extent | None = None  # the sealed entries that last had too few ranges for a section
+    _incomplete_section: Extent | None = None  # the sealed entries that last had too few ranges for a section
 
     def begin(self, newest: NewestRange | None, index: int, term: int, log_time_ms: int = 0) -> NewestRange:
         """Starts the log after (index, term), for the first time or after a gap. Seals the newest range
@@ -436,11 +437,11 @@ class StoredLog(LogReader):
             return None
         chain = catalogue.log[-1]
         unsectioned = Extent(chain.unsectioned, self._sealed_end())
-        if unsectioned == self._too_few:
+        if unsectioned == self._incomplete_section:
             return None
         heads = list(islice(self.sealed_heads(unsectioned), SECTION_RANGES))
         if len(heads) < SECTION_RANGES:
-            self._too_few = unsectioned
+            self._incomplete_section = unsectioned
             return None
         before_ms = chain.sections[-1].latest_ms if chain.sections else 0
         section = Section(

@@ -8,8 +8,9 @@ objects that it writes:
     <upload>.pin                        why the snapshot must be kept, if it is pinned
 
 An upload *shares* a chunk if it refers to an earlier upload's objects instead of writing its own. The earlier
-one *lends* that chunk, and stays in the catalogue for it, even after its own snapshot is deleted. To *sweep*
-an upload is to remove all objects that it does not lend. `publishing.py` decides when these things happen.
+one stays in the catalogue for that chunk, even after its own snapshot is deleted. To *sweep*
+an upload is to remove all of its objects that are not shared. `publishing.py` decides when these things
+happen.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class SharedRun(msgspec.Struct, frozen=True, array_like=True):
 
 class ChunkLocation(NamedTuple):
     upload: str  # the name of the upload that sent the chunk
-    number: int  # in that upload
+    number: int  # the chunk's number in that upload
 
 
 Shared = dict[str, tuple[SharedRun, ...]]  # by the name of the upload that sent these chunks
@@ -57,7 +58,7 @@ Shared = dict[str, tuple[SharedRun, ...]]  # by the name of the upload that sent
 class Stage(Enum):
     """The life of an upload. Each value has the fields (state, finished, swept) in which it is stored.
 
-    UPLOADING -> WHOLE -> DELETED -----> LENDING -> forgotten
+    UPLOADING -> WHOLE -> DELETED -----> ONLY_SHARED_LEFT -> forgotten
         '-> ABORTED -> AWAITING_WRITES ---^
     """
 
@@ -66,7 +67,7 @@ class Stage(Enum):
     ABORTED = "gone", False, False  # Its objects have yet to be removed.
     AWAITING_WRITES = "gone", False, True  # They were removed, but a write that timed out may still arrive.
     DELETED = "gone", True, False  # Its objects have yet to be removed, and no write is under way.
-    LENDING = "gone", True, True  # Only chunks that other uploads share are left.
+    ONLY_SHARED_LEFT = "gone", True, True  # Only chunks that other uploads share are left.
 
 
 class Pin(Enum):
@@ -86,14 +87,14 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     name: str  # the prefix of its objects' names
     snapshot: str  # the snapshot's id
-    term: int  # in which the publisher led
+    term: int  # The term in which the publisher was the leader.
     publisher: str
     time_ms: int  # when it began; Unix time
     chunks: int
     manifest_sha256: str
-    log_time_ms: int = 0  # of the snapshot's last command
+    log_time_ms: int = 0  # The log time of the snapshot's last command.
     sent_log_ms: int = 0  # the log time at which a leader began to upload it, or 0 if unknown
-    bytes: int = 0  # of all chunks as stored, including the shared ones
+    bytes: int = 0  # The stored size of all chunks, including the shared ones.
     parts: dict[str, int] = {}  # by a chunk's number, its number of objects, if that is more than one
     shared: Shared = {}
     shared_bytes: int = 0
@@ -167,10 +168,10 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return [f"{name}.{position:05d}.{part}" for part in range(parts)]
 
     def _location_of(self, number: int) -> ChunkLocation:
-        for lender, runs in self.shared.items():
+        for owner, runs in self.shared.items():
             for run in runs:
                 if number in run.numbers:
-                    return ChunkLocation(lender, run.source + number - run.first)
+                    return ChunkLocation(owner, run.source + number - run.first)
         return ChunkLocation(self.name, number)
 
     def objects(self) -> Iterator[str]:

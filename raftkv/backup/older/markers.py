@@ -5,11 +5,13 @@ writes them. Its functions block.
     <cluster>.mirror       which store is the mirror, so that an unmounted one is not taken for a new one
     <cluster>.copied       a restore has copied the values that the cluster starts with
     <cluster>.superseded   the cluster has moved to another store, so the backups here end early
-    <cluster>.scrub        the objects of values that are suspect or lost, by their numbers alone
+    <cluster>.scrub        the value objects that are suspect or lost, by their numbers alone
+
+A *register* is an object that changes by compare-and-swap, and a *move* is a migration to another store.
 
 A running cluster has its list of stores (`StoreList`) and its record of damage (`layout/damage.py`). The
-registers are kept in step with those, because an older member knows nothing else, and because commands read
-them without a node. Followers of every release also report their suspects in `<cluster>.scrub`.
+registers are kept in sync with those, because an older member knows nothing else, and because commands read
+them without a node. Followers of every release also report possibly damaged objects in `<cluster>.scrub`.
 """
 
 from __future__ import annotations
@@ -253,12 +255,12 @@ class _ScrubRecord(msgspec.Struct, frozen=True):
 
 
 def has_scrubbed_values(store: BackupStore, cluster: str) -> bool:
-    """Whether a leader has ever looked after values here. Unlike a listing, this can't miss them."""
+    """Whether a leader has ever scrubbed values here. Unlike a listing, this can't miss them."""
     return store.bucket.load(f"{cluster}.scrub") is not None
 
 
 def report_suspects(store: BackupStore, cluster: str, numbers: Collection[int]) -> bool:
-    """Has the leader read these objects of values. Returns False after a conflict."""
+    """Has the leader read these value objects. Returns False after a conflict."""
     name = f"{cluster}.scrub"
     record, version = store.load(name, _ScrubRecord)
     record = record or _ScrubRecord()
@@ -280,8 +282,8 @@ class ReportedSuspects:
         return () if record is None or version == self._done else record.damaged
 
     def replace(self, catalogue: Catalogue) -> None:
-        """Writes what an older leader needs to go on. A report that has arrived since `take` makes this fail,
-        and so stays for the next pass."""
+        """Writes what an older leader needs to continue. A report that has arrived since `take` makes this
+        fail, and so stays for the next pass."""
         before, self._done = self._loaded
         record = _ScrubRecord(catalogue.scrubbed_ms, tuple(each.number for each in catalogue.damaged_values))
         if record != before:

@@ -28,7 +28,7 @@ class Changed:
     changed: int
     deleted: int
     expired: int
-    index: int = field(default=0, compare=False)  # of its log entry
+    index: int = field(default=0, compare=False)  # The index of the revision's log entry.
 
 
 class Changes:

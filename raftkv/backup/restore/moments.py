@@ -19,7 +19,7 @@ from raftkv.errors import BadRequest
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class RestorePoint:
     """A restorable state, identified by its last log index. `revision` and `time_ms` are 0 if unknown."""
 
     index: int
@@ -35,7 +35,7 @@ class Moment:
 class NotRestorable(BadRequest):
     """The requested state can't be restored. `nearest` lists the closest ones that can."""
 
-    def __init__(self, reason: str, nearest: Sequence[Moment]) -> None:
+    def __init__(self, reason: str, nearest: Sequence[RestorePoint]) -> None:
         self.reason = reason
         self.nearest = tuple(dict.fromkeys(nearest))
         alternatives = "; ".join(map(str, self.nearest))
@@ -47,7 +47,7 @@ class NotRestorable(BadRequest):
 class AmbiguousTime(NotRestorable):
     """The state at the requested time ends with one of the `candidates`, but it is not known with which."""
 
-    def __init__(self, reason: str, nearest: Sequence[Moment], candidates: Extent) -> None:
+    def __init__(self, reason: str, nearest: Sequence[RestorePoint], candidates: Extent) -> None:
         super().__init__(reason, nearest)
         self.candidates = candidates
 
@@ -73,49 +73,49 @@ class Block:
 class Span:
     """Every state from `begin` to `end` can be restored."""
 
-    begin: Moment
-    end: Moment
+    begin: RestorePoint
+    end: RestorePoint
 
     def covers(self, index: int) -> bool:
         return self.begin.index <= index <= self.end.index
 
 
-def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, floor: int = 0) -> list[Span]:
+def spans(
+    blocks: Sequence[Block], snapshots: Sequence[RestorePoint], bootstrap_index: int, floor: int = 0
+) -> list[Span]:
     """Returns the restorable spans, oldest first: contiguous parts of the log that begin at a snapshot or at
-    the index `founded`, where every log begins, and isolated snapshots. Before the index `floor`, only
-    snapshots count."""
+    the index `bootstrap_index`, where every log begins, and isolated snapshots. Before the index `floor`,
+    only snapshots count."""
     result = []
     uncovered = list(snapshots)
     for run in _contiguous(blocks):
         first, last = run[0], run[-1]
-        bases = [moment for moment in snapshots if max(first.first - 1, floor) <= moment.index <= last.last]
-        uncovered = [moment for moment in uncovered if moment not in bases]
-        if first.first == founded + 1 and floor <= founded:
-            bases.insert(0, Moment(founded, time_ms=max(0, first.earliest_ms)))
+        bases = [point for point in snapshots if max(first.first - 1, floor) <= point.index <= last.last]
+        uncovered = [point for point in uncovered if point not in bases]
+        if first.first == bootstrap_index + 1 and floor <= bootstrap_index:
+            bases.insert(0, RestorePoint(bootstrap_index, time_ms=max(0, first.earliest_ms)))
         if bases:
             end_ms = max(last.latest_ms, bases[0].time_ms)  # A snapshot is younger than its last entry.
-            result.append(Span(bases[0], Moment(last.last, last.revision, end_ms)))
-    return sorted(
-        (*result, *(Span(moment, moment) for moment in uncovered)), key=lambda span: span.begin.index
-    )
+            result.append(Span(bases[0], RestorePoint(last.last, last.revision, end_ms)))
+    return sorted((*result, *(Span(point, point) for point in uncovered)), key=lambda span: span.begin.index)
 
 
 def without(
-    offered: Iterable[Span], hole: Extent, snapshots: Sequence[Moment], blocks: Sequence[Block]
+    offered: Iterable[Span], hole: Extent, snapshots: Sequence[RestorePoint], blocks: Sequence[Block]
 ) -> Iterator[Span]:
     """Cuts the states of `hole` out of the spans. What is left begins and ends where the time is known: a
     span ends with a block or a snapshot, and the next one begins at a snapshot, or is only the last state."""
-    ends = [*snapshots, *(Moment(block.last, block.revision, block.latest_ms) for block in blocks)]
+    ends = [*snapshots, *(RestorePoint(block.last, block.revision, block.latest_ms) for block in blocks)]
     for span in offered:
         begin, end = span.begin, span.end
         if not hole.overlaps(begin.index, end.index):
             yield span
             continue
         if begin.index < hole.first:
-            before = (moment for moment in ends if begin.index < moment.index < hole.first)
-            last = max(before, key=lambda moment: moment.index, default=begin)
+            before = (point for point in ends if begin.index < point.index < hole.first)
+            last = max(before, key=lambda point: point.index, default=begin)
             yield Span(begin, replace(last, time_ms=max(last.time_ms, begin.time_ms)))
-        if after := [moment for moment in snapshots if hole.last < moment.index <= end.index]:
+        if after := [point for point in snapshots if hole.last < point.index <= end.index]:
             yield Span(after[0], replace(end, time_ms=max(end.time_ms, after[0].time_ms)))
         elif hole.last < end.index:
             yield Span(end, end)
@@ -154,7 +154,7 @@ def index_at(
             raise NotRestorable(
                 f"{text_of(time_ms)} is before the earliest restore point: the archived log begins at "
                 f"{text_of(following.earliest_ms)}",
-                [Moment(following.first - 1, time_ms=following.earliest_ms)],
+                [RestorePoint(following.first - 1, time_ms=following.earliest_ms)],
             )
         return _index_in_gap(time_ms, before=None, following=following, snapshots=snapshots)
     block = blocks[begun - 1]
@@ -162,7 +162,7 @@ def index_at(
     if certain == last:
         return last if last < block.last else _index_after(time_ms, block, following, as_of_ms, snapshots)
 
-    nearest = (Moment(certain), Moment(last))
+    nearest = (RestorePoint(certain), RestorePoint(last))
     reason = f"{text_of(time_ms)} matches more than one position in the log: " + (
         "a leader's clock was set back"
         if is_set_back
@@ -186,7 +186,7 @@ def _index_after(
     time_ms: int, block: Block, following: Block | None, as_of_ms: int, snapshots: Mapping[int, int]
 ) -> int:
     """The time is after the block's last entry, so something must show that no other entry came before it."""
-    end = Moment(block.last, block.revision, block.latest_ms)
+    end = RestorePoint(block.last, block.revision, block.latest_ms)
     if following is not None:
         return _index_in_gap(time_ms, end, following, snapshots) if following.follows_gap else block.last
     known_ms = max(as_of_ms, block.latest_ms)
@@ -206,7 +206,9 @@ def _count_begun(time_ms: int, blocks: Sequence[Block], times: Times) -> int:
     return count
 
 
-def _index_in_gap(time_ms: int, before: Moment | None, following: Block, snapshots: Mapping[int, int]) -> int:
+def _index_in_gap(
+    time_ms: int, before: RestorePoint | None, following: Block, snapshots: Mapping[int, int]
+) -> int:
     """A snapshot at the end of a gap was the state from its own time until the log continued. For any other
     time in the gap, this raises NotRestorable."""
     end = following.first - 1

@@ -7,7 +7,7 @@ state machine replays the log, one command at a time, so that a restore can stop
 entry. An alternative that an error names has itself been restored, so the advice is known to work.
 
 `recover` takes the tokens from the latest state in the store (`tokens.py`). `History.state` keeps
-those of the restored moment.
+those of the restore point.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftkv.backup.layout.lineage import original_of, without_copies
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.changes import Changes
-from raftkv.backup.restore.moments import AmbiguousTime, Moment, NotRestorable, text_of
+from raftkv.backup.restore.moments import AmbiguousTime, NotRestorable, RestorePoint, text_of
 from raftkv.backup.restore.replay import Base, Progress, Replay, Replayer, Reporter
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import staleness_of, tokens_at
@@ -58,7 +58,7 @@ class Recovered:
     """A restored state, and how it was reached."""
 
     machine: Machine
-    term: int  # of its last entry
+    term: int  # The term of the last restored entry.
     cluster: str
     snapshot: Manifest | None  # None if the log was replayed from its first entry
     entries: int  # how many were replayed after the snapshot
@@ -70,7 +70,7 @@ class Recovered:
     source_level: int = FIRST_LEVEL
     source_revision: int = 0
     source_members: tuple[Member, ...] = ()  # its latest members, if they are known
-    damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was passed over
+    damage: tuple[str, ...] = ()  # what is wrong with each snapshot that was skipped
 
 
 _Result = TypeVar("_Result")
@@ -206,7 +206,8 @@ def _lineage(store: BackupStore, cluster: str) -> Iterator[str]:
 
 
 class History(Timeline):
-    """A timeline whose moments can be restored. `report` gets remarks and warnings for the operator."""
+    """A timeline whose states can be restored. `report` gets remarks and warnings for the
+    operator."""
 
     def __init__(
         self,
@@ -218,7 +219,7 @@ class History(Timeline):
         super().__init__(store, cluster)
         self._report = report
         self._progress = progress
-        self.damage: list[str] = []  # what is wrong with each snapshot that was passed over so far
+        self.damage: list[str] = []  # what is wrong with each snapshot that was skipped so far
 
     def recover(self, target: Target) -> Recovered:
         """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
@@ -318,21 +319,21 @@ class History(Timeline):
     def _check_restorable(self, target: Target) -> None:
         self._reach(target, Replayer(self, self._report, self._progress, on_damage=self._note_damage))
 
-    def _confirmed(self, nearest: Sequence[Moment], replayer: Replayer) -> list[Moment]:
-        """Returns the moments that really can be restored. The log before a candidate may have a gap or be
-        damaged, and the failed attempt then yields further candidates.
+    def _confirmed(self, nearest: Sequence[RestorePoint], replayer: Replayer) -> list[RestorePoint]:
+        """Returns the states that really can be restored. The log before a candidate may have a gap
+        or be damaged, and the failed attempt then yields further candidates.
         """
         confirmed = []
-        indexes = [moment.index for moment in nearest] or [self.last_index]
+        indexes = [point.index for point in nearest] or [self.last_index]
         for index in indexes:  # the list grows during the loop
             if self.lacks_values(index):
-                indexes += [moment.index for moment in self.around(index) if moment.index not in indexes]
+                indexes += [point.index for point in self.around(index) if point.index not in indexes]
                 continue
             try:
-                moment = _dated_moment(replayer.at_index(index))
-                confirmed.append(moment if self.accepts(moment.time_ms) else replace(moment, time_ms=0))
+                point = _dated_point(replayer.at_index(index))
+                confirmed.append(point if self.accepts(point.time_ms) else replace(point, time_ms=0))
             except NotRestorable as error:
-                indexes += [moment.index for moment in error.nearest if moment.index not in indexes]
+                indexes += [point.index for point in error.nearest if point.index not in indexes]
             except (SnapshotDamaged, SnapshotMissing):
                 continue
         return confirmed
@@ -369,7 +370,7 @@ class History(Timeline):
     def _revision_at(self, index: int) -> int:
         """Returns the revision after an entry. If that state is lost, the next snapshot gives an upper bound.
         Raises NotRestorable."""
-        for snapshot in self.snapshot_moments():
+        for snapshot in self.snapshot_points():
             if snapshot.index == index or (snapshot.index > index and not self.is_restorable(index)):
                 return snapshot.revision
         replayer = Replayer(self, lambda _: None, self._progress, on_damage=lambda _: None)
@@ -393,7 +394,7 @@ class History(Timeline):
         replay = replayer.at_index(self.last_index)
         if self.end_is_unknown and self.catalogue.written_by_format > 1:
             gone = f"{self.cluster}.log is gone, so the end of the log is unknown"
-            raise NotRestorable(f"{gone}: newer entries may have been there", [replay.moment])
+            raise NotRestorable(f"{gone}: newer entries may have been there", [replay.point])
         if self.end_is_unknown:
             self._report("the release that wrote this store did not say where the log ends: it ends here")
         elif self.newest is not None and self.newest.range.head.format > 1 and not self.as_of_ms:
@@ -418,8 +419,8 @@ class History(Timeline):
         )
 
 
-def _dated_moment(replay: Replay) -> Moment:
+def _dated_point(replay: Replay) -> RestorePoint:
     """Returns where a replay has ended. If no entry gave it a time, the time is its snapshot's."""
     if not replay.time_ms and replay.snapshot is not None:
-        return replace(replay.moment, time_ms=time_of(replay.snapshot.id))
-    return replay.moment
+        return replace(replay.point, time_ms=time_of(replay.snapshot.id))
+    return replay.point

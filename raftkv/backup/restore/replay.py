@@ -18,7 +18,7 @@ from raftkv.backup.layout import ranges
 from raftkv.backup.layout.ranges import Range
 from raftkv.backup.layout.uploads import Upload
 from raftkv.backup.restore.changes import Changes
-from raftkv.backup.restore.moments import Moment, NotRestorable
+from raftkv.backup.restore.moments import NotRestorable, RestorePoint
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry
@@ -29,17 +29,17 @@ from raftkv.snapshot.loader import load_machine
 from raftkv.system.phrases import byte_size, counted, phrase
 
 Reporter = Callable[[str], None]
-OnDamage = Callable[[str], None]  # gets what is wrong with each snapshot that is passed over
+OnDamage = Callable[[str], None]  # gets what is wrong with each snapshot that is skipped
 Progress = Callable[[str, int, int], None]  # (current step, amount done, total)
 
 
 class _Choice(NamedTuple):
     base: Base | None  # None if no state before the goal can be read
-    damage: str | None  # what is wrong with the last snapshot that was passed over, if any
+    damage: str | None  # what is wrong with the last snapshot that was skipped, if any
 
 
 class Replayer:
-    """Reaches the moments of one timeline.
+    """Reaches the restore points of one timeline.
 
     Its methods block, and return a finished replay or raise NotRestorable, unless they say otherwise. Errors
     of the store pass through.
@@ -78,7 +78,9 @@ class Replayer:
         """Reaches the state of the snapshot at `index` through the log before it."""
         before = [snapshot for snapshot in self._catalogue.snapshots if snapshot.index < index]
         if not before and all(chain.first > FOUNDED_INDEX + 1 for chain in self._catalogue.log):
-            raise NotRestorable(f"the backups begin with the snapshot at log entry {index}", [Moment(index)])
+            raise NotRestorable(
+                f"the backups begin with the snapshot at log entry {index}", [RestorePoint(index)]
+            )
         return self._reach(Goal("log entry", index), before)
 
     def at_index(self, index: int) -> Replay:
@@ -115,13 +117,13 @@ class Replayer:
             raise NotRestorable(
                 f"{requested}{remark} can't be restored: the backup only reaches entry "
                 f"{replay.machine.applied_index}; {obstacle}",
-                (replay.moment, *self._snapshot_after(goal)),
+                (replay.point, *self._snapshot_after(goal)),
             )
         if goal.unit == "revision" and replay.machine.revision != goal.number:
             raise NotRestorable(
                 f"cluster {self._timeline.cluster} never had {goal}: when it was restored, it skipped to "
                 f"revision {replay.machine.revision}",
-                [replay.moment],
+                [replay.point],
             )
         return replay
 
@@ -182,10 +184,10 @@ class Replayer:
             return None if replay.is_done() else str(error)
         return "the log ends there" if chain.is_growing else "later entries never reached the backup store"
 
-    def _snapshot_after(self, goal: Goal) -> list[Moment]:
+    def _snapshot_after(self, goal: Goal) -> list[RestorePoint]:
         """Returns the first snapshot after the goal, if there is one."""
-        moments = self._timeline.snapshot_moments()
-        return [each for each in moments if goal.position_of(each.index, each.revision) > goal.number][:1]
+        points = self._timeline.snapshot_points()
+        return [each for each in points if goal.position_of(each.index, each.revision) > goal.number][:1]
 
 
 def _is_closest(machine: Machine, goal: Goal, snapshots: list[Upload]) -> bool:
@@ -227,7 +229,7 @@ class Replay:
     def __init__(self, base: Base, goal: Goal) -> None:
         self.machine = base.machine
         self.snapshot = base.snapshot
-        self.term = base.term  # of the last applied entry
+        self.term = base.term  # The term of the last applied entry.
         self.time_ms = 0  # the Unix time by which that entry was written; 0 until one is replayed
         self.ends_inside_entry = False  # whether only some of its commands were applied
         self.entries = 0
@@ -240,8 +242,8 @@ class Replay:
         return self._goal.position_of(self.machine.applied_index, self.machine.revision)
 
     @property
-    def moment(self) -> Moment:
-        return Moment(self.machine.applied_index, self.machine.revision, self.time_ms)
+    def point(self) -> RestorePoint:
+        return RestorePoint(self.machine.applied_index, self.machine.revision, self.time_ms)
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -254,7 +256,7 @@ class Replay:
     def run(self, log_range: Range, changes: Changes | None = None) -> None:
         """Applies those entries of the range that lead up to the goal. Raises SnapshotDamaged."""
         machine = self.machine
-        # A range knows the terms of its entries and of the one before them. A replay from the founding entry
+        # A range knows the terms of its entries and of the one before them. A replay from the bootstrap entry
         # has no snapshot, and so no term to compare.
         knows_last_term = log_range.head.first <= machine.applied_index + 1
         if knows_last_term and machine.applied_index > FOUNDED_INDEX:

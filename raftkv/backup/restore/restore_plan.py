@@ -28,7 +28,7 @@ from raftkv.model import Membership
 
 T = TypeVar("T")
 
-_REFUSALS: Final = ("full", "no_caps", "refused", "io")  # A read-only file system gives "io".
+_NOT_WRITABLE: Final = ("full", "no_caps", "refused", "io")  # A read-only file system gives "io".
 
 
 class RestorePlan(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -55,7 +55,8 @@ class Records:
     """Keeps plans and claims in the `source`, the one store that all machines are known to share.
 
     If that is read-only or full, they go to the `fallback`, the new cluster's store. That can differ from one
-    machine to the next, so a writer reads both stores afterwards: of two rivals, at least one sees the other.
+    machine to the next, so a writer reads both stores afterwards: of two concurrent writers, at least one
+    sees the other.
     """
 
     def __init__(self, source: Bucket, fallback: Bucket | None, report: Callable[[str], None]) -> None:
@@ -83,17 +84,17 @@ class Records:
             try:
                 self._source.create(name, data)
             except StoreUnavailable as error:
-                if error.reason not in _REFUSALS:
+                if error.reason not in _NOT_WRITABLE:
                     raise
                 self._fall_back(error).create(name, data)
 
-    def _fall_back(self, refusal: StoreUnavailable) -> Bucket:
+    def _fall_back(self, error: StoreUnavailable) -> Bucket:
         if self._fallback is None:
             advice = (
                 "the machines need a writable backup store to agree on the restore point: specify one with "
                 "--snapshots"
             )
-            raise StoreUnavailable(f"{advice}: {refusal}", reason=refusal.reason) from refusal
+            raise StoreUnavailable(f"{advice}: {error}", reason=error.reason) from error
         if self._fallback not in self._required:
             self._fallback.prepare()
             self._required.append(self._fallback)

@@ -1,11 +1,11 @@
-"""Which moments of a cluster's past a store has, and which log index belongs to a time.
+"""Which restore points of a cluster's past a store has, and which log index belongs to a time.
 
 Most answers come from the catalogue and the heads of the ranges. `index_at` and `last_membership` also read
-entries. No snapshot is loaded and no entry is applied, so a moment that is offered here can still turn out to
+entries. No snapshot is loaded and no entry is applied, so a point that is offered here can still turn out to
 be damaged. `recovery.py` restores it.
 
-Every command takes its moments from here, so a time or a revision that one of them prints selects a state
-that the status offers.
+Every command takes its restore points from here, so a time or a revision that one of them prints selects a
+state that the status offers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import cached_property
 from itertools import pairwise, product
 
-from raftkv.backup.comparison import Holdings
+from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout import ranges
 from raftkv.backup.layout.catalogue import Chain, Section
 from raftkv.backup.layout.damage import Extent
@@ -26,8 +26,8 @@ from raftkv.backup.layout.stored_log import LogReader
 from raftkv.backup.restore.moments import (
     AmbiguousTime,
     Block,
-    Moment,
     NotRestorable,
+    RestorePoint,
     Span,
     index_at,
     spans,
@@ -47,7 +47,7 @@ class Timeline:
         self.store = store.for_restore()
         self.snapshots = PublishedSnapshots(self.store, cluster)
         self.log = LogReader(self.store, cluster)
-        held = Holdings.read(self.store, cluster)
+        held = StoreContents.read(self.store, cluster)
         self.newest, self.catalogue, self.last_index = held.newest, held.catalogue, held.last_index
         self.unreadable: set[int] = set()  # the indexes of the snapshots and entries that failed a read
 
@@ -106,9 +106,9 @@ class Timeline:
         """Returns the chain that has this entry, or will have it next."""
         return next((chain for chain in reversed(self.catalogue.log) if chain.covers(index)), None)
 
-    def snapshot_moments(self) -> list[Moment]:
+    def snapshot_points(self) -> list[RestorePoint]:
         return [
-            Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot))
+            RestorePoint(snapshot.index, snapshot.revision, time_of(snapshot.snapshot))
             for snapshot in self.catalogue.intact
         ]
 
@@ -141,7 +141,7 @@ class Timeline:
 
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
         """Returns the restorable spans, considering only damage that the catalogue has recorded."""
-        snapshots = self.snapshot_moments()
+        snapshots = self.snapshot_points()
         offered = spans(blocks, snapshots, FOUNDED_INDEX, self.catalogue.values_floor)
         for hole in self.catalogue.without_values:
             offered = list(without(offered, hole, snapshots, blocks))
@@ -157,23 +157,24 @@ class Timeline:
 
     def is_restorable(self, index: int) -> bool:
         """Next to a lost value this is more exact than the spans, which end where the time is known."""
-        readable = spans(self.all_blocks, self.snapshot_moments(), FOUNDED_INDEX, self.catalogue.values_floor)
+        readable = spans(self.all_blocks, self.snapshot_points(), FOUNDED_INDEX, self.catalogue.values_floor)
         return any(span.covers(index) for span in readable) and not self.lacks_values(index)
 
-    def landmarks(self) -> list[Moment]:
-        """Returns the moments that the status names: its sound snapshots, and the ends of its spans."""
-        snapshots = (each for each in self.snapshot_moments() if not self.lacks_values(each.index))
+    def listed_points(self) -> list[RestorePoint]:
+        """Returns the restore points that the status names: its intact snapshots, and the ends of its
+        spans."""
+        snapshots = (each for each in self.snapshot_points() if not self.lacks_values(each.index))
         ends = (end for span in self.offered for end in (span.begin, span.end))
         return sorted((*snapshots, *ends), key=lambda each: each.index)
 
-    def around(self, index: int) -> list[Moment]:
-        """Returns the nearest restorable moment on each side of a state, to offer instead."""
+    def around(self, index: int) -> list[RestorePoint]:
+        """Returns the nearest restore point on each side of a state, to offer instead."""
         edges = (edge for hole in self.catalogue.without_values for edge in (hole.first - 1, hole.last + 1))
-        moments = {edge: Moment(edge) for edge in filter(self.is_restorable, edges)}
-        moments |= {each.index: each for each in self.landmarks()}
-        before = [each for each in sorted(moments) if each < index]
-        after = [each for each in sorted(moments) if each > index]
-        return [moments[each] for each in before[-1:] + after[:1]]
+        points = {edge: RestorePoint(edge) for edge in filter(self.is_restorable, edges)}
+        points |= {each.index: each for each in self.listed_points()}
+        before = [each for each in sorted(points) if each < index]
+        after = [each for each in sorted(points) if each > index]
+        return [points[each] for each in before[-1:] + after[:1]]
 
     def accepts(self, time_ms: int) -> bool:
         """Whether this time selects a restorable state. An entry's may not, if a later one shares it."""
@@ -191,8 +192,8 @@ class Timeline:
         """Returns the last log index of the state at `time_ms`. Raises NotRestorable.
 
         The log decides if it can. But it may have a gap there, or lead to a neighbouring state that can't be
-        restored. The exact time of a landmark then stands for that landmark."""
-        named = [each.index for each in self.landmarks() if each.time_ms == time_ms]
+        restored. The exact time of a point that the status lists then selects that point."""
+        named = [each.index for each in self.listed_points() if each.time_ms == time_ms]
         try:
             index = self._index_in_log(time_ms)
         except NotRestorable:
@@ -228,7 +229,7 @@ class Timeline:
     def _snapshot_times(self) -> dict[int, int]:
         """Returns, by each snapshot's index, a time by which the cluster had its state. That may be long
         before the snapshot was taken, which is known if the log was pruned there."""
-        times = {moment.index: moment.time_ms for moment in self.snapshot_moments()}
+        times = {point.index: point.time_ms for point in self.snapshot_points()}
         for chain in self.catalogue.log:
             if chain.pruned_ms and chain.first - 1 in times:
                 times[chain.first - 1] = chain.pruned_ms
@@ -269,12 +270,12 @@ class Timeline:
                 raise NotRestorable(
                     f"entries {before.last + 1} to {after.first - 1} are not in the backup store, and may "
                     f"have been written before {text_of(time_ms)}: a leader's clock was behind another's",
-                    [Moment(last)],
+                    [RestorePoint(last)],
                 )
 
-    def _snapshots_around(self, time_ms: int) -> list[Moment]:
+    def _snapshots_around(self, time_ms: int) -> list[RestorePoint]:
         """Returns the nearest snapshot on each side of the time, to offer instead."""
-        moments = self.snapshot_moments()
-        before = [moment for moment in moments if moment.time_ms <= time_ms]
-        after = [moment for moment in moments if moment.time_ms > time_ms]
+        points = self.snapshot_points()
+        before = [point for point in points if point.time_ms <= time_ms]
+        after = [point for point in points if point.time_ms > time_ms]
         return before[-1:] + after[:1]

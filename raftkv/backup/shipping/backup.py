@@ -7,8 +7,8 @@ needs to know something from the other:
 - The log is sealed where the newest stored snapshot ends, so that retention can cut it there.
 - No snapshot is sent to a store whose log has another history, because a restore would mix the two.
 
-Both wait until the cluster has recorded the store, except in store format 1 (`enrolment.py`). They pause when
-the cluster is about to leave the store.
+Both wait until the cluster has recorded the store, except in store format 1 (`registration.py`). They pause
+when the cluster is about to leave the store.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import other_history
 from raftkv.backup.layout.uploads import Upload
 from raftkv.backup.older.format_1_log import CompatibleLog
-from raftkv.backup.shipping.enrolment import Committed, Enrolment, StoreUse
 from raftkv.backup.shipping.log_shipper import LogShipper
 from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.registration import Committed, StoreRegistration, StoreUse
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy, ShipperInput, SnapshotShipper
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from raftkv.errors import StoreUnavailable
@@ -78,7 +78,7 @@ class Backup:
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self.store = store
-        self._enrolment = Enrolment(store, cluster, clock)
+        self._registration = StoreRegistration(store, cluster, clock)
         self._pause: _Pause | None = None
         self.released_index = 0  # The highest index given to `release_before`, or 0.
         stored_log = CompatibleLog(store, cluster)
@@ -101,7 +101,7 @@ class Backup:
                 node=node,
                 interval_s=interval_s,
                 lease_s=lease_s,
-                run=lambda job, done: run("log-archive", self._enrolment.guarded(job), done),
+                run=lambda job, done: run("log-archive", self._registration.guarded(job), done),
                 clock=clock,
                 wall_clock=wall_clock,
             )
@@ -115,7 +115,8 @@ class Backup:
 
     @property
     def restorable(self) -> Restorable:
-        """The moments whose values must be kept. It advances only while `advance` gets a `retired_index`."""
+        """The restore points whose values must be kept. It advances only while `advance` gets a
+        `retired_index`."""
         return self._snapshot_shipper.restorable
 
     @property
@@ -150,7 +151,7 @@ class Backup:
     @property
     def identity(self) -> StoreIdentity | None:
         """The store's identity, once a job has found it. A cluster without a store records this one."""
-        return self._enrolment.found
+        return self._registration.found
 
     @property
     def successor(self) -> StoreList | None:
@@ -181,10 +182,11 @@ class Backup:
 
     def check_log(self) -> None:
         """Finds out soon whether the store still has the end of the log, even in an idle cluster."""
-        self._log_shipper.restate()
+        self._log_shipper.request_heartbeat()
 
     def release_before(self, index: int) -> None:
-        """Gives up restores to the moments before this log index, because one of their values is deleted."""
+        """Gives up the restore points before this log index, because one of their values is
+        deleted."""
         self.released_index = max(self.released_index, index)
 
     def note_losses(self, losses: tuple[str, ...]) -> None:
@@ -193,7 +195,7 @@ class Backup:
             self._snapshot_shipper.recheck_store()
 
     def flush(self) -> None:
-        """Hurries the end of the log into the store. Keep calling `advance` while there is a `shortfall`."""
+        """Uploads the end of the log without delay. Keep calling `advance` while there is a `shortfall`."""
         self._log_shipper.flush()
 
     def shortfall(self) -> str:
@@ -226,14 +228,14 @@ class Backup:
         """Call this on every tick. Returns True if the node must take a snapshot after its `newest`.
 
         `recorded`, `level_1` and `has_values` are the fields of `Committed`. `retired_index` is the entry
-        that last retired an object of values, which only a later snapshot can free.
+        that last retired a value object, which only a later snapshot can free.
         """
-        must_convert = self._enrolment.observe(Committed(recorded, level_1, has_values))
+        must_convert = self._registration.observe(Committed(recorded, level_1, has_values))
         if must_convert:
             self._snapshot_shipper.recheck_store()
         if self._pause is not None and now.term != self._pause.term:
             self.resume()
-        may_send = self._pause is None and self._enrolment.admits_log(leads=now.term is not None)
+        may_send = self._pause is None and self._registration.admits_log(leads=now.term is not None)
         self._log_shipper.advance(now, may_send=may_send, snapshot=self._snapshot_schedule.published)
         if self._pause is not None:
             return False
@@ -250,11 +252,11 @@ class Backup:
         return self._snapshot_shipper.advance(shipper_input)
 
     def _prepare(self) -> bool:
-        """Runs before each snapshot job, on its thread, and returns whether the job may go on. Raises
+        """Runs before each snapshot job, on its thread, and returns whether the job may continue. Raises
         StoreUnavailable if this is another store than the cluster's, or if it has another history."""
         if (error := self.divergence) is not None:
             raise error
-        use = self._enrolment.enrol()
+        use = self._registration.register()
         if use is StoreUse.RECORDED:
             return not self._log_shipper.awaits_comparison
         return use is StoreUse.FORMAT_1
@@ -305,7 +307,7 @@ class WithoutLog:
             self.divergence = other_history(self._url, detail)
             self._snapshots.recheck_store()  # That job fails, which puts the error into the status.
 
-    def restate(self) -> None: ...
+    def request_heartbeat(self) -> None: ...
 
     def flush(self) -> None: ...
 

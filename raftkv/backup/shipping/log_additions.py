@@ -1,12 +1,12 @@
 """Decides what the leader's next write adds to the stored log. No I/O; `log_shipper.py` runs the writes.
 
-An addition has a bounded slice of the applied entries, and what a restore needs to find a moment among them:
-the revision after the last one, and the clocks that date them.
+An addition has a bounded slice of the applied entries, and what a restore needs to find a restore point among
+them: the revision after the last one, and the clocks that date them.
 
 A write that leaves no backlog also states a time up to which the stored log is complete. That time is one
 election timeout ago: before it, no other leader can have committed anything that this one doesn't know. An
-idle leader writes such a *statement* without any entries, so that a restore to a recent time is known to be
-complete.
+idle leader writes such a *heartbeat* even without any entries, so that a restore to a recent time is known to
+be complete.
 
 An entry carries only its log time, which never goes back and has no date. The stored log therefore records
 the offset between wall time and log time, as a `Clock` for each run of entries. Only the leader that created
@@ -31,10 +31,10 @@ from raftkv.backup.shipping.worker import LONG_AGO
 
 SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a job of its own
 SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
-STATEMENT_S: Final = 10.0  # how often an idle leader confirms that the stored log is complete
+HEARTBEAT_S: Final = 10.0  # how often an idle leader confirms that the stored log is complete
 # Every write to a store may cost money. So that pause grows to this share of the idle time, up to a maximum.
-STATEMENT_IDLE_SHARE: Final = 0.1
-STATEMENT_S_MAX: Final = 300.0
+HEARTBEAT_IDLE_SHARE: Final = 0.1
+HEARTBEAT_S_MAX: Final = 300.0
 REVISIONS_MAX: Final = 10_000  # Bounds memory in an outage. A range may leave its revision unknown.
 
 CLOCK_STEP_MS: Final = 20  # A smaller change of the offset is taken for jitter, and is not recorded.
@@ -63,7 +63,7 @@ class Additions:
         # The last applied entry of each tick, in order, until it is sent. Slices prefer to end at these.
         self._revisions: deque[_Applied] = deque(maxlen=REVISIONS_MAX)
         self._applied_at = clock()  # Since when the cluster has been idle.
-        self._stated_at = LONG_AGO  # When the latest addition was cut.
+        self._heartbeat_at = LONG_AGO  # When the latest addition was cut.
         self._led_at = 0.0  # The Unix time of this node's latest tick as the leader.
 
     def on_applied(self, now: Position) -> None:
@@ -91,27 +91,27 @@ class Additions:
         while self._revisions and self._revisions[0].log_index <= sent.last:
             self._revisions.popleft()
 
-    def make_statement_due(self) -> None:
-        self._stated_at = LONG_AGO
+    def make_heartbeat_due(self) -> None:
+        self._heartbeat_at = LONG_AGO
 
     def is_needed(self, newest: NewestRange, now: Position, snapshot: Upload | None) -> bool:
-        """Whether there are entries to send, a range for `snapshot` to seal, or a statement to make."""
-        return now.applied > newest.last or newest.is_sealed_by(snapshot) or self._is_statement_due
+        """Whether there are entries to send, a range for `snapshot` to seal, or a heartbeat to send."""
+        return now.applied > newest.last or newest.is_sealed_by(snapshot) or self._is_heartbeat_due
 
     @property
-    def _is_statement_due(self) -> bool:
+    def _is_heartbeat_due(self) -> bool:
         idle_s = self._clock() - self._applied_at
-        pause_s = min(max(STATEMENT_S, idle_s * STATEMENT_IDLE_SHARE), STATEMENT_S_MAX)
-        return self._clock() - self._stated_at >= pause_s
+        pause_s = min(max(HEARTBEAT_S, idle_s * HEARTBEAT_IDLE_SHARE), HEARTBEAT_S_MAX)
+        return self._clock() - self._heartbeat_at >= pause_s
 
     def cut(self, newest: NewestRange, now: Position, snapshot: Upload | None) -> Addition:
-        """Returns the addition that follows `newest`, and begins the pause until the next statement."""
+        """Returns the addition that follows `newest`, and begins the pause until the next heartbeat."""
         entries = self._next_entries(now, after=newest.last)
         last = newest.last + len(entries)
-        self._stated_at = self._clock()
+        self._heartbeat_at = self._clock()
         if last >= now.applied:
             revision, as_of_ms = now.revision, int((self._led_at - self._lease_s) * 1000)
-        else:  # A backlog remains. In a stored range, 0 means an unknown revision, and no statement.
+        else:  # A backlog remains. In a stored range, 0 means an unknown revision, and no heartbeat.
             revision, as_of_ms = dict(self._revisions).get(last, 0), 0
         return Addition(
             entries,

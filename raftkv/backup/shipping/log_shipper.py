@@ -177,9 +177,9 @@ class LogShipper:
     def running(self) -> bool:
         return self._worker.is_busy
 
-    def restate(self) -> None:
+    def request_heartbeat(self) -> None:
         """Writes the newest range even in an idle cluster, which reveals whether the store still has it."""
-        self._additions.make_statement_due()
+        self._additions.make_heartbeat_due()
 
     def flush(self) -> None:
         """Sends entries without waiting for the interval from now on, because the node is about to stop."""
@@ -302,7 +302,7 @@ class LogShipper:
     def _record_end(self, leader: _Leader, newest: NewestRange | None, contiguous_from: int) -> None:
         if leader is not self._role:
             return  # Another leader may have written since.
-        is_complete = contiguous_from <= FOUNDED_INDEX + 1  # The founding entry is never stored.
+        is_complete = contiguous_from <= FOUNDED_INDEX + 1  # The bootstrap entry is never stored.
         self.gap = 0 if is_complete else contiguous_from - 1
         leader.stage, leader.newest = _Stage.READ, newest
         if newest is not None:
@@ -367,7 +367,8 @@ class LogShipper:
         """Backs off. A leader then reads the end again, because a write that timed out may have succeeded."""
         if isinstance(self._role, _Leader):
             self._role.stage = _Stage.UNREAD
-        self.restate()  # A full store is still readable, so only a write shows that the failure is over.
+        # A full store is still readable, so only a write shows that the failure is over.
+        self.request_heartbeat()
         if isinstance(error, StoreFenced) and self._conflicts < CONFLICTS_MAX:
             self._conflicts += 1  # Two leaders may overlap for a moment, which is no failure.
             self._due_at = self._clock() + self._interval_s

@@ -49,7 +49,8 @@ log = logging.getLogger("raftkv.backup")
 RETRY_S: Final = (1.0, 60.0)  # the initial and the maximum backoff
 NOT_READY_S: Final = 0.25  # the pause after a job that found the store not ready
 SUPERSEDED_S: Final = 1.0  # the pause after a job whose local snapshot was deleted
-STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
+# A job without progress for this long is stalled. Every store's timeout is shorter.
+STALL_TIMEOUT_S: Final = 60.0
 
 Done = Callable[[Manifest | BaseException], None]
 
@@ -73,13 +74,14 @@ class ShipperInput(msgspec.Struct, frozen=True):
 
     term: int | None  # None unless the node is the leader
     newest: Manifest | None  # durable on the local disk
-    revision: int  # applied
+    revision: int  # The last applied revision.
     log_time_ms: int
     gap: int = 0  # the last entry that is missing in the archived log
-    # The entry that last retired an object of values which still exists. That object can be deleted only
+    # The entry that last retired a value object which still exists. That object can be deleted only
     # after a later snapshot is in the store, so even an idle cluster needs one.
     retired_index: int = 0
-    released_index: int = 0  # The moments before it have lost values that expired while the store was full.
+    # The restore points before it have lost values that expired while the store was full.
+    released_index: int = 0
     catalogue: Catalogue | None = None  # The log shipper has read it in this term.
 
 
@@ -96,7 +98,7 @@ class _Totals:
 
     uploads: int = 0
     bytes: int = 0
-    earlier_failures: int = 0  # of uploads to the stores that the cluster has left
+    earlier_failures: int = 0  # Failed uploads to the stores that the cluster has left.
 
 
 class SnapshotShipper:
@@ -411,7 +413,7 @@ class SnapshotSchedule:
         return self._checked_at > LONG_AGO
 
     def newest_may_lack_values(self) -> bool:
-        """Whether values of the newest local snapshot may have expired while it waited for room in a full
+        """Whether values of the newest local snapshot may have expired while it waited for space in a full
         store. The leader must then take another."""
         now, snapshot = self.now, self.now.newest
         if snapshot is None or now.term is None:
@@ -504,13 +506,13 @@ class Outcome:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotJob:
     """Publishes a snapshot if the store needs it, and then applies retention. A full store doesn't end the
-    job, because only its second half can make room. Its results are all in the `Outcome`."""
+    job, because only its second half can free space. Its results are all in the `Outcome`."""
 
     snapshots: PublishedSnapshots
     log: StoredLog
     local: DirectoryStore
     node: str
-    term: int  # in which the node leads
+    term: int  # The term in which the node leads.
     target: Manifest | None  # the local snapshot to publish; with None, the job only prunes
     is_requested: bool  # Somebody waits for `target`, so it is sent even if the log would do.
     restorable: Restorable  # as the previous job left it
@@ -607,7 +609,7 @@ class SnapshotJob:
         return unpinned(self.snapshots.catalogue()) - unpinned(self.schedule.catalogue)
 
     def _release_values(self, pruned: Pruned) -> Restorable:
-        """Gives up the moments that retention doesn't need, but only if an object waits for that."""
+        """Gives up the restore points that retention doesn't need, but only if an object waits for that."""
         now = self.schedule.now
         if not now.retired_index:
             return self.restorable

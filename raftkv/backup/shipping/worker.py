@@ -89,7 +89,7 @@ class Failures:
         self, url: str, backoff_s: tuple[float, float], report: Callable[[float, RaftkvError], None]
     ) -> None:
         self.total = 0
-        self.in_row = 0  # since the last success
+        self.in_row = 0  # The number of failures since the last success.
         self.error: RaftkvError | None = None  # the last of those
         self._report = report
         self._url = url

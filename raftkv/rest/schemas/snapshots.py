@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict
 from msgspec import Meta
 
 from raftkv.backup.layout.damage import NO_END
-from raftkv.backup.restore.moments import Moment, text_of
+from raftkv.backup.restore.moments import RestorePoint, text_of
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.rest.schemas.fields import (
     AtRevision,
@@ -170,6 +170,6 @@ def describe_backups(timeline: Timeline) -> Backups:
     }
 
 
-def _moment(moment: Moment) -> BackupMoment:
+def _moment(moment: RestorePoint) -> BackupMoment:
     time = text_of(moment.time_ms) if moment.time_ms else None
     return {"index": moment.index, "revision": moment.revision or None, "time": time}

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.backup.buckets.bucket import Bucket, KnownCatalogues, WrappedBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
-from raftkv.backup.buckets.timeouts import Pace
+from raftkv.backup.buckets.timeouts import AdaptiveTimeout
 from raftkv.errors import StoreUnavailable
 from tests.sim.bucket import MemoryBucket
 
@@ -31,7 +31,7 @@ class Place(WrappedBucket):
         self.seconds_per_byte = 0.0
         self.timeouts = 0
         self._link_s = 0.0
-        self._pace = Pace(TIMEOUT_S, lambda: self._link_s)
+        self._pace = AdaptiveTimeout(TIMEOUT_S, lambda: self._link_s)
 
     @property
     def _bucket(self) -> Bucket:

@@ -171,7 +171,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "timeouts-are-fixed",
         "a transfer has the same timeout whatever its size",
-        (Edit(timeouts.Pace, "transfer", "size < MEASURED_BYTES_MIN", "True"),),
+        (Edit(timeouts.AdaptiveTimeout, "transfer", "size < MEASURED_BYTES_MIN", "True"),),
         episode="thin_a_link",
         seed=44,
     ),

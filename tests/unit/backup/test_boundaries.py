@@ -16,7 +16,7 @@ from raftkv.backup.layout.catalogue import Catalogue, Chain, restorable_since_s,
 from raftkv.backup.layout.damage import Damage, Extent
 from raftkv.backup.layout.ranges import Clock
 from raftkv.backup.older.votes import Votes
-from raftkv.backup.restore.moments import Block, Moment, Span, spans, without
+from raftkv.backup.restore.moments import Block, RestorePoint, Span, spans, without
 from raftkv.backup.shipping.log_additions import LEADERS_MAX, UNKNOWN_MS, LeaderClocks
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy, Outcome, ShipperInput, SnapshotSchedule
 from raftkv.kv.objects import StoredObject
@@ -156,12 +156,14 @@ BLOCKS = [Block(2, 3, 20, 30, 0, after=0), Block(4, 9, 40, 90, 0, after=3)]
 
 @pytest.mark.parametrize(("floor", "ends"), [(1, [(1, 9)]), (2, [(6, 9)]), (6, [(6, 9)]), (7, [(6, 6)])])
 def test_no_span_of_the_log_begins_before_the_floor(floor: int, ends) -> None:
-    assert [(each.begin.index, each.end.index) for each in spans(BLOCKS, [Moment(6)], 1, floor)] == ends
+    assert [(each.begin.index, each.end.index) for each in spans(BLOCKS, [RestorePoint(6)], 1, floor)] == ends
 
 
 def test_a_hole_takes_its_own_states_from_a_span_but_no_snapshot_beside_it() -> None:
     for first, last in combinations_with_replacement(range(11), 2):
-        left = without([Span(Moment(1), Moment(9))], Extent(first, last), [Moment(6)], BLOCKS)
+        left = without(
+            [Span(RestorePoint(1), RestorePoint(9))], Extent(first, last), [RestorePoint(6)], BLOCKS
+        )
 
         offered = set(indexes_in((each.begin.index, each.end.index) for each in left))
         hole = set(range(first, last + 1))

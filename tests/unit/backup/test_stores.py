@@ -81,7 +81,7 @@ def test_a_store_with_the_same_url_is_found_on_another_route_and_named_by_its_id
     identity = BackupStore(other).identify(CLUSTER, None)
     routes = {"rados://pool?conf=empty": MemoryBucket("rados://pool"), "rados://pool?conf=other": other}
     stores = Stores(BackupStore(own), None, lambda url, encrypted: routes[url], lambda _: list(routes))
-    assert (stores.look_at_own(CLUSTER, identity), stores.describe(identity)) == ("", identity.url)
+    assert (stores.read_own_id(CLUSTER, identity), stores.describe(identity)) == ("", identity.url)
 
     found = stores.source(CLUSTER, identity)
 
@@ -94,12 +94,12 @@ def test_a_store_that_was_found_stays_the_nodes_own_while_it_is_not_mounted() ->
     own = BackupStore(MemoryBucket())
     stores, identity = Stores(own), own.identify(CLUSTER, None)
     assert not stores.is_own(identity)
-    stores.look_at_own(CLUSTER, identity)
+    stores.read_own_id(CLUSTER, identity)
     assert (stores.own_id, stores.is_own(identity)) == (identity.id, True)
 
     own.bucket.objects.clear()
-    stores.look_at_own(CLUSTER, identity)
+    stores.read_own_id(CLUSTER, identity)
     assert (stores.own_id, stores.is_own(identity)) == ("", True)
 
-    stores.look_at_own(CLUSTER, StoreIdentity("file:///next", "1" * 32))
+    stores.read_own_id(CLUSTER, StoreIdentity("file:///next", "1" * 32))
     assert not stores.is_own(identity)

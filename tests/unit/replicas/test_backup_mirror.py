@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.directory import DirectoryBucket
-from raftkv.backup.comparison import Holdings, compare
+from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.expiry.pruning import prune, release_values
 from raftkv.backup.expiry.restorable import raise_floor
 from raftkv.backup.expiry.retention import Newest, Retention, Window
@@ -215,7 +215,7 @@ def test_a_mirror_has_expired_once_its_newest_moment_has_left_the_window(source,
     source.archive(20)
     source.publish(10)
     mirror_once(source, target)
-    mirrored = Holdings.read(target, CLUSTER)
+    mirrored = StoreContents.read(target, CLUSTER)
     assert [has_expired(mirrored, Window(5), log_time_ms(index)) for index in (25, 26)] == [False, True]
     assert not has_expired(mirrored, Newest(1), log_time_ms(1_000))
 

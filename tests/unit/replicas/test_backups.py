@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.timeouts import ObjectUnreadable
-from raftkv.backup.comparison import Comparison, Holdings
+from raftkv.backup.comparison import Comparison, StoreContents
 from raftkv.backup.expiry.restorable import raise_floor
 from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout import stored_log
@@ -254,7 +254,9 @@ def test_a_complete_log_is_searched_for_holes_by_its_heads_alone(own, backups, m
 
 
 def extend(backups: StoredBackups, own: Source, origin: Source) -> None:
-    backups.extend_log(Comparison(Holdings.read(origin.store, CLUSTER), Holdings.read(own.store, CLUSTER)))
+    backups.extend_log(
+        Comparison(StoreContents.read(origin.store, CLUSTER), StoreContents.read(own.store, CLUSTER))
+    )
 
 
 def test_a_deposed_leader_copies_no_further_range(own: Source, other: Source) -> None:

@@ -255,7 +255,7 @@ async def test_only_a_store_with_the_recorded_id_is_an_alias(
     leader.restart(url)
     leader.buckets[OLD].reachable = url == OLD
     await leader.jobs["switch_store"]()
-    looks = spy(type(leader.values.stores), "look_at_own")
+    looks = spy(type(leader.values.stores), "read_own_id")
 
     await leader.jobs["switch_store"]()
 

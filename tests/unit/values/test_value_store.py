@@ -232,7 +232,7 @@ def test_a_large_value_is_never_read_into_its_record(leader: Leader) -> None:
 
 def test_a_store_that_was_found_is_not_looked_for_again(leader: Leader, monkeypatch) -> None:
     stores = leader.values.stores
-    stores.look_at_own(leader.membership.cluster, leader.membership.store)
+    stores.read_own_id(leader.membership.cluster, leader.membership.store)
     monkeypatch.setattr(stores, "source", source := Mock())
 
     assert (list(leader.values._other_buckets(leader.membership)), source.called) == ([], False)

@@ -10,7 +10,7 @@ import pytest
 from raftkv.backup.buckets import rados
 from raftkv.backup.buckets.bucket import Bucket, KnownCatalogues, LazyBucket, Register
 from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
-from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptRefusals, ObjectErrors
+from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptDenials, ObjectErrors
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.errors import SnapshotMissing
 from tests.sim.bucket import MemoryBucket
@@ -24,7 +24,7 @@ KINDS = {
     "known catalogues": lambda _: KnownCatalogues(MemoryBucket()),
     "lazy": lambda _: LazyBucket("memory://store", MemoryBucket),
     "blocked registers": lambda _: BlockedRegisters(MemoryBucket()),
-    "except refusals": lambda _: ExceptRefusals(ObjectErrors(MemoryBucket())),
+    "except refusals": lambda _: ExceptDenials(ObjectErrors(MemoryBucket())),
 }
 
 

@@ -14,10 +14,10 @@ from raftkv.backup.buckets.timeouts import (
     BLOCKED_REMOVAL_S,
     FACTORS,
     MEASURED_BYTES_MIN,
+    AdaptiveTimeout,
     BlockedRegisters,
     ObjectErrors,
     ObjectUnreadable,
-    Pace,
     long_listing,
 )
 from raftkv.backup.shipping.worker import Worker
@@ -28,11 +28,11 @@ MIB = 1 << 20
 
 
 class Link:
-    """Sends through a `Pace`, whose small requests time out after 15 s."""
+    """Sends through a `AdaptiveTimeout`, whose small requests time out after 15 s."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self.bytes_per_s, self.now = bytes_per_s, 1000.0
-        self.pace = Pace(15, lambda: self.now)
+        self.pace = AdaptiveTimeout(15, lambda: self.now)
 
     def send(self, size: int, reason: str = "timed_out") -> tuple[int, bool]:
         """Returns the factor of the timeout, and whether the transfer ended in time."""

@@ -23,7 +23,7 @@ from raftkv.backup.layout.stored_log import Addition
 from raftkv.backup.layout.uploads import SharedRun
 from raftkv.backup.older.markers import check_has_values, mark_copied_values
 from raftkv.backup.restore.changes import Changed, Changes
-from raftkv.backup.restore.moments import Block, Moment, NotRestorable, Span, text_of
+from raftkv.backup.restore.moments import Block, NotRestorable, RestorePoint, Span, text_of
 from raftkv.backup.restore.recovery import READS_MAX, History, Target, choose_cluster, read_history, recover
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import encode, encode_entry
@@ -63,12 +63,15 @@ def test_the_blocks_and_spans_of_a_log_describe_its_sections_ranges_and_gaps(sou
             first, last, wall_ms(first), wall_ms(last), source.machine(last).revision, after, raw_bytes
         )
 
-    def moment(index: int) -> Moment:
-        return Moment(index, source.machine(index).revision, wall_ms(index))
+    def moment(index: int) -> RestorePoint:
+        return RestorePoint(index, source.machine(index).revision, wall_ms(index))
 
     blocks = list(history.blocks())
     assert blocks == [block(2, 7, after=0), block(8, 9, after=7), block(21, 22, after=9)]
-    assert history.spans(blocks) == [Span(Moment(1, 0, wall_ms(2)), moment(9)), Span(moment(21), moment(22))]
+    assert history.spans(blocks) == [
+        Span(RestorePoint(1, 0, wall_ms(2)), moment(9)),
+        Span(moment(21), moment(22)),
+    ]
 
 
 def test_a_restore_says_what_it_reads_and_where_it_ends(source: Source) -> None:
@@ -303,8 +306,8 @@ def test_a_catalogue_with_an_impossible_upload_is_damaged(fields: dict) -> None:
 def test_an_abandoned_upload_is_swept_again_when_no_late_write_can_arrive() -> None:
     upload = replace(make_snapshot(1), state="uploading")
     known = publishing.claim(make_catalogue(), upload, 0)
-    assert publishing.give_up_abandoned(known, None, ABANDONED_MS) == known
-    known = publishing.give_up_abandoned(known, None, now_ms := ABANDONED_MS + 1)
+    assert publishing.abort_abandoned(known, None, ABANDONED_MS) == known
+    known = publishing.abort_abandoned(known, None, now_ms := ABANDONED_MS + 1)
     with pytest.raises(StoreFenced, match="abandoned by a later leader"):
         publishing.commit(known, upload)
 
@@ -456,7 +459,7 @@ def test_a_later_leader_has_abandoned_the_uploads_before_it() -> None:
     upload = replace(make_snapshot(1), state="uploading")
     known = replace(publishing.claim(make_catalogue(), upload, 0), term=upload.term + 1)
 
-    assert [each.state for each in publishing.give_up_abandoned(known, None, 0).uploads] == ["gone"]
+    assert [each.state for each in publishing.abort_abandoned(known, None, 0).uploads] == ["gone"]
 
 
 @pytest.mark.parametrize(("first", "kept"), [(10, [10, 20]), (12, [])])

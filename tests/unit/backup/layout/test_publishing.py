@@ -87,7 +87,7 @@ def test_a_claim_shares_no_chunk_of_a_deleted_snapshot(state: str) -> None:
 def test_a_commit_may_be_repeated_but_not_follow_an_abort() -> None:
     upload = upload_at(10, state="uploading")
     committed = catalogue_of(upload_at(10, pinned="audit"), rebuilt=True)
-    assert publishing.commit(committed, upload) == publishing.give_up(committed, upload, 0) == committed
+    assert publishing.commit(committed, upload) == publishing.abort(committed, upload, 0) == committed
 
     for aborted in (catalogue_of(), catalogue_of(upload_at(10, state="gone"))):
         with pytest.raises(StoreFenced):
@@ -106,7 +106,7 @@ def test_a_new_upload_replaces_the_damaged_one_and_takes_its_pin() -> None:
 def test_an_upload_gives_up_only_itself() -> None:
     first, second = (upload_at(index, state="uploading") for index in (10, 20))
 
-    assert publishing.give_up(catalogue_of(first, second), first, 0).uploads[1] == second
+    assert publishing.abort(catalogue_of(first, second), first, 0).uploads[1] == second
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_an_upload_is_abandoned_once_its_publisher_cant_finish(
 ) -> None:
     catalogue = catalogue_of(upload_at(10), upload_at(20, state="uploading", time_ms=0), term=latest_term)
 
-    whole, other = publishing.give_up_abandoned(catalogue, leads, age_ms).uploads
+    whole, other = publishing.abort_abandoned(catalogue, leads, age_ms).uploads
 
     assert (whole.state, other.state == "gone") == ("whole", is_abandoned)
 
@@ -143,7 +143,7 @@ def test_a_pinned_snapshot_cannot_be_deleted() -> None:
         (Stage.DELETED, 0, 0, True),
         (Stage.AWAITING_WRITES, GRACE_MS, 0, False),
         (Stage.AWAITING_WRITES, GRACE_MS + 1, 0, True),
-        (Stage.LENDING, 0, 1, True),
+        (Stage.ONLY_SHARED_LEFT, 0, 1, True),
     ],
 )
 def test_an_upload_is_swept_when_it_has_objects_to_remove(
@@ -158,7 +158,7 @@ def test_an_upload_is_swept_when_it_has_objects_to_remove(
     ("stage", "lent", "after"),
     [
         (Stage.DELETED, 0, []),
-        (Stage.DELETED, 1, [Stage.LENDING]),
+        (Stage.DELETED, 1, [Stage.ONLY_SHARED_LEFT]),
         (Stage.ABORTED, 0, [Stage.AWAITING_WRITES]),
     ],
 )

@@ -19,7 +19,7 @@ from raftkv.backup.layout.ranges import (
     read_head,
     read_range,
 )
-from raftkv.backup.restore.moments import Block, Moment, NotRestorable, Span, index_at, spans
+from raftkv.backup.restore.moments import Block, NotRestorable, RestorePoint, Span, index_at, spans
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket
@@ -121,16 +121,16 @@ def test_a_time_means_the_last_entry_written_by_then(time_ms: int, index: int) -
 @pytest.mark.parametrize(
     ("time_ms", "blocks", "snapshots", "reason", "nearest"),
     [
-        (199, BLOCKS, {}, "the archived log begins at 1970-01-01T00:00:00.200Z", [Moment(1, 0, 200)]),
-        (1099, BLOCKS, {11: 1100}, "entries 8 to 11 are missing", [Moment(7, 57, 700)]),
-        (900, BLOCKS[1:], {}, "entries 8 to 11 are missing", [Moment(7, 57, 700)]),
+        (199, BLOCKS, {}, "the archived log begins at 1970-01-01T00:00:00.200Z", [RestorePoint(1, 0, 200)]),
+        (1099, BLOCKS, {11: 1100}, "entries 8 to 11 are missing", [RestorePoint(7, 57, 700)]),
+        (900, BLOCKS[1:], {}, "entries 8 to 11 are missing", [RestorePoint(7, 57, 700)]),
         (700, BLOCKS[2:], {7: 700}, "entries 1 to 11 are missing", []),
-        (1401, BLOCKS, {}, "up to 1970-01-01T00:00:01.400Z", [Moment(13, 63, 1300)]),
+        (1401, BLOCKS, {}, "up to 1970-01-01T00:00:01.400Z", [RestorePoint(13, 63, 1300)]),
         (500, [], {}, "no log of this cluster.*Nothing can be restored", []),
     ],
 )
 def test_a_time_outside_the_log_is_refused_with_the_nearest_state(
-    time_ms: int, blocks: list[Block], snapshots: dict[int, int], reason: str, nearest: list[Moment]
+    time_ms: int, blocks: list[Block], snapshots: dict[int, int], reason: str, nearest: list[RestorePoint]
 ) -> None:
     with pytest.raises(NotRestorable, match=reason) as raised:
         index_at(time_ms, blocks, 1400, times, snapshots)
@@ -139,7 +139,9 @@ def test_a_time_outside_the_log_is_refused_with_the_nearest_state(
 
 
 def test_a_refusal_spells_out_each_restorable_state_as_an_option() -> None:
-    error = NotRestorable("No", [Moment(7), Moment(7), Moment(8, 58), Moment(9, 59, 900)])
+    error = NotRestorable(
+        "No", [RestorePoint(7), RestorePoint(7), RestorePoint(8, 58), RestorePoint(9, 59, 900)]
+    )
 
     assert str(error) == (
         "No. Restorable: --to-index 7; --to-index 8 (revision 58); "
@@ -148,8 +150,8 @@ def test_a_refusal_spells_out_each_restorable_state_as_an_option() -> None:
 
 
 def test_a_restorable_span_needs_a_first_state_and_a_log_without_gaps() -> None:
-    start, before_gap, end = Moment(1, 0, 200), Moment(7, 57, 700), Moment(13, 63, 1300)
-    at_3, at_7, at_10, at_11 = map(Moment, (3, 7, 10, 11))
+    start, before_gap, end = RestorePoint(1, 0, 200), RestorePoint(7, 57, 700), RestorePoint(13, 63, 1300)
+    at_3, at_7, at_10, at_11 = map(RestorePoint, (3, 7, 10, 11))
 
     assert spans(BLOCKS, [], founded=1) == [Span(start, before_gap)]
     assert spans(BLOCKS, [at_3, at_10, at_11], founded=1, floor=1) == [

@@ -20,7 +20,7 @@ from raftkv.backup.older import format_1
 from raftkv.backup.older.format_1_log import MARK_RANGES, CompatibleLog
 from raftkv.backup.restore.moments import NotRestorable
 from raftkv.backup.restore.recovery import Target, recover
-from raftkv.backup.shipping.enrolment import LEVEL_WAIT_S
+from raftkv.backup.shipping.registration import LEVEL_WAIT_S
 from raftkv.errors import BadRequest, SnapshotDamaged
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup.layout.test_catalogue import make_snapshot

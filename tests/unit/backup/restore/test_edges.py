@@ -16,7 +16,7 @@ from raftkv.backup.layout.ranges import TimeBounds
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.restore import tokens
 from raftkv.backup.restore.changes import Changes
-from raftkv.backup.restore.moments import Block, Moment, NotRestorable, index_at
+from raftkv.backup.restore.moments import Block, NotRestorable, RestorePoint, index_at
 from raftkv.backup.restore.recovery import History, Target, recover, warn_if_superseded
 from raftkv.backup.restore.replay import Replayer
 from raftkv.backup.restore.restore_plan import Claim, Records, RestorePlan, make_plan, read_plan
@@ -61,7 +61,7 @@ def test_a_time_is_ambiguous_if_an_earlier_entry_may_be_later() -> None:
     assert index_among(50, blocks, times) == 4
     with pytest.raises(NotRestorable, match="more than one position") as raised:
         index_among(30, blocks, times)
-    assert raised.value.nearest == (Moment(2), Moment(4))
+    assert raised.value.nearest == (RestorePoint(2), RestorePoint(4))
 
 
 @pytest.mark.parametrize(("time_s", "is_known"), [(7, False), (8, True), (20, True), (21, False)])
@@ -228,7 +228,7 @@ def test_a_failed_restore_names_the_latest_state_and_what_was_asked_for(source: 
 
     assert "looking for the nearest" in report.call_args_list[0].args[0]
     replayer = Replayer(history, Mock(), Mock(), on_damage=Mock())
-    assert history._confirmed([], replayer) == [Moment(8, source.machine(8).revision, TIME_MS + 8000)]
+    assert history._confirmed([], replayer) == [RestorePoint(8, source.machine(8).revision, TIME_MS + 8000)]
 
 
 def test_a_search_has_the_changes_of_one_interval_at_a_time(source: Source) -> None:
@@ -407,4 +407,4 @@ def test_a_snapshot_that_was_too_new_for_an_older_release_is_not_damaged(source:
     uploads = tuple(upload_at(index, damage=text) for index, text in enumerate((*stored, "it is gone"), 2))
     source.snapshots.change(lambda known: replace(known, uploads=uploads))
 
-    assert [each.index for each in Timeline(source.store, CLUSTER).snapshot_moments()] == [2, 3]
+    assert [each.index for each in Timeline(source.store, CLUSTER).snapshot_points()] == [2, 3]

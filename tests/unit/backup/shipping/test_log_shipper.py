@@ -198,7 +198,7 @@ def test_the_store_records_the_time_up_to_which_the_log_is_complete(node: Node) 
     newest = node.archived.newest()
     assert newest is not None
     behind_ms = node.wall_ms - newest.range.head.as_of_ms
-    assert LEASE_S * 1000 <= behind_ms <= (LEASE_S + log_additions.STATEMENT_S + 1) * 1000
+    assert LEASE_S * 1000 <= behind_ms <= (LEASE_S + log_additions.HEARTBEAT_S + 1) * 1000
 
 
 def test_a_follower_uploads_nothing_and_tracks_archive_progress(node: Node) -> None:
@@ -569,7 +569,7 @@ def test_an_idle_leader_writes_ever_more_rarely_but_never_stops(node: Node) -> N
         written_at += [second] * (node.archive.status().ranges - before)
 
     pauses = [after - before for before, after in pairwise(written_at)]
-    assert (pauses[0], pauses[-1]) == (log_additions.STATEMENT_S, log_additions.STATEMENT_S_MAX)
+    assert (pauses[0], pauses[-1]) == (log_additions.HEARTBEAT_S, log_additions.HEARTBEAT_S_MAX)
     assert pauses == sorted(pauses)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftkv.backup.expiry.retention import Newest, Window
 from raftkv.backup.layout.catalogue import Catalogue
 from raftkv.backup.layout.damage import Extent
-from raftkv.backup.shipping.log_additions import CLOCK_STEP_MS, STATEMENT_S, Additions, LeaderClocks
+from raftkv.backup.shipping.log_additions import CLOCK_STEP_MS, HEARTBEAT_S, Additions, LeaderClocks
 from raftkv.backup.shipping.log_shipper import FOLLOWER_POLL_S, HistoryCheck, _Leader, _Stage
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.snapshot_shipper import (
@@ -448,7 +448,7 @@ def test_a_suspicion_ends_with_the_term(current: LogNode, terms) -> None:
 def test_an_idle_leader_writes_early_only_for_a_reason(current: LogNode, cause: str) -> None:
     shipper, before = current.archive, current.archive.status().ranges
     if cause == "a check":
-        shipper.restate()
+        shipper.request_heartbeat()
     if cause == "a conflict":
         current.now += 1
         shipper._on_error(StoreFenced("another writer"))
@@ -469,7 +469,7 @@ def test_statements_are_frequent_again_after_a_write(current: LogNode) -> None:
     tick(current, 0)
     before = current.archive.status().ranges
 
-    tick(current, STATEMENT_S)
+    tick(current, HEARTBEAT_S)
 
     assert current.archive.status().ranges == before + 1
 

@@ -1,4 +1,4 @@
-"""Makes a store the cluster's, and keeps the backups from writing to any other.
+"""Registers a backup store with the cluster, and keeps the backups from writing to any other.
 
 Nothing is uploaded until the cluster has recorded the store. The leader finds or creates it, and its
 identity becomes part of the membership. Each job then verifies that identity, so nothing is written to the
@@ -37,29 +37,30 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 class StoreUse(Enum):
-    """Whether the cluster may use the store, as `Enrolment.enrol` finds it."""
+    """Whether the cluster may use the store, as `StoreRegistration.register` finds it."""
 
-    WAITING = auto()  # for the cluster to record the store, or to raise its level
+    WAITING = auto()  # The cluster has yet to record the store, or to raise its protocol level.
     FORMAT_1 = auto()  # The store is used without being recorded.
     RECORDED = auto()
 
 
-class Enrolment:
+class StoreRegistration:
     """Tracks whether one cluster may write to one store.
 
-    `enrol` blocks, and runs on a job's thread. Call the other methods on the event loop."""
+    `register` blocks, and runs on a job's thread. Call the other methods on the event loop."""
 
     def __init__(self, store: BackupStore, cluster: str, clock: Callable[[], float]) -> None:
         self._store = store
         self._cluster = cluster
         self._clock = clock
-        self._committed = Committed()  # replaced as a whole, so that `enrol` can read it
+        self._committed = Committed()  # replaced as a whole, so that `register` can read it
         self._level_due_at = clock() + LEVEL_WAIT_S
-        self._uses_format_1 = False  # as `enrol` last found it at level 1
-        self.found: StoreIdentity | None = None  # by the last `enrol`
+        self._uses_format_1 = False  # as `register` last found it at level 1
+        self.found: StoreIdentity | None = None  # The identity that `register` last found.
 
     def observe(self, committed: Committed) -> bool:
-        """Returns True if the cluster has just outgrown format 1, so that `enrol` must convert the store."""
+        """Returns True if the cluster has just outgrown format 1, so that `register` must convert the
+        store."""
         must_convert = self._uses_format_1 and not committed.level_1
         if must_convert:
             self._uses_format_1 = False
@@ -73,7 +74,7 @@ class Enrolment:
         # Level 1 records no store. Followers only read there, to learn what their journals may drop.
         return self._committed.level_1 and (self._uses_format_1 or not leads)
 
-    def enrol(self) -> StoreUse:
+    def register(self) -> StoreUse:
         """Verifies the recorded store, or else finds or creates one to record. Raises StoreUnavailable."""
         recorded = self._committed.recorded
         if self._committed.level_1 and recorded is None:
