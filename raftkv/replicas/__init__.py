@@ -1,8 +1,8 @@
-"""Keeps the cluster's stores complete: the scrub, the mirror, and moves to another store.
+"""Keeps the cluster's stores complete: the scrub, the mirror, and migrations to another store.
 
 **The problem.** A store can lose objects, and separate repairs would disagree about what is lost. So all
-three are the same work with other settings: one *pass* for each store, which finds out what the store lacks,
-and supplies that from any other.
+three are the same work with other settings: one repair *pass* for each store, which finds out what the store
+lacks, and supplies that from any other.
 
 What no store has goes into the store's record of damage (`backup/layout/damage.py`), from which the status,
 the alarms and the restorable spans derive.
@@ -13,7 +13,7 @@ the alarms and the restorable spans derive.
     schedule.py      when it reads what
     scrub.py         the passes for the cluster's store, and their status
     mirroring.py     the passes for the mirror, and its retention
-    migration.py     the passes and the other steps of a move
+    migration.py     the passes and the other steps of a migration
     maintenance.py   runs the three on the leader, as the jobs of `jobs.py`
 
 **Threads.** A job's round is a coroutine on the event loop, which passes whatever blocks to the job's own

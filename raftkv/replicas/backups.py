@@ -1,5 +1,5 @@
-"""What a pass (`replica.py`) does with the snapshots and the log in one store: reads them back, and supplies
-those that the store lacks from other stores.
+"""What a repair pass (`replica.py`) does with the snapshots and the log in one store: reads them back, and
+supplies those that the store lacks from other stores.
 
 A copy is an ordinary store with a catalogue and a log of its own, so every command that reads backups works
 on it. Nothing here removes a snapshot or an entry because another store lacks it. What the cluster's store
@@ -33,7 +33,7 @@ from raftkv.backup.layout.uploads import OBJECT_BYTES_MAX, Pin, Upload, encode_w
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import Manifest
 
-STATEMENT_MS_MAX: Final = 300_000  # the longest that an idle mirror's log may claim to end before the store's
+HEARTBEAT_MS_MAX: Final = 300_000  # the longest that an idle mirror's log may claim to end before the store's
 _UNSECTIONED: Final = 0  # the schedule's number for the ranges that are in no section
 
 
@@ -260,20 +260,21 @@ class StoredBackups:
             if end is None or source.head.first > end.last + 1:
                 head = source.head
                 end = self.log.begin(end, head.first - 1, head.base_term, head.log_time_ms)
-            if floor > max(end.last, own_floor):  # The origin no longer has the values of these moments.
+            # The origin no longer has the values of these restore points.
+            if floor > max(end.last, own_floor):
                 self._store.change(self._cluster, partial(raise_floor, index=floor))
                 own_floor = floor
             end = self.log.add(end, _addition(source, end.last + 1, snapshot))
             self.copied_index = end.last
         if end is None or origin.newest is None or origin.newest.last != end.last:
             return
-        if end.is_sealed_by(snapshot) or _is_worth_stating(origin.newest, end):
+        if end.is_sealed_by(snapshot) or _is_heartbeat_due(origin.newest, end):
             self.log.add(end, _addition(origin.newest.range, end.last + 1, snapshot))  # It has no entries.
 
     def _note_unread_start(self, listed: Catalogue, first: int) -> None:
         """Records the entries that the origin lists before `first`, its first readable one, as lost here.
         They are then reported, and repaired if possible. The origin's `values_floor` is copied too, so that a
-        repair doesn't offer moments whose values are gone."""
+        repair doesn't offer restore points whose values are gone."""
         if listed.log and listed.log[0].first < first:
             gap, floor = Extent(listed.log[0].first, first - 1), listed.values_floor
             self._store.change(self._cluster, lambda known: raise_floor(with_lost(known, gap, [gap]), floor))
@@ -314,13 +315,13 @@ def _may_have(catalogue: Catalogue, entries: Extent) -> bool:
     return not is_lost and any(entries.overlaps(chain.first, chain.end) for chain in catalogue.log)
 
 
-def _is_worth_stating(newest: NewestRange, end: NewestRange) -> bool:
+def _is_heartbeat_due(newest: NewestRange, end: NewestRange) -> bool:
     """Whether to tell the copy that its log is complete up to a later time. Every write to a store may cost
     money, so an idle cluster does that each time the pause has doubled."""
     source, copied = newest.range.head, end.range.head
     if not newest.stated:
         return False
-    idle_ms = min(copied.as_of_ms - copied.latest_ms, STATEMENT_MS_MAX)
+    idle_ms = min(copied.as_of_ms - copied.latest_ms, HEARTBEAT_MS_MAX)
     return not end.stated or source.as_of_ms > copied.as_of_ms + max(idle_ms, 0)
 
 

@@ -1,9 +1,9 @@
-"""The check of one backup, which `verify`, `download`, both drills and a prune by hand all use.
+"""The check of one backup, which `verify`, `download`, both drills and a manual prune all use.
 
-A state is *sound* if it can be read, and so can the value of each of its keys. A check reads with the
-routines of a pass (`replica.py`), and enters its results in the same record of damage. So the status stops
-offering what a tool has failed to read, and the leader repairs it. Unlike a pass, a check needs no running
-cluster: it learns from the backups themselves which values they need.
+A state is *intact* if it can be read, and so can the value of each of its keys. A check reads with the
+routines of a repair pass (`replica.py`), and enters its results in the same record of damage. So the status
+stops offering what a tool has failed to read, and the leader repairs it. Unlike a pass, a check needs no
+running cluster: it learns from the backups themselves which values they need.
 
 A restore judges values by the same rule (`problem_with`), but only reads its source.
 """
@@ -47,16 +47,16 @@ from raftkv.values.copying import (
     referring,
     verify_values,
 )
-from raftkv.values.inventory import BackedUp
+from raftkv.values.inventory import BackupReferences
 from raftkv.values.objects import OTHER_BYTES, UNANSWERED, Objects
 
-# A serving node checks snapshots too, and has no room for a second copy of its keys. So a snapshot is read
-# once for each share of its objects that about this many keys refer to.
+# A serving node checks snapshots too, and has no memory for a second copy of its keys. So a snapshot is read
+# once for each batch of its objects that about this many keys refer to.
 KEYS_AT_ONCE: Final = 250_000
 
 
 def problem_with(machine: Machine, objects: Objects, lost: Lost) -> str:
-    """Says why a state without the `lost` objects is not sound, or returns ""."""
+    """Says why a state without the `lost` objects is not intact, or returns ""."""
     return describe_lost(machine, objects, lost) if affects_keys(machine, objects, lost) else ""
 
 
@@ -95,7 +95,7 @@ class Check:
         return manifest
 
     def state(self, target: Target) -> Recovered:
-        """Reads any state into memory, for `values` to go on with. Raises like `recover`."""
+        """Reads any state into memory, for `values` to continue with. Raises like `recover`."""
         suspects: set[tuple[str, int]] = set()
         try:
             return recover(self.store, target, self.report, self.progress, suspects.add)
@@ -105,7 +105,7 @@ class Check:
                     StoredBackups(self.store.for_findings(), cluster).verify_state(index)
 
     def values(self, cluster: str, machine: Machine) -> str:
-        """Reads the values of a state. Returns why it is not sound, or ""."""
+        """Reads the values of a state. Returns why it is not intact, or ""."""
         return self._values(cluster, machine, live_objects(machine), copy_to=None)
 
     def values_of(
@@ -114,8 +114,8 @@ class Check:
         """Like `values`, for a snapshot in the store or in `reader`. Raises SnapshotDamaged if that is
         itself unreadable."""
         reader = reader or self._snapshots(manifest.cluster)
-        shares = _shares(reader, reader.manifest(manifest.id))
-        problems = [self._values(manifest.cluster, machine, sizes, copy_to) for machine, sizes in shares]
+        batches = _batches(reader, reader.manifest(manifest.id))
+        problems = [self._values(manifest.cluster, machine, sizes, copy_to) for machine, sizes in batches]
         return next(filter(None, problems), "")
 
     def _values(self, cluster: str, machine: Machine, sizes: dict[int, int], copy_to: Objects | None) -> str:
@@ -165,8 +165,8 @@ class Check:
     def _damage_of(
         self, catalogue: Catalogue, machine: Machine, lost: Lost, used: Collection[int]
     ) -> Iterator[Damage]:
-        """An object spoils every state from its creation until one that is known to do without it."""
-        tables = BackedUp(self._snapshots(catalogue.cluster))
+        """A lost object affects every state from its creation until one that is known to do without it."""
+        tables = BackupReferences(self._snapshots(catalogue.cluster))
         for number, error in lost.items():
             stored = machine.objects.get(number)
             assert stored is not None
@@ -207,14 +207,14 @@ def _with_values(
     return with_findings(known, tuple(entries.values()))
 
 
-def _shares(snapshots: Reader, manifest: Manifest) -> Iterator[tuple[Machine, dict[int, int]]]:
+def _batches(snapshots: Reader, manifest: Manifest) -> Iterator[tuple[Machine, dict[int, int]]]:
     """Divides a snapshot's objects. Yields their sizes, after a machine with only the keys that use them."""
     table = read_object_table(snapshots, manifest)
     sizes = [(each.number, each.size) for each in table.scan() if each.state == "live"]
     count = max(1, min(len(sizes), manifest.keys // KEYS_AT_ONCE))
     for first in range(count):
-        share = dict(sizes[first::count])
-        yield _users_of(share, table, snapshots, manifest), share
+        batch = dict(sizes[first::count])
+        yield _users_of(batch, table, snapshots, manifest), batch
 
 
 def _users_of(numbers: Collection[int], table: ObjectTable, snapshots: Reader, manifest: Manifest) -> Machine:

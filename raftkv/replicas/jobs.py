@@ -1,4 +1,4 @@
-"""What the leader's long jobs have in common: the scrub, the mirror and a move to another store.
+"""What the leader's long jobs have in common: the scrub, the mirror and a migration to another store.
 
 A job works in rounds. A round is a coroutine that reads the replicated state on the event loop, and passes
 everything that blocks to the job's own thread (`Job.call`). There it calls `Job.step` before each transfer,
@@ -34,7 +34,8 @@ log = logging.getLogger("raftkv.values")
 T = TypeVar("T")
 
 LISTING_TIMEOUT_S: Final = 3_600.0  # A healthy Ceph needs minutes for a large pool.
-STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
+# A job without progress for this long is stalled. Every store's timeout is shorter.
+STALL_TIMEOUT_S: Final = 60.0
 
 
 class Member(Protocol):
@@ -64,7 +65,8 @@ class Job:
         self._listings = ListingWatch(self._end_silence)
         self._member = member
         self._progress_at: float | None = None  # None while the thread is idle
-        self.term: int | None = None  # in which the node led when the round began, unless it has stopped
+        # The term in which the node led when the round began. None after `stop`.
+        self.term: int | None = None
         self.error = ""  # why the last round failed, or ""
         self._conflicts = 0  # the rounds in a row that another writer has ended
 
@@ -105,7 +107,7 @@ class Job:
         self.error, self._conflicts = "", 0
 
     def conflict(self, error: StoreFenced) -> None:
-        """Records that a round was fenced. That is normal when the leader changes, unless it goes on."""
+        """Records that a round was fenced. That is normal when the leader changes, unless it continues."""
         self._conflicts += 1
         if self.leads and self._conflicts > CONFLICTS_MAX:
             self.fail(error)

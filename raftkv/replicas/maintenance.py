@@ -1,8 +1,9 @@
-"""Schedules the scrub, the mirror and moves to another store, and reports how they are doing.
+"""Schedules the scrub, the mirror and migrations to another store, and reports how they are doing.
 
 `scrub.py`, `mirroring.py` and `migration.py` have their rounds. Each has a task and a thread of its own, so a
-mirror that hangs does not delay cold reads or the mover. The rounds run on every node, but do little unless
-it leads. They never change the membership themselves: the node asks for `wanted_stores`, and proposes that.
+mirror that hangs does not delay offloading, or reads of offloaded values. The rounds run on every node, but
+do little unless it leads. They never change the membership themselves: the node asks for `wanted_stores`, and
+proposes that.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
 
-PERIOD_S: Final = 5.0  # between rounds, and so about the time by which the mirror lags
-POLL_S: Final = 0.5  # until this node leads and has compared its history, and between the rounds of a move
+PERIOD_S: Final = 5.0  # The pause between rounds, and so about the time by which the mirror lags.
+# The pause until this node leads and has compared its history, and between the rounds of a migration.
+POLL_S: Final = 0.5
 RETRY_S: Final = 1.0  # the shortest pause after a failure
 
 
@@ -100,7 +102,8 @@ class Maintenance:
             return None
         if (listed := membership.stores) is None:
             return None if backup.identity is None else StoreList(backup.identity)
-        # Old stores stay listed until the move has finished. A switch that is ready replaces the whole list.
+        # Old stores stay listed until the migration has finished. A switch that is ready replaces the whole
+        # list.
         leaving = () if self.migration.has_finished(listed.primary) else listed.leaving
         wanted = backup.successor or StoreList(listed.primary, self._copies(listed), leaving)
         return wanted if membership.level >= WITH_STORE_LIST else StoreList(wanted.primary)
@@ -151,7 +154,7 @@ class Maintenance:
         """Completes the status of the backups with what these jobs know.
 
         If the cluster's store fails and this node names another, what matters is why the cluster does not
-        move there. Until the move has been tried, advice about the old store would mislead.
+        move there. Until the migration has been tried, advice about the old store would mislead.
         """
         move = self.migration.status()
         if self._member.leading_term() is not None:

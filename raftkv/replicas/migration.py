@@ -7,16 +7,17 @@
                  cluster keeps using the old one meanwhile, so an attempt may fail anywhere.
     3  switch    The leader pauses the backups, copies their last part, and records the new store in the
                  membership as the primary, and the old one as leaving.
-    4  finish    Uploads that began earlier may still write to the old store. So the passes go on until one
+    4  finish    Uploads that began earlier may still write to the old store. So the passes continue until one
                  has begun after the last such upload has ended. Then the old store is marked as superseded.
 
 The old store is about to be given up, so these passes trust no listing, and read each object once.
 
 Between 3 and 4, a read that misses in the new store tries the old one (`values/store.py`). A new leader
-continues from the record of the move (`backup/older/markers.py`), or from the membership if that is lost.
+continues from the record of the migration (`backup/older/markers.py`), or from the membership if that is
+lost.
 
-If a key's value is in no store that can be reached, the move stops. It goes on when the old store is back,
-when the key is overwritten or deleted, or when an administrator accepts the loss.
+If a key's value is in no store that can be reached, the migration stops. It continues when the old store is
+back, when the key is overwritten or deleted, or when an administrator accepts the loss.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ POLL_S: Final = 0.05  # The three waits below are counted in polls of this lengt
 COMPARE_POLLS: Final = 100  # A new leader compares its log with the store's within its first few ticks.
 FIND_POLLS: Final = 100  # The others look for the new store in each of their rounds.
 IDLE_POLLS: Final = 600  # The log waits meanwhile, so a longer upload postpones the switch instead.
-KEYS_LISTED_MAX: Final = 10_000  # so that the record of the move stays small
+KEYS_LISTED_MAX: Final = 10_000  # so that the record of the migration stays small
 
 
 class Migration:
@@ -71,18 +72,18 @@ class Migration:
         # These only save work, so a new leader can do without them.
         self._target: StoreIdentity | None = None  # the new store, as the last round found it
         self._replica: Replica | None = None  # what that store is known to have
-        self._sources: Sequence[BackupStore] = ()  # of the last pass
+        self._sources: Sequence[BackupStore] = ()  # The stores that the last pass copied from.
         self._loss = Loss()  # Finding its keys takes a search of all keys.
 
         self._needed: tuple[StoreIdentity, ...] = ()  # the old stores that may have the only copy of a value
-        # For each new store, the next object number when this node began to finish the move there. Only
+        # For each new store, the next object number when this node began to finish the migration there. Only
         # objects with lower numbers may still be written to an old store.
         self._reserved_below: dict[StoreIdentity, int] = {}
         # The term and the store for which nothing was left to do, so that each leader checks only once.
         self._finished: tuple[int | None, StoreIdentity] | None = None
 
     def status(self) -> MoveStatus | None:
-        """Returns None if this node names the cluster's store, and no move is left to finish."""
+        """Returns None if this node names the cluster's store, and no migration is left to finish."""
         membership = self._member.committed_membership()
         if membership is None or membership.store is None:
             return None
@@ -96,7 +97,7 @@ class Migration:
 
     async def round(self) -> bool:
         """Takes the next steps, if any. Returns False, since no round is due at once. Raises StoreUnavailable
-        with what keeps the move from going on."""
+        with what keeps the migration from continuing."""
         membership = self._member.committed_membership()
         if membership is None or membership.store is None:
             return False
@@ -178,7 +179,8 @@ class Migration:
         identity = await self._job.call(partial(target.identify, cluster, None))
         if identity == recorded:  # This node's own route to it was down for a moment.
             return
-        if identity != self._target:  # A store that was emptied while the move waited lacks what was copied.
+        # A store that was emptied while the migration waited lacks what was copied.
+        if identity != self._target:
             self._target, self._replica = identity, None
         await self._wait_until_found(membership, recorded, identity)
         is_same_history = backup.divergence is None
@@ -219,7 +221,7 @@ class Migration:
         if not (can_copy or await self._job.call(partial(has_any_of, target, cluster))):
             await self._job.call(partial(markers.check_has_values, target, cluster, membership.store))
         if membership.level < NominateStore.since:  # Nobody voted, so this node's flags may be outdated.
-            await self._job.call(partial(_refuse_superseded, target, cluster))
+            await self._job.call(partial(_reject_superseded, target, cluster))
 
     async def _takes_backups(self, backup: Backup, cluster: str) -> bool:
         """Whether the old store's backups are copied too. They must be of this node's history."""
@@ -391,7 +393,7 @@ async def _poll(condition: Callable[[], bool], polls_max: int) -> bool:
     return condition()
 
 
-def _refuse_superseded(target: BackupStore, cluster: str) -> None:
+def _reject_superseded(target: BackupStore, cluster: str) -> None:
     if successor := successor_of(target, cluster):
         raise StoreUnavailable(
             f"the cluster has migrated from {target.url} to {successor}. To migrate back, use it as the "

@@ -1,4 +1,4 @@
-"""The mirror: the passes for a second store (`--mirror`), and its own retention.
+"""Keeps a second store (`--mirror`) up to date with repair passes (`replica.py`), and prunes it.
 
 The rounds also decide whether the cluster lists the mirror as a copy of its store (`wanted_copies`). It is
 listed once a round has caught up, stays listed through an outage, and is dropped if it has another history.
@@ -26,7 +26,8 @@ from raftkv.replicas.jobs import Job, Member
 from raftkv.replicas.replica import Outcome, Pass, Replica
 from raftkv.values.store import ValueStore
 
-PRUNE_S: Final = 600.0  # between checks of the retention while the store's catalogue does not change
+# The pause between checks of the retention while the store's catalogue does not change.
+PRUNE_S: Final = 600.0
 DUE_BYTES_MAX: Final = 64 << 20  # Keeps the scrub of the mirror short, since it delays copying there.
 
 
@@ -38,14 +39,15 @@ class _State(Enum):
 
 @dataclass(slots=True)
 class _Known:
-    """What the rounds have found out about the mirror. It lasts until a move, or a change of the leader."""
+    """What the rounds have found out about the mirror. It lasts until a migration, or a change of the
+    leader."""
 
     term: int | None
     stores: StoreList  # the cluster's store, and the mirror as its copy
     replica: Replica
     index: int = 0  # The mirror's backups reach at least this far.
     losses: tuple[str, ...] = ()  # What the last round could not repair.
-    damaged_in_store: frozenset[int] = frozenset()  # those objects of values whose copies here were read
+    damaged_in_store: frozenset[int] = frozenset()  # those value objects whose copies here were read
     # The store's catalogue and the forgotten objects after the last pruning. While both stay the same, only
     # the passing of time can make more of the mirror obsolete.
     pruned_for: tuple[Catalogue, list[int]] | None = None
@@ -67,7 +69,7 @@ class Mirroring:
         self._state = _State.UNCONFIRMED
         self._known: _Known | None = None
         self._mirrored_at: float | None = None  # when the last complete round began; monotonic
-        self.repaired = 0  # objects of values
+        self.repaired = 0  # How many value objects it has repaired.
         self.lost_pin = ""  # the alarm about a damaged snapshot that is pinned only in the mirror
 
     def status(self) -> MirrorStatus:
@@ -104,11 +106,11 @@ class Mirroring:
             if self._known is not None and is_full(error) and self._state is _State.CAUGHT_UP:
                 # A pass that fails early never learns of the members' latest uploads, so pruning could not
                 # free them. One more listing shows them.
-                self._known.replica.doubt()
+                self._known.replica.invalidate_listing()
             self._state = _State.OTHER_HISTORY if error.reason == OTHER_HISTORY else _State.UNCONFIRMED
             if self._known is not None and not is_full(error):  # It may be another store when it is back.
                 self._known.index = 0
-                self._known.replica.doubt()
+                self._known.replica.invalidate_listing()
             values.mirror.is_failing = True
             raise
         except Exception:
@@ -191,8 +193,9 @@ class Mirroring:
         *,
         only_pins: bool = False,
     ) -> None:
-        """Runs in the thread. An object goes once the table has forgotten it, and no backup here needs it.
-        With `only_pins`, all other backups have expired, and only a pinned snapshot keeps an object."""
+        """Runs in the thread. An object is removed once the cluster's object table has dropped it, and no
+        backup here needs it. With `only_pins`, all other backups have expired, and only a pinned snapshot
+        keeps an object."""
         replica, origin = known.replica, compared.origin.catalogue
 
         def forgotten() -> list[int]:
@@ -210,7 +213,7 @@ class Mirroring:
 
 
 def has_expired(mirror: StoreContents, keep: Retention, now_log_ms: int) -> bool:
-    """Whether even the newest moment in the mirror is older than what retention has to keep."""
+    """Whether even the newest restore point in the mirror is older than what retention has to keep."""
     times_ms = [upload.log_time_ms for upload in mirror.catalogue.snapshots]
     if mirror.newest is not None:
         times_ms.append(mirror.newest.range.log_time_at(mirror.log_end))

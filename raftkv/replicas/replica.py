@@ -1,11 +1,11 @@
-"""The pass: gives one store what it should have and lacks, from any other.
+"""A repair *pass* finds what is missing or damaged in one store, and copies it from any other.
 
-The cluster's store, its mirror and the target of a move are all replicas. One that is new, was lost, went
-back to an older copy or has a bad sector is simply behind. The scrub, the mirror and a move differ only in
-the settings of their passes (`Pass`).
+The cluster's store, its mirror and the target of a migration are all replicas. One that is new, was lost,
+went back to an older copy or has a bad sector is simply behind. The scrub, the mirror and a migration differ
+only in the settings of their passes (`Pass`).
 
-A store *should have* the backups in its own catalogue, those of its *origin* if it is a copy, and the objects
-of values that the keys and all those backups need. To find out what it *has*, a pass
+A store *should have* the backups in its own catalogue, those of its *origin* if it is a copy, and the value
+objects that the keys and all those backups need. To find out what it *has*, a pass
 
 - reads what is due, which spreads the whole store over the scrub's interval (`schedule.py`),
 - reads what somebody suspects, and what is in the record of damage once its next attempt is due,
@@ -46,15 +46,15 @@ from raftkv.replicas.backups import StoredBackups, scheduled_sizes
 from raftkv.replicas.jobs import Job, Member, find_users, take_inventory
 from raftkv.replicas.schedule import DueBatch, next_batch
 from raftkv.values.copying import ReadPart, supply_objects, supply_part
-from raftkv.values.inventory import BackedUp, Inventory
+from raftkv.values.inventory import BackupReferences, Inventory
 from raftkv.values.objects import OTHER_BYTES, UNANSWERED, Objects, parts_in
 
 log = logging.getLogger("raftkv.values")
 
 RELIST_S: Final = 3_600.0  # how long a listing is trusted, unless there is a reason to doubt it
 RETRIES_S_MAX: Final = 5.0  # what one pass spends on known damage, so that new damage and copies don't wait
-RECORD_S: Final = 5.0  # after which a long pass records the damage that it has found so far
-SUSPECT_MS: Final = 300_000  # An object of values that gets no response for this long is lost.
+RECORD_S: Final = 5.0  # A long pass records the damage that it has found this often.
+SUSPECT_MS: Final = 300_000  # A value object that gets no response for this long is lost.
 _PART_FAILURES: Final = ("io", "refused", "full")  # A store that fails so at one part may take the others.
 
 
@@ -62,25 +62,25 @@ _PART_FAILURES: Final = ("io", "refused", "full")  # A store that fails so at on
 class Pass:
     """The settings of one pass. By default it only makes sure that nothing is missing."""
 
-    compared: Comparison | None = None  # with the origin, whose backups the store gets
-    sources: Sequence[BackupStore] = ()  # of values
-    # Whether this is the cluster's store. Its pass is what reports damage, so it goes on without a source
+    compared: Comparison | None = None  # The comparison with the origin, if the store copies its backups.
+    sources: Sequence[BackupStore] = ()  # The stores to copy values from.
+    # Whether this is the cluster's store. Its pass is what reports damage, so it continues without a source
     # that fails, and even if a repair can't be written.
     is_primary: bool = False
     # Returns the stores that are known to have this history. It is called once, and only if they are needed.
     backup_sources: Callable[[], Sequence[BackupStore]] = tuple
-    suspects: Collection[int] = ()  # objects of values
-    interval_ms: int = 0  # in which everything is read once; with 0, nothing is due
+    suspects: Collection[int] = ()  # The value objects that were reported as damaged.
+    interval_ms: int = 0  # Everything is read once in this interval. With 0, nothing is due.
     due_bytes_max: int = 0  # Progress is saved after this much.
-    reads_all: bool = False  # whether to read each object of values that this replica has not read yet
+    reads_all: bool = False  # whether to read each value object that this replica has not read yet
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What a pass has done. Objects of values are given by their numbers."""
+    """What a pass has done. Value objects are given by their numbers."""
 
-    catalogue: Catalogue  # afterwards, with the record of damage
-    bytes: int = 0  # of the values that were read
+    catalogue: Catalogue  # The catalogue after the pass, including its record of damage.
+    bytes: int = 0  # The size of the values that were read.
     repaired: list[int] = field(default_factory=list)  # A first copy is no repair.
     unavailable: list[int] = field(default_factory=list)  # They were looked for in every store, in vain.
     has_read_due: bool = False
@@ -98,7 +98,7 @@ class _Work:
     backup_sources: Callable[[], Sequence[BackupStore]]
     values: deque[Damage] = field(default_factory=deque)  # the objects that are left to supply
     verified: set[int] = field(default_factory=set)  # those of them to check against their keys' digests
-    records: dict[int, list[Record]] = field(default_factory=dict)  # of those keys, by object
+    records: dict[int, list[Record]] = field(default_factory=dict)  # Those keys' records, by object.
     damage: dict[int, Damage] = field(default_factory=dict)  # the record of values, as this pass leaves it
 
 
@@ -114,12 +114,13 @@ class Replica:
         self._member = member
         self._job = job
         self.inventory = Inventory({}, set(), next_number=0)  # what it should have, as of the last pass
-        self._states: dict[int, Extent] = {}  # whose keys refer to an object, as far as snapshots say
+        # For each object, the log indexes at which keys refer to it, according to the snapshots.
+        self._states: dict[int, Extent] = {}
         self._tables = cache(self._tables_of)
         self.backed_up = self._tables(store)
         self._may_patch = False  # An older member would take a patched log for a broken chain.
 
-        self.parts: dict[int, set[int]] = {}  # that it is known to have, by object
+        self.parts: dict[int, set[int]] = {}  # The parts that the store is known to have, by object.
         self._read: set[int] = set()  # the objects that were read completely
         self._damaged: Collection[int] = ()  # They are read again if the store loses its record of them.
         self._ranges: set[int] | None = None  # the sealed ranges in the last listing, if there was one
@@ -131,7 +132,7 @@ class Replica:
         self._uncopied: set[str] = set()  # snapshots
         self._extended: object = None  # what the two logs were like when the last pass found nothing to copy
 
-    def doubt(self) -> None:
+    def invalidate_listing(self) -> None:
         """Makes the next pass list the store, because it may have lost more than is known."""
         self._relist_at = -math.inf
 
@@ -168,7 +169,7 @@ class Replica:
         return work.outcome
 
     def _plan(self, settings: Pass, own: Catalogue, inventory: Inventory) -> _Work:
-        """Chooses the objects of values to read or to ask for."""
+        """Chooses the value objects to read or to ask for."""
         self._add_forgotten(inventory, own, settings.compared)
         # A store seldom loses only one object, so new damage is a reason to list it again.
         has_new_damage = own.damaged_ms != self._listed_for_ms or UNCHECKED in own.findings
@@ -184,7 +185,7 @@ class Replica:
         due = next_batch(
             scheduled, own.scrubbed_ms, self.store.now_ms(), settings.interval_ms, settings.due_bytes_max
         )
-        source_type = _Spare if settings.is_primary else Objects
+        source_type = _OptionalSource if settings.is_primary else Objects
         sources = [source_type(each.guarded, self._cluster) for each in settings.sources]
         work = _Work(settings, Outcome(own), due, sources, cache(settings.backup_sources), damage=damage)
 
@@ -203,8 +204,9 @@ class Replica:
         return work
 
     def _add_forgotten(self, inventory: Inventory, own: Catalogue, compared: Comparison | None) -> None:
-        """Adds the objects that backups need although the table has forgotten them. A pin may have been made
-        in a mirror, and a copy may keep moments that its origin has given up.
+        """Adds the objects that backups need although the cluster's object table has dropped, or *forgotten*,
+        them. A pin may have been made in a mirror, and a copy may keep restore points that its origin has
+        given up.
 
         For example, a key refers to object 7 from index 100 on, and the mirror pins the snapshot at 150. The
         key is deleted, and in time the table forgets the object. The pinned snapshot's own table still lists
@@ -230,8 +232,8 @@ class Replica:
                     self._states[each.number] = Extent(each.first_index, max(last, index if each.live else 0))
                     inventory.sizes[each.number] = each.size
 
-    def _tables_of(self, store: BackupStore) -> BackedUp:
-        return BackedUp(PublishedSnapshots(store.with_object_errors(), self._cluster))
+    def _tables_of(self, store: BackupStore) -> BackupReferences:
+        return BackupReferences(PublishedSnapshots(store.with_object_errors(), self._cluster))
 
     def _make_retries_due(self, own: Catalogue) -> Catalogue:
         self._retries_now, self._uncopied, self._extended = False, set(), None
@@ -281,7 +283,7 @@ class Replica:
         return False
 
     def _failed(self, work: _Work, damage: Damage) -> Damage:
-        """Notes an attempt after which an object of values is still unreadable."""
+        """Notes an attempt after which a value object is still unreadable."""
         now_ms = self.store.now_ms()
         damage = damage.postponed(now_ms, work.settings.interval_ms)
         return replace(damage, is_lost=damage.problem != UNANSWERED or now_ms >= damage.found_ms + SUSPECT_MS)
@@ -408,7 +410,7 @@ class Replica:
         return deleted
 
     def _complete(self, work: _Work) -> None:
-        """Goes on with the backups, once the values are done."""
+        """Continues with the backups, once the values are done."""
         outcome, due = work.outcome, work.due
         if due.numbers:
             self.backups.verify_due(set(due.numbers))
@@ -426,7 +428,7 @@ class Replica:
             outcome.catalogue = replace(outcome.catalogue, scrubbed_ms=due.until_ms)
         for number in outcome.repaired:
             log.warning("object_repaired object=%016x", number)
-            self.doubt()
+            self.invalidate_listing()
         outcome.has_read_due = bool(due.numbers)
         outcome.has_more |= due.has_more
 
@@ -453,7 +455,7 @@ class Replica:
         return self.backups.snapshots.catalogue()
 
     def describe(self, damage: Damage) -> str:
-        """Says what is wrong with an object of values."""
+        """Says what is wrong with a value object."""
         return str(self.objects.lost(damage.number, damage.piece, "damaged", damage.problem))
 
     def _copy_backups(self, work: _Work, compared: Comparison) -> None:
@@ -517,7 +519,7 @@ class Replica:
             del self.parts[number]
 
 
-class _Spare(Objects):
+class _OptionalSource(Objects):
     """A source that may be down. After one failure it is left out, so that no other object waits for it."""
 
     _is_down = False

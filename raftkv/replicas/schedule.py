@@ -1,4 +1,4 @@
-"""When the scrub reads what. No I/O.
+"""Schedules the scrub, which periodically verifies everything in a backup store. No I/O.
 
 A hash of its number gives each piece of a store a fixed time in the interval. That spreads the reads evenly,
 and the progress is a single timestamp, from which a new leader continues.

@@ -1,6 +1,6 @@
-"""The scrub: the passes for the cluster's own store, and what the leader reports about its damage.
+"""The scrub verifies and repairs the cluster's backup store (`replica.py`), and reports its damage.
 
-Every node notes the objects of values that its reads found damaged, its *suspects*. A follower reports them
+Every node notes the value objects that its reads found damaged, its *suspects*. A follower reports them
 through the store, and the leader's next pass reads them.
 """
 
@@ -40,7 +40,7 @@ class _Known:
     reported: ReportedSuspects
     rollbacks: int  # how often the store had been found to lack entries that it once had
     is_mirrored: bool = False  # whether the mirror worked at the last pass
-    damage: Sequence[Damage] = ()  # the objects of values in the record
+    damage: Sequence[Damage] = ()  # the value objects in the record
 
 
 class Scrub:
@@ -108,7 +108,7 @@ class Scrub:
             try:
                 return await self._leader_round(known, membership)
             except StoreUnavailable:
-                known.replica.doubt()  # It may be another store when it is back.
+                known.replica.invalidate_listing()  # It may be another store when it is back.
                 raise
         if self._values.suspects and self._values.ready:
             await self._job.call(partial(store.ensure_identity, membership.cluster, membership.store))
@@ -131,11 +131,11 @@ class Scrub:
         values, call, replica = self._values, self._job.call, known.replica
         await call(partial(replica.store.ensure_identity, membership.cluster, known.identity))
         # The table says what the store must have only once that is known to have this node's history, and
-        # while no move still copies objects there.
+        # while no migration still copies objects there.
         if not values.may_delete() or self._migration.is_finishing:
             return False
         if known.rollbacks != values.rollbacks:
-            replica.doubt()
+            replica.invalidate_listing()
         is_mirrored = self._mirroring is not None and self._mirroring.is_copy_of(known.identity)
         if is_mirrored and not known.is_mirrored:
             replica.retry_now()

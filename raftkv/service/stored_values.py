@@ -30,7 +30,7 @@ from raftkv.system.futures import callback_for
 from raftkv.system.supervisor import Supervisor
 from raftkv.system.units import readable_size
 from raftkv.values.garbage import Collector, Holds
-from raftkv.values.offload import Marks, Mover
+from raftkv.values.offload import Marks, Offloader
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
@@ -66,7 +66,7 @@ class StoredValues:
         self._store = store
         self._name = name
         self._marks = marks
-        self._mover: Mover | None = None  # once the jobs run
+        self._mover: Offloader | None = None  # once the jobs run
         self._turning_on = _Job("turn_on")
         self._moving = _Job("move")
         self._collecting = _Job("collect")
@@ -141,7 +141,7 @@ class StoredValues:
         store, consensus = self._store, self._consensus
         if store is None:
             return
-        self._mover = mover = Mover(
+        self._mover = mover = Offloader(
             store,
             lambda: consensus.machine,
             self.propose,
@@ -168,7 +168,7 @@ class StoredValues:
         supervisor.repeat("turn_on_values", start_once_configured)
         supervisor.repeat("nominate_store", announcements.announce_stores)
 
-    async def _share_marks(self, mover: Mover, announcements: _Announcements) -> float:
+    async def _share_marks(self, mover: Offloader, announcements: _Announcements) -> float:
         """Publishes this member's marks, and adopts the lowest ones of all members."""
         mover.adopt_lowest_marks()
         self._writes.throttle.stall_bytes = mover.marks.stall
@@ -182,7 +182,7 @@ class StoredValues:
             return False
         should_move = self._is_responsible() and self._consensus.machine.objects.mode == "on"
         can_move = not mover.is_exhausted and not self._moving.is_failing
-        has_work = mover.is_pressed or self._writes.bytes_in_flight > 0
+        has_work = mover.is_under_pressure or self._writes.bytes_in_flight > 0
         return should_move and can_move and has_work
 
     def _is_responsible(self) -> bool:
@@ -191,13 +191,13 @@ class StoredValues:
         leads = consensus.leadership.role == "leader" and not self._writes.draining
         return leads and self._store is not None and self._store.ready
 
-    async def _move(self, mover: Mover) -> float:
+    async def _move(self, mover: Offloader) -> float:
         if not (self._is_responsible() and mover.is_due):
             return POLL_S
         await self._moving.attempt(mover.step)
         return 0
 
-    async def _collect(self, collector: Collector, mover: Mover) -> float:
+    async def _collect(self, collector: Collector, mover: Offloader) -> float:
         if self._is_responsible():
             await self._collecting.attempt(collector.collect)
             await mover.find_sparse_packs()

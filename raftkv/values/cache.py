@@ -1,6 +1,6 @@
-"""This node's cache of cold values, and the reads that fill it.
+"""This node's cache of offloaded values, and the reads that fill it.
 
-A *cold* value is one that was moved from memory into the store (`offload.py`).
+An *offloaded* value was moved from memory into the store (`offload.py`).
 
 Values are cached by their digest. So an entry can never be stale, nothing has to be invalidated, and a value
 stays cached when it moves to another object. Concurrent misses of one value share one read, and values that
@@ -28,11 +28,12 @@ Submit = Callable[[Callable[[Objects], Values]], Read]
 
 ENTRY_BYTES: Final = 200  # the digest, the headers of two bytes objects, and a slot of the OrderedDict
 GAP_BYTES_MAX: Final = 32 << 10  # Reading past a smaller gap is cheaper than another call to the store.
-READ_BYTES_MAX: Final = 1 << 20  # of several values that are read together
-READS_AT_ONCE: Final = 16  # of one request, so that the reads of others queue behind only a few
-# Requests that need more reads than that take turns, since each holds its first values until it has the last.
+READ_BYTES_MAX: Final = 1 << 20  # The limit for one read that fetches several values.
+READS_AT_ONCE: Final = 16  # The limit for one request, so that the reads of others queue behind only a few.
+# Requests that need more reads than that are limited too, since each holds its first values until it has the
+# last.
 LONG_FETCHES_MAX: Final = 4
-PENDING_MAX: Final = 50_000  # values; reached only while the store hangs
+PENDING_MAX: Final = 50_000  # This many values wait for reads only while the store hangs.
 
 
 class Cache:
@@ -40,7 +41,7 @@ class Cache:
 
     def __init__(self, submit: Submit, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.bytes = 0  # of the values, plus ENTRY_BYTES for each; at most `bytes_max`
+        self.bytes = 0  # The size of the values, plus ENTRY_BYTES for each; at most `bytes_max`
         self.hits = 0
         self.misses = 0
         self._submit = submit

@@ -73,7 +73,7 @@ def supply_objects(
     threads: int = 1,
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Lost:
-    """The loop that copies, repairs and verifies values, for a pass and for a restore alike. It calls
+    """The loop that copies, repairs and verifies values, for a scrub and for a restore alike. It calls
     `supply` for each part of the objects in `sizes`, and checks the bytes against the digests in `records`.
 
     Returns the first error of each object. A part that is lost doesn't hold up the others."""
@@ -87,7 +87,7 @@ def supply_objects(
     places = ((number, part) for number, size in sizes.items() for part in range(parts_in(size)))
     errors: dict[int, ValueLost] = {}
     done, total = 0, sum(sizes.values())
-    digests = Digests(())  # of the current object, since the parts arrive in order
+    digests = Digests(())  # It checks one object at a time, since the parts arrive in order.
     with ThreadPoolExecutor(threads) as pool:
         while batch := list(islice(places, threads * PARTS_PER_THREAD)):
             results = pool.map(attempt, batch) if threads > 1 else map(attempt, batch)
@@ -210,7 +210,7 @@ class Digests:
     def __init__(self, records: Iterable[Record]) -> None:
         references = set(filter(None, map(record.reference, records)))
         self._pending = deque(sorted(references, key=attrgetter("offset")))  # Values never overlap.
-        self._hash = hashlib.sha256()  # of the first pending value, as far as it was seen
+        self._hash = hashlib.sha256()  # It covers the first pending value, as far as that was seen.
         self._position = 0
         self.match = True
 

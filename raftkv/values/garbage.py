@@ -7,13 +7,13 @@ deleted from the store.
     needed by             is kept by
     a key                 the object's live bytes
     the history           the last revision that removed a reference to it
-    a stored outcome      a search of the outcomes, before the object is retired
+    a stored response     a search of the responses kept for retries, before the object is retired
     a short read          `GRACE_MS`, which outlasts the deadline of a request
     a long read           a hold in the log, which the reader's node renews (`Holds`)
-    a restorable moment   `backup/expiry/restorable.py`
+    a restore point       `backup/expiry/restorable.py`
 
 The leader finds the candidates. The state machine checks them again, and only an object that a committed
-entry has condemned is deleted. So a deposed leader that goes on collecting does no harm.
+entry has condemned is deleted. So a deposed leader that continues collecting does no harm.
 
 A writer that was paused can write a part after its object was deleted, and die before it reports that. So the
 leader also lists the store every hour, and deletes the parts of objects that the table has forgotten. Such an
@@ -45,7 +45,7 @@ from raftkv.kv.objects import StoredObject
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.values import CondemnObjects, ForgetObjects, HoldObjects, RetireObjects, TrimHistory
 from raftkv.model import Result
-from raftkv.values.inventory import FIRST_NUMBER, BackedUp
+from raftkv.values.inventory import FIRST_NUMBER, BackupReferences
 from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.pool import CALL_S
 from raftkv.values.resolver import cold_items
@@ -57,11 +57,11 @@ log = logging.getLogger("raftkv.values")
 Propose = Callable[[Command], asyncio.Future[Result]]
 
 GRACE_MS: Final = 300_000  # how long a retired object stays readable, and how long a hold lasts
-RENEWALS: Final = 10  # of a hold in each grace period, so that most of them may fail
+RENEWALS: Final = 10  # A hold is renewed this often in each grace period, so most renewals may fail.
 OBJECTS_AT_ONCE: Final = 250  # in one command, and in one turn of the event loop
-SWEEP_MS: Final = 3_600_000  # between two listings of the store
+SWEEP_MS: Final = 3_600_000  # The pause between two listings of the store.
 LISTING_S: Final = 600.0  # RADOS lists the whole namespace.
-REMOVAL_S: Final = 0.5  # is added to the timeout of a deletion for each part
+REMOVAL_S: Final = 0.5  # This is added to the timeout of a deletion for each part
 
 
 async def scan_objects(machine: Callable[[], Machine]) -> AsyncIterator[list[StoredObject]]:
@@ -188,7 +188,8 @@ class Collector:
                 garbage.append(each.number)
             elif restorable.has_expired(each):
                 garbage.append(each.number)
-                # The store is full, and its backups lose this value. They must stop offering those moments.
+                # The store is full, and its backups lose this value. They must stop offering those restore
+                # points.
                 if (backup := self._store.backup) is not None:
                     backup.release_before(each.retired_index)
         if garbage:
@@ -243,7 +244,9 @@ class Collector:
         inherited_below = load_move(store, cluster).document.inherited_below
         inherited = [number for number in parts if number < inherited_below]
         numbers = [number for number in parts if number >= inherited_below]
-        numbers += BackedUp(PublishedSnapshots(store, cluster)).unneeded(inherited, store.catalogue(cluster))
+        numbers += BackupReferences(PublishedSnapshots(store, cluster)).unneeded(
+            inherited, store.catalogue(cluster)
+        )
         orphans = [(number, part) for number in numbers for part in parts[number]]
         with suppress(ObjectUnreadable):  # The next sweep finds it again.
             objects.remove_parts(orphans)

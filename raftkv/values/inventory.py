@@ -1,15 +1,17 @@
-"""Which objects of values a store must have.
+"""Which value objects a store must have.
 
 The replicated table (`kv/objects.py`) lists every object from its reservation until it has been deleted, and
 then *forgets* it. A job's thread can't read that table, so it gets an inventory (`replicas/jobs.py`).
 
 The table forgets an object once the cluster's store no longer needs it. A mirror may need it for longer: for
-a pin of its own, or for moments that the store has lost. The table's record of the object is gone by then,
-but every snapshot has the table of its time:
+a pin of its own, or for restore points that the store has lost. The table's record of the object is gone by
+then, but every snapshot has the table of its time:
 
     pinned snapshot        base     floor
-          |                  |        |==========  every moment
+          |                  |        |==========  every restore point
           needs the objects in its table     needs those in the base's table, and all that were reserved later
+
+The *floor* is the oldest log index that must stay restorable, and the *base* is the last snapshot up to it.
 
 A mirror can become the cluster's store, so a store's pins may need forgotten objects too.
 
@@ -36,9 +38,9 @@ FIRST_NUMBER: Final = 1  # `ObjectTable.next_number` until an object is reserved
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The table at one moment."""
+    """The table at one time."""
 
-    sizes: dict[int, int]  # of the objects that must exist, by number
+    sizes: dict[int, int]  # The size of each object that must exist, by number.
     optional: set[int]  # the other objects in the table: those being written, and garbage
     next_number: int  # No object from this one on had been reserved.
     remembered: set[int] = field(default_factory=set)  # those of `sizes` that only a snapshot's table has
@@ -63,8 +65,9 @@ class _Table:
         return number in self.objects and self.objects[number].state in ("reserved", "live")
 
 
-class BackedUp:
-    """Answers for one store, and keeps each table while its snapshot is listed, since those never change.
+class BackupReferences:
+    """Finds the objects that one store's snapshots refer to. It keeps each table while its snapshot is
+    listed, since those never change.
 
     Its methods block, and raise StoreUnavailable.
     """
@@ -78,7 +81,7 @@ class BackedUp:
         if not numbers:
             return []
         tables = self._read(catalogue, lambda each: each.index <= catalogue.values_floor)
-        # Without a base, every moment since the start is kept. A damaged one may refer to any object.
+        # Without a base, every restore point since the start is kept. A damaged one may refer to any object.
         if not tables or (base := tables[-1][1]) is None:
             return []
         return _unused((number for number in numbers if number < base.next_number), tables)

@@ -2,12 +2,13 @@
 
 A value reaches the mirror in one of three ways:
 
-- The mover writes each pack there before its values leave memory (`write_pack`).
+- The offloader writes each *pack*, an object with many values, there before its values leave memory
+  (`write_pack`).
 - An upload writes each part there, on whichever node receives it (`write_part`, `transfer.py`).
 - The leader's rounds copy whatever the first two have skipped (`replicas/mirroring.py`).
 
-Neither of the first two should keep waiting for a mirror that is down. So the mover leaves it alone from a
-failure until a round succeeds, and uploads skip it while an earlier write still hangs.
+Neither of the first two should keep waiting for a mirror that is down. So the offloader leaves it alone from
+a failure until a round succeeds, and uploads skip it while an earlier write still hangs.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class MirrorWriter:
         self._overdue: set[asyncio.Future[None]] = set()  # running writes that no upload waits for any more
         # These two are the leader's.
         self.is_failing = False  # from a failure until a round has caught up
-        self.unmirrored_bytes = 0  # of the packs that skipped the mirror, until a round has copied them
+        self.unmirrored_bytes = 0  # The size of the packs that skipped the mirror and are not copied yet.
 
     def on_caught_up(self, copied_bytes: int) -> None:
         """`copied_bytes` is what `unmirrored_bytes` was when the round began."""

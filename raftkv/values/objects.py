@@ -51,7 +51,7 @@ T = TypeVar("T")
 
 class PartName(NamedTuple):
     cluster: str
-    number: int  # of the object
+    number: int  # The object's number.
     part: int
 
 
@@ -71,7 +71,7 @@ class Objects:
         self.bucket = bucket
         self.cluster = cluster
         self._reader = ObjectErrors.of(bucket)
-        self.prefix = f"values.{cluster}."  # of the names of all parts
+        self.prefix = f"values.{cluster}."  # The name of every part begins with this.
 
     def part_name(self, number: int, part: int) -> str:
         return f"{self.prefix}{number:016x}.{part}"

@@ -2,12 +2,12 @@
 
 A *pack* is an object that holds many values. It is *sparse* once keys refer to less than half of it.
 
-A cursor goes round the keys like the hand of a clock. While the data is above half of the quota, it takes the
+A cursor cycles through the keys. While the data is above half of the quota, it takes the
 values of 1 KiB or more that were not written within the history's window. It also takes those in sparse
 packs. They are written in key order into a new pack, which is only the values, end to end. In the mode
 `draining`, the same cursor *recalls* every packed value into memory instead.
 
-The fuller memory is, the more the mover gives up to make room:
+The fuller memory is, the more the offloader gives up to free memory:
 
     quota      writes that grow are rejected
     9/10       values move even if the mirror is down
@@ -19,7 +19,8 @@ member's disk, so moving them to one store alone would make them less safe.
 
 Every member holds the same data, so the lowest quota of any member decides when values move.
 
-The mover keeps no state that a new leader would need. If it fails halfway, its reservation becomes garbage.
+The offloader keeps no state that a new leader would need. If it fails halfway, its reservation becomes
+garbage.
 
 Once `MoveValues` is applied, every member drops the values from memory, so a pack is read back first. Other
 tasks run between two pages of keys, so a record in a batch may be outdated. That is harmless: the command
@@ -71,7 +72,7 @@ REST_S_MIN: Final = 0.1
 REST_S_PER_KEY: Final = 20e-6  # After a round that found little, this keeps the search below 3% of a core.
 
 PACK_VALUES_MAX: Final = 2_000  # Applying that many moves blocks the loop for about 10 ms.
-ENTRY_BYTES: Final = 1 << 20  # of the keys in a move, and of the values in a recall
+ENTRY_BYTES: Final = 1 << 20  # The size limit for the keys in a move, and for the values in a recall.
 KEYS_AT_ONCE: Final = 1_000
 
 Pairs = list[tuple[Key, Record]]  # in key order
@@ -79,7 +80,8 @@ Pairs = list[tuple[Key, Record]]  # in key order
 
 @dataclass(frozen=True, slots=True, order=True)
 class Marks:
-    """Sizes of the data in memory (`Machine.bytes`), from which values move out and writes slow down."""
+    """Watermarks: the sizes of the data in memory (`Machine.bytes`), from which values move out and writes
+    slow down."""
 
     move: int
     stall: int
@@ -98,14 +100,14 @@ NO_MARKS: Final = Marks.of(1 << 62)  # never reached
 
 
 @dataclass(frozen=True, slots=True)
-class _Rest:
+class _Pause:
     """The pause after a round that found little. Either limit ends it. The default has ended already."""
 
     until: float = 0.0  # the loop's time
     until_bytes: int = 0  # the size of the data
 
 
-class Mover:
+class Offloader:
     """Chooses the values to move, one batch in each `step`.
 
     `memory_is_low` tells whether the node is short of memory, whatever the size of the data.
@@ -128,7 +130,7 @@ class Mover:
         self._memory_is_low = memory_is_low
         self._cursor = Cursor(self._machine)
         self._found_nothing = False  # whether the last round found no value that could move, now or later
-        self._rest = _Rest()
+        self._pause = _Pause()
         self._sparse: frozenset[int] = frozenset()  # the packs that this round rewrites
         self._lost: set[int] = set()  # packs whose remaining values can't be read, and are left to the scrub
         self._failed: set[int] = set()  # They join those once this round has taken their other values.
@@ -139,7 +141,7 @@ class Mover:
         self.marks = min([self._own_marks, *(Marks(*each) for each in announced if each is not None)])
 
     @property
-    def is_pressed(self) -> bool:
+    def is_under_pressure(self) -> bool:
         """Whether values have to leave memory."""
         return self._machine().bytes > self.marks.move or self._memory_is_low()
 
@@ -148,17 +150,17 @@ class Mover:
         """Whether nothing can leave memory for now. Either the mirror is down, or the last round found
         nothing and little was written since."""
         return self._waits_for_mirror or (
-            self._found_nothing and self._machine().bytes < self._rest.until_bytes
+            self._found_nothing and self._machine().bytes < self._pause.until_bytes
         )
 
     @property
     def _waits_for_mirror(self) -> bool:
-        """Whether values stay in memory because the mirror can't take them, and there is still room."""
+        """Whether values stay in memory because the mirror can't take them, and memory is not full yet."""
         is_memory_full = self._machine().bytes > self.marks.full or self._memory_is_low()
-        return not is_memory_full and self._mirror_is_out_of_reach
+        return not is_memory_full and self._is_mirror_unavailable
 
     @property
-    def _mirror_is_out_of_reach(self) -> bool:
+    def _is_mirror_unavailable(self) -> bool:
         """Whether the cluster has a mirror that is down, or that this node was started without."""
         if self._store.mirror.is_failing:
             return True
@@ -166,14 +168,14 @@ class Mover:
 
     @property
     def is_due(self) -> bool:
-        """Whether the rest is over, and there may be values to pack or to recall."""
+        """Whether the pause is over, and there may be values to pack or to recall."""
         machine = self._machine()
-        if asyncio.get_running_loop().time() < self._rest.until and machine.bytes < self._rest.until_bytes:
+        if asyncio.get_running_loop().time() < self._pause.until and machine.bytes < self._pause.until_bytes:
             return False
         mode = machine.objects.mode
         if mode != "on":
             return mode == "draining"
-        return (self.is_pressed or bool(self._sparse)) and not self._waits_for_mirror
+        return (self.is_under_pressure or bool(self._sparse)) and not self._waits_for_mirror
 
     async def find_sparse_packs(self) -> None:
         """Call this now and then. A damaged pack counts as sparse once, so that its readable values move out,
@@ -190,7 +192,7 @@ class Mover:
         """Moves one batch. Call this while `is_due`. Raises the errors of the store and of the log."""
         mode = self._machine().objects.mode
         if mode == "draining":
-            await self._recall(await self._cursor.gather(self._is_cold, ENTRY_BYTES))
+            await self._recall(await self._cursor.gather(self._is_offloaded, ENTRY_BYTES))
         else:
             await self._pack_next_batch()
         if not self._cursor.has_ended:
@@ -200,12 +202,12 @@ class Mover:
         end_round = self._end_draining if mode == "draining" else self._end_packing
         has_more_work = await end_round(ended)
         if not has_more_work:
-            self._begin_rest()
+            self._begin_pause()
 
     async def _pack_next_batch(self) -> None:
-        if self._mirror_is_out_of_reach:  # The mirror has the old packs, and would lack the new one.
+        if self._is_mirror_unavailable:  # The mirror has the old packs, and would lack the new one.
             self._sparse = frozenset()
-        batch = await self._cursor.gather(partial(self._should_move, self.is_pressed), PACK_BYTES)
+        batch = await self._cursor.gather(partial(self._should_move, self.is_under_pressure), PACK_BYTES)
         try:
             await self._pack(batch)
         except StoreUnavailable as error:
@@ -215,21 +217,23 @@ class Mover:
                 self._cursor.repeat_batch()
             raise
 
-    def _begin_rest(self) -> None:
+    def _begin_pause(self) -> None:
         """Pauses the search for a time that grows with the number of keys, or until the data has grown."""
         machine = self._machine()
         until = asyncio.get_running_loop().time() + REST_S_MIN + machine.keys * REST_S_PER_KEY
-        growth_bytes = min(PACK_BYTES, self.marks.move // 8)  # A small quota has no room to wait for a pack.
-        self._rest = _Rest(until, until_bytes=machine.bytes + growth_bytes + 1)
+        growth_bytes = min(PACK_BYTES, self.marks.move // 8)  # A small quota is too small to wait for a pack.
+        self._pause = _Pause(until, until_bytes=machine.bytes + growth_bytes + 1)
 
-    def _should_move(self, pressed: bool, found: Record) -> bool:
+    def _should_move(self, under_pressure: bool, found: Record) -> bool:
         """This runs for every key, so the checks that need no decoding come first."""
         if record.is_reference(found):
             reference = record.reference(found) if self._sparse else None
-            return reference is not None and reference.object in self._sparse and self._is_cold(found)
-        return pressed and len(found) > VALUE_BYTES_MIN and record.value_length(found) >= VALUE_BYTES_MIN
+            return reference is not None and reference.object in self._sparse and self._is_offloaded(found)
+        return (
+            under_pressure and len(found) > VALUE_BYTES_MIN and record.value_length(found) >= VALUE_BYTES_MIN
+        )
 
-    def _is_cold(self, found: Record) -> bool:
+    def _is_offloaded(self, found: Record) -> bool:
         """Whether the value is in a pack that is not known to be lost."""
         reference = record.reference(found)
         return reference is not None and not reference.large and reference.object not in self._lost
@@ -241,8 +245,8 @@ class Mover:
             return
         # Otherwise every attempt on a store that is down would leave a reservation to be collected.
         await self._store.background.submit(self._store.check_identity)
-        skips_mirror = self._mirror_is_out_of_reach
-        if skips_mirror and (self._waits_for_mirror or batch.has_cold_values):
+        skips_mirror = self._is_mirror_unavailable
+        if skips_mirror and (self._waits_for_mirror or batch.has_offloaded_values):
             return  # The mirror has failed since this batch was chosen.
         is_mirrored = self._store.stores.mirror is not None and not skips_mirror
         if is_mirrored:
@@ -280,7 +284,8 @@ class Mover:
             log.info("history_trimmed revision=%d reason=values_in_store", revision)
 
     async def _with_values(self, pairs: Pairs) -> Pairs:
-        """Reads the cold values among the records, with one read per pack. Leaves out those that are lost."""
+        """Reads the offloaded values among the records, with one read per pack. Leaves out those that are
+        lost."""
         packs: dict[int, list[Reference]] = {}
         for _, found in pairs:
             if (reference := record.reference(found)) is not None:
@@ -314,7 +319,7 @@ class Mover:
         return values
 
     async def _recall(self, batch: ValueBatch) -> None:
-        """Moves cold values back into memory. They travel through the log, as the state machine reads no
+        """Moves offloaded values back into memory. They travel through the log, as the state machine reads no
         store."""
         pairs = await self._with_values(batch.pairs)
         if pairs:
@@ -360,7 +365,7 @@ class ValueBatch:
         self.value_bytes += record.value_length(found)
 
     @property
-    def has_cold_values(self) -> bool:
+    def has_offloaded_values(self) -> bool:
         return any(record.is_reference(found) for _, found in self.pairs)
 
     def is_full(self, bytes_max: int) -> bool:
@@ -424,7 +429,7 @@ async def write_and_commit(
             await store.mirror.write_pack(number, pack)
         result = await propose(MoveValues(number, size, moves))
     except StoreUnavailable as error:
-        # A full store is cleaned up at once. Otherwise an attempt each second would take what room is
+        # A full store is cleaned up at once. Otherwise an attempt each second would take what space is
         # left, and count its whole pack as garbage.
         if is_full(error) and store.level >= AbandonUpload.since:
             await store.background.submit(lambda objects: objects.remove(number, size))

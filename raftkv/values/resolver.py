@@ -2,12 +2,13 @@
 
 A record whose value is in the store holds a reference to it, of one of two kinds:
 
-- A *cold* value was moved out of memory. Its reference is always resolved, so that no client can tell.
+- An *offloaded* value, also called *cold*, was moved out of memory. Its reference is always resolved, so that
+  no client can tell.
 - A *large* value is never resolved. A protocol shows its size and digest, streams it (`transfer.py`), or
   rejects the request.
 
-Every read path of both APIs goes through here. The encoders raise on a cold reference, so a path that forgets
-to resolve one fails instead of returning an empty value.
+Every read path of both APIs goes through here. The encoders raise on an offloaded reference, so a path that
+forgets to resolve one fails instead of returning an empty value.
 
 If there is nothing to resolve, `records`, `changes` and `items` return their argument, and never suspend.
 """
@@ -45,8 +46,9 @@ T = TypeVar("T")
 Done = Callable[[Sequence[Applied] | RaftkvError], None]
 
 STREAM_FETCH_S: Final = 20.0
-BATCH_BYTES: Final = 1 << 20  # of the values that a scan fetches at a time
-HELD_BYTES_MAX: Final = 16 << 20  # of the cold values that one command or one pass of a sort holds
+BATCH_BYTES: Final = 1 << 20  # A scan fetches this much at a time.
+# One command, or one pass of a sort, holds at most this much in offloaded values.
+HELD_BYTES_MAX: Final = 16 << 20
 SORT_WIDTH_MIN: Final = 32  # the bytes of each value that a pass of a sort compares, however many there are
 _CONTAINERS: Final = (Result, tuple, list, Items)
 
@@ -66,7 +68,7 @@ class _Tie(NamedTuple):
 
 
 class Resolver:
-    """Fetches the cold values that records, changes or results refer to.
+    """Fetches the offloaded values that records, changes or results refer to.
 
     `cache` is None on a node without a store. The coroutines raise StoreUnavailable at their deadline, and
     ValueLost. With `keep=False`, the values that are read are not added to the cache.
@@ -98,14 +100,15 @@ class Resolver:
         return None if value is None else record.with_value(found, value)
 
     def start_read(self, found: Record, bytes_max: int) -> Read | None:
-        """Starts reading a cold value of at most `bytes_max` bytes. See `Cache.start_read`."""
+        """Starts reading an offloaded value of at most `bytes_max` bytes. See `Cache.start_read`."""
         reference = record.reference(found)
         if self.cache is None or reference is None or reference.large or reference.length > bytes_max:
             return None
         return self.cache.start_read(reference)
 
     async def records(self, records: list[Record], deadline: Deadline, *, keep: bool = True) -> list[Record]:
-        """Resolves the cold records. The marker of a deletion, too short for a record, is passed through."""
+        """Resolves the offloaded records. The marker of a deletion, too short for a record, is passed
+        through."""
         cold = cold_references(records)
         if not cold:
             return records
@@ -190,7 +193,7 @@ class Resolver:
 
 
 def references(records: Iterable[Record]) -> list[Reference]:
-    """Returns the cold and the large references."""
+    """Returns the offloaded and the large references."""
     found = (record.reference(each) for each in records if len(each) >= record.HEAD_BYTES)
     return [each for each in found if each is not None]
 
@@ -200,7 +203,7 @@ def cold_references(records: Iterable[Record]) -> list[Reference]:
 
 
 def filled(found: Record, values: Values) -> Record:
-    """Returns the record with its value, if it is cold and `values` has that."""
+    """Returns the record with its value, if it is offloaded and `values` has that."""
     reference = record.reference(found) if len(found) >= record.HEAD_BYTES else None
     if reference is None or reference.large or reference.digest not in values:
         return found
@@ -217,7 +220,8 @@ def filled_change(change: Change, values: Values) -> Change:
 
 
 def blank(found: Record) -> Record:
-    """Returns the record with zeros in place of a cold value, to measure a response without reading it."""
+    """Returns the record with zeros in place of an offloaded value, to measure a response without reading
+    it."""
     reference = record.reference(found)
     if reference is None or reference.large:
         return found
@@ -245,8 +249,8 @@ def has_cold_value(result: Result) -> bool:
 
 
 def cold_items(found: Any) -> Iterator[Reference]:
-    """Yields the cold references in an item, a result or a sequence. It walks the fields of any result, so
-    that a new operation needs no change here."""
+    """Yields the offloaded references in an item, a result or a sequence. It walks the fields of any result,
+    so that a new operation needs no change here."""
     if type(found) is Item:
         if found.reference is not None and not found.reference.large:
             yield found.reference

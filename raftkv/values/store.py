@@ -2,7 +2,7 @@
 
 A call to the store blocks, possibly forever, so it runs in a thread. There are pools with a fixed number
 of threads each. A paused store therefore cannot take the threads of the journal or of snapshots, and
-large transfers and background work cannot delay cold reads.
+large transfers and background work cannot delay reads of offloaded values.
 
 Jobs write to the store that the cluster has recorded, whatever this node's flags say. What that store can't
 deliver is read from the mirror, or from the store that the cluster is just leaving.
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 READ_THREADS: Final = 8
 TRANSFER_THREADS: Final = 4  # Each holds up to three copies of a part.
-BACKGROUND_THREADS: Final = 3  # For the mover, the garbage collector, and checks of the store's identity.
+BACKGROUND_THREADS: Final = 3  # For the offloader, the garbage collector, and checks of the store's identity.
 
 
 class ValueStore:
@@ -75,8 +75,8 @@ class ValueStore:
         # The membership when the latest job was submitted. Threads use this copy, because they must not read
         # the engine's membership. It is None until a job is submitted in a cluster that has formed.
         self._known: Membership | None = None
-        # The scrub's inbox: the numbers of objects that were found missing or damaged. Any thread may add
-        # one. Only the scrub removes them.
+        # For the scrub to verify: the numbers of objects that were found missing or damaged. Any thread may
+        # add one. Only the scrub removes them.
         self.suspects: Final[set[int]] = set()
         self.lost: frozenset[int] = frozenset()  # On the leader, those in the store's record of damage.
 

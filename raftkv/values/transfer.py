@@ -4,7 +4,7 @@ The event loop only copies bytes. Threads hash, checksum, encrypt and transfer t
 or sends the next piece. A slow store or a slow client stops the other side through backpressure.
 
 An upload is written to the mirror too, so that an acknowledged value survives the loss of either store. If
-the mirror fails or falls behind, the upload goes on without it, and the leader copies the value later.
+the mirror fails or falls behind, the upload continues without it, and the leader copies the value later.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ DOWNLOAD_BYTES: Final = (READS_IN_FLIGHT + 1) * READ_BYTES
 log = logging.getLogger("raftkv.values")
 
 WAIT_S_MAX: Final = 2.0
-WAIT_SHARE: Final = 1 / 3  # of the time that the request has left, since its client is counting too
+WAIT_SHARE: Final = 1 / 3  # An upload waits for the mirror for at most this share of its remaining time.
 WAIT_S_PER_PART: Final = 0.1  # Each part renews this much, so a mirror that takes 40 MiB/s always keeps up.
 
 
@@ -70,10 +70,10 @@ class Parts:
         async for piece in self._pieces:
             rest = memoryview(piece)
             while len(part) + len(rest) >= PART_BYTES:
-                room = PART_BYTES - len(part)
-                part += rest[:room]
+                free_bytes = PART_BYTES - len(part)
+                part += rest[:free_bytes]
                 yield part
-                part, rest = bytearray(), rest[room:]
+                part, rest = bytearray(), rest[free_bytes:]
             part += rest
         if part:
             yield part

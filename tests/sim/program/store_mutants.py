@@ -55,7 +55,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "nodes that were started from older disks write objects under numbers that are taken",
         (
             Edit(reservations.Reservation, "cover", "self._service.leadership.level", "5"),
-            Edit(offload.Mover, "_pack", "ttl_ms, self._store.level", "ttl_ms, 5"),
+            Edit(offload.Offloader, "_pack", "ttl_ms, self._store.level", "ttl_ms, 5"),
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
         ),
         episode="old_disks",
@@ -65,8 +65,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "mover-ignores-the-mirror",
         "values leave memory while the mirror is down",
         (
-            Edit(offload.Mover, "_mirror_is_out_of_reach", "self._store.mirror.is_failing", "False"),
-            Edit(offload.Mover, "_pack", "self._store.stores.mirror is not None", "False"),
+            Edit(offload.Offloader, "_is_mirror_unavailable", "self._store.mirror.is_failing", "False"),
+            Edit(offload.Offloader, "_pack", "self._store.stores.mirror is not None", "False"),
         ),
         episode="lose_the_store_while_the_mirror_is_down",
         seed=26,

@@ -27,7 +27,7 @@ from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.kv.objects import StoredObject
 from raftkv.model import StoreList
 from raftkv.replicas.mirroring import has_expired
-from raftkv.values.inventory import BackedUp
+from raftkv.values.inventory import BackupReferences
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup_samples import TERM, TIME_MS, Source, log_time_ms, same_state
 from tests.unit.replicas.passes import copy_backups, replica_of
@@ -273,7 +273,7 @@ def test_snapshots_decide_which_forgotten_objects_are_still_needed(source: Sourc
             source.local, publish(source.local, machine, TERM).id, term=TERM, publisher="n1"
         )
     catalogue, forgotten = source.snapshots.catalogue(), range(1, 8)
-    backed_up = BackedUp(source.snapshots)
+    backed_up = BackupReferences(source.snapshots)
 
     assert backed_up.unneeded(forgotten, catalogue) == []
     assert backed_up.unneeded(forgotten, raise_floor(catalogue, 25)) == [4]

@@ -35,7 +35,7 @@ from raftkv.replicas.maintenance import POLL_S
 from raftkv.replicas.replica import SUSPECT_MS, Outcome, Replica
 from raftkv.replicas.schedule import next_batch
 from raftkv.values.garbage import Collector
-from raftkv.values.inventory import BackedUp
+from raftkv.values.inventory import BackupReferences
 from tests.unit.leader import MIRROR, NEW, OLD, Leader
 from tests.unit.replicas.test_repair import run_jobs
 from tests.unit.snapshot_samples import CLUSTER
@@ -351,7 +351,7 @@ async def test_a_pass_with_nothing_due_reads_no_value_and_writes_nothing(leader:
 
 
 async def test_a_cluster_without_values_reads_no_table_of_a_pin(leader: Leader, spy) -> None:
-    tables = spy(BackedUp, "objects")
+    tables = spy(BackupReferences, "objects")
     await leader.run("scrub")
     assert not tables.called
     leader.upload(b"a")
@@ -366,7 +366,7 @@ async def test_the_end_of_a_lost_values_use_is_searched_once(leader: Leader, spy
     retired_index = leader.machine.applied_index
     leader.append_no_op()
     leader.objects(OLD).remove(number, 5)
-    searches = spy(BackedUp, "last_use")
+    searches = spy(BackupReferences, "last_use")
 
     for _ in range(2):
         await leader.run("scrub")

@@ -274,9 +274,9 @@ async def start_jobs(service, monkeypatch) -> tuple[dict, Mock]:
     """Returns the background jobs by name, and a stand-in for both the mover and the collector."""
     jobs, worker = (
         {},
-        AsyncMock(is_exhausted=False, is_pressed=True, adopt_lowest_marks=Mock(), marks=Marks(1, 2)),
+        AsyncMock(is_exhausted=False, is_under_pressure=True, adopt_lowest_marks=Mock(), marks=Marks(1, 2)),
     )
-    for name in ("Mover", "Collector"):
+    for name in ("Offloader", "Collector"):
         monkeypatch.setattr(stored_values, name, Mock(return_value=worker))
     service.stored_values.start(Mock(repeat=jobs.__setitem__), restorable=None, log_time_ms=None)
     assert await jobs["turn_on_values"]() is None

@@ -19,7 +19,7 @@ from raftkv.kv.operations.values import CondemnObjects, RetireObjects, TrimHisto
 from raftkv.model import Item, Reference
 from raftkv.values import garbage
 from raftkv.values.garbage import GRACE_MS, Collector, Holds, scan_objects
-from raftkv.values.inventory import BackedUp, Inventory
+from raftkv.values.inventory import BackupReferences, Inventory
 from tests.unit.backup_samples import upload_at
 from tests.unit.leader import OLD
 from tests.unit.snapshot_samples import CLUSTER
@@ -134,7 +134,7 @@ def table_of(*objects: StoredObject) -> Mock:
 
 def test_a_damaged_base_keeps_every_object_until_it_is_repaired() -> None:
     snapshots = Mock(**{"object_table.side_effect": [SnapshotDamaged("rotten"), table_of()]})
-    backed_up = BackedUp(snapshots)
+    backed_up = BackupReferences(snapshots)
 
     def unneeded(damage: str) -> list[int]:
         catalogue = Catalogue(cluster=CLUSTER, uploads=(upload_at(5, damage=damage),), values_floor=5)
@@ -149,7 +149,7 @@ def test_a_table_that_fails_for_a_moment_is_not_taken_for_damaged() -> None:
     snapshots = Mock(
         **{"object_table.side_effect": [error, error, table_of()], "verify.side_effect": ["", "rotten"]}
     )
-    backed_up = BackedUp(snapshots)
+    backed_up = BackupReferences(snapshots)
     catalogue = Catalogue(cluster=CLUSTER, uploads=(upload_at(5, pinned="audit"),))
 
     with pytest.raises(StoreUnavailable):
@@ -160,7 +160,7 @@ def test_a_table_that_fails_for_a_moment_is_not_taken_for_damaged() -> None:
 def test_no_table_is_read_without_a_forgotten_object() -> None:
     catalogue = Catalogue(cluster=CLUSTER, uploads=(upload_at(5),), values_floor=5)
 
-    assert BackedUp(snapshots := Mock()).unneeded([], catalogue) == snapshots.method_calls == []
+    assert BackupReferences(snapshots := Mock()).unneeded([], catalogue) == snapshots.method_calls == []
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_no_table_is_read_without_a_forgotten_object() -> None:
     ],
 )
 def test_a_use_ends_before_a_snapshot_in_which_no_key_has_the_object(table, last_use: int) -> None:
-    backed_up = BackedUp(Mock(**{"object_table.side_effect": [table]}))
+    backed_up = BackupReferences(Mock(**{"object_table.side_effect": [table]}))
 
     assert (
         backed_up.last_use(1, Extent(2, 9), Catalogue(cluster=CLUSTER, uploads=(upload_at(5),))) == last_use

@@ -27,7 +27,7 @@ from raftkv.model import Reference
 from raftkv.values import garbage, objects, offload
 from raftkv.values.garbage import GRACE_MS, Collector
 from raftkv.values.objects import PART_BYTES
-from raftkv.values.offload import NO_MARKS, VALUE_BYTES_MIN, Marks, Mover
+from raftkv.values.offload import NO_MARKS, VALUE_BYTES_MIN, Marks, Offloader
 from raftkv.values.pool import CALL_S
 from tests.unit.leader import MIRROR, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER
@@ -45,7 +45,7 @@ class Node(Leader):
         self.memory_is_low = False
         self.restorable = Restorable(1 << 60)
         machine = lambda: self.machine  # noqa: E731
-        self.mover = Mover(
+        self.mover = Offloader(
             self.values, machine, self._propose, marks=PRESSED, memory_is_low=lambda: self.memory_is_low
         )
         self.collector = Collector(
@@ -207,7 +207,7 @@ async def test_the_readable_values_of_a_lost_pack_move_out_and_the_rest_is_left_
     assert [each for each, _ in node.buckets[OLD].reads].count(name) == (3 if harm == "damaged" else 2)
     assert await node.read(b"d") == value_of(b"d")
     await node.mover.find_sparse_packs()
-    monkeypatch.setattr(node.mover, "_rest", offload._Rest())
+    monkeypatch.setattr(node.mover, "_pause", offload._Pause())
     assert not node.mover.is_due
 
 
@@ -435,7 +435,7 @@ async def test_a_large_value_is_never_repacked_or_recalled(node: Node) -> None:
     await node.mover.find_sparse_packs()
 
     _, (found,), _ = node.machine.items.read(b"large", None, 1)
-    assert (node.mover._sparse, node.mover._is_cold(found)) == (frozenset(), False)
+    assert (node.mover._sparse, node.mover._is_offloaded(found)) == (frozenset(), False)
 
 
 @pytest.mark.parametrize("mode", ["on", "draining"])
@@ -472,7 +472,7 @@ async def test_a_full_store_is_cleaned_up_at_once_only_if_every_member_knows_the
 
 
 async def test_a_rest_ends_in_time_without_any_write(node: Node) -> None:
-    node.mover._rest = offload._Rest(until=asyncio.get_running_loop().time(), until_bytes=1 << 60)
+    node.mover._pause = offload._Pause(until=asyncio.get_running_loop().time(), until_bytes=1 << 60)
 
     assert node.mover.is_due
 
@@ -520,7 +520,7 @@ async def test_the_next_round_begins_at_once_after_a_whole_pack_or_if_memory_is_
 async def test_a_mover_that_has_moved_something_is_no_longer_exhausted(node: Node, monkeypatch) -> None:
     monkeypatch.setattr(offload, "PACK_VALUES_MAX", 1)
     node.forget_history()
-    node.mover._found_nothing, node.mover._rest = True, offload._Rest(until_bytes=1 << 60)
+    node.mover._found_nothing, node.mover._pause = True, offload._Pause(until_bytes=1 << 60)
     assert node.mover.is_exhausted
 
     await node.move()
@@ -534,7 +534,7 @@ async def test_draining_goes_on_after_a_recall_and_ends_with_the_history_of_the_
     node.apply(SetValueMode("draining"))
     cursor = node.mover._cursor
     asyncio.get_running_loop().call_soon(other_task := Mock())
-    batch = await cursor.gather(node.mover._is_cold, offload.PACK_BYTES)
+    batch = await cursor.gather(node.mover._is_offloaded, offload.PACK_BYTES)
     assert other_task.called
 
     await node.mover._recall(offload.ValueBatch(batch.pairs[:1], value_bytes=SIZE))
