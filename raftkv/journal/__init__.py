@@ -8,7 +8,7 @@ torn write, which was never acknowledged, from corruption of older data.
 So everything that arrives while the disk is busy becomes one frame, written with one sync. Only the last
 frame can be torn, and its missing sectors reveal that. Recovery drops it, and fails on any other damage. A
 failed write is never retried: the node stops and reads the disk again. Only a lack of space for a new segment
-leaves nothing in doubt, so then the journal waits.
+has a known outcome, so then the journal waits.
 
 **Where to start.**
 

@@ -43,7 +43,7 @@ class Batch:
     group: Group | None  # the records, or None if there are only segments to delete or entries to free
     before: Carry  # the state before these records, with which a new segment would begin
     truncated_from: int | None  # the lowest index that these records remove from the log's end, if any
-    last_index: int  # of the entries that they add and don't remove again, or NO_ENTRIES
+    last_index: int  # The last entry that these records add and don't remove again, or NO_ENTRIES.
     base_index: int  # where the log starts once they are durable
     released: list[list[LogEntry]]  # entries that have left memory, and are freed off the event loop
     frees_space: bool = False  # made by `Wal.for_retry`; a new segment is then as small as possible

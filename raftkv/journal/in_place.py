@@ -1,4 +1,4 @@
-"""Starts from the journal where it is, on a disk that has no room for the copy that startup usually makes.
+"""Starts from the journal where it is, on a disk that has no space for the copy that startup usually makes.
 
 A node that could not start on a full disk could not delete the keys that fill it either. This way needs no
 space, but holds the whole log in memory until it is applied, so it is only the fallback.
@@ -21,7 +21,7 @@ class Layout:
     def __init__(self) -> None:
         self._headers: list[SegmentHeader] = []
         self._segments = Segments()
-        self._end = 0  # of the last intact frame, in the last segment
+        self._end = 0  # The offset after the last intact frame of the last segment.
 
     def add_segment(self, name: str, header: SegmentHeader, size_bytes: int) -> None:
         self._headers.append(header)

@@ -41,9 +41,9 @@ class SegmentReport:
     name: str
     bytes: int
     journal_id: str
-    anew: bool
+    anew: bool  # The segment supersedes all older ones.
     first_sequence: int
-    settled_sequence: int
+    settled_sequence: int  # The last frame that was synced when the segment was created.
     key: str | None  # the id of the key that encrypts it, or None if it is not encrypted
     frames: list[FrameReport] = field(default_factory=list)
 

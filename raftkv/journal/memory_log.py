@@ -33,7 +33,7 @@ class MemoryLog:
     def __init__(self, recovered: list[LogEntry]) -> None:
         self.base: LogEntry | None = None  # None only in an empty log
         self.entries: list[LogEntry] = []
-        self.evicted_terms = Terms()  # of the evicted entries that may be read back
+        self.evicted_terms = Terms()  # They identify evicted entries when those are read back.
         # The payload bytes of all entries since startup, including the recovered ones. Only a truncation
         # lowers it.
         self.appended_bytes = 0

@@ -5,7 +5,7 @@ copies the log into a new segment and syncs it. A clean-shutdown marker could av
 a second recovery path.
 
 Only the end of a long log is copied, and the rest becomes a snapshot (`replay.Overflow`). If the disk has
-no room for that, the last segment is rewritten in place (`in_place.py`).
+no space for that, the last segment is rewritten in place (`in_place.py`).
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def open_journal(
             segment_bytes_max=segment_bytes_max,
             clock=clock,
             keys=keys,
-            draw_salt=draw_id,
+            random_salt=draw_id,
         )
         on_failure.callback(writer.close)
         writer.remove([name for name in recovered.ours if name.endswith(UNFINISHED_SUFFIX)])

@@ -13,7 +13,7 @@ checksums are zlib's CRC-32.
      6 RESET      index u64 | term u64 | payload     the log is this one entry
      7 CARRY      term u64 | commit u64 | next index u64 | base index u64 | base term u64 |
                   voted u8 | name length u16 | name | base payload
-                  The state at the end of the segment before, first in every segment that is not ANEW, so
+                  The state at the end of the segment before, first in each one that continues another, so
                   that older ones can be deleted. Base index 0: the log was empty.
 
 Invariant: a length read from a file is compared with the bytes that are there before anything is sliced

@@ -38,8 +38,8 @@ class Recovered:
     voted_for: str | None = None
     commit_index: int = 0
     entries: list[LogEntry] = field(default_factory=list)
-    next_sequence: int = 1  # of the next frame
-    next_number: int = 1  # of the next segment
+    next_sequence: int = 1  # The next frame's sequence number.
+    next_number: int = 1  # The next segment's number.
     segments: int = 0  # how many are live
     frames: int = 0  # how many intact ones those have
     torn: TornTail | None = None

@@ -1,12 +1,12 @@
 """Disk space that a node holds for its journal and its next snapshot, so that no other program can take it.
 
-A node can only free space by first using more: a delete needs room in the journal, and the journal shrinks
+A node can only free space by first using more: a delete needs space in the journal, and the journal shrinks
 only after a new snapshot. So the node keeps empty, preallocated files in `reserve/`, and deletes them one by
 one when a write finds the file system full. There are many small files rather than one, so that they hold
 inodes too. They have no content, and nothing is lost if they are missing.
 
 The journal and the snapshots each must leave a part to the other. A journal that took everything could never
-be replaced by a snapshot, and a snapshot that took everything would leave no room to record that it has
+be replaced by a snapshot, and a snapshot that took everything would leave no space to record that it has
 replaced the journal.
 
 `Reserve` owns the files. The journal and the snapshots each write through a `DiskWithReserve`, which asks the
@@ -33,7 +33,7 @@ LAST_FILES: Final = 2
 CREATED_AT_ONCE_MAX: Final = 256  # so that a large reserve does not delay the next measurement of the disk
 RESCUE_DIVISOR: Final = 8  # `rescue_bytes` is this share of a file.
 MINIMAL_SEGMENT_DIVISOR: Final = 16  # A segment up to this share of `rescue_bytes` may use them.
-_LEAST_SPACE: Final = 0  # as the size for `with_room`: each attempt releases a single file
+_LEAST_SPACE: Final = 0  # as the size for `with_space`: each attempt releases a single file
 _SUFFIX: Final = ".reserve"
 
 
@@ -77,7 +77,7 @@ class Reserve:
         return self.files * RESERVE_FILE_BYTES
 
     def resize(self, snapshot_bytes: int) -> None:
-        """Holds the journal's part and room for a snapshot of this size, as far as the disk has them."""
+        """Holds the journal's part and space for a snapshot of this size, as far as the disk has them."""
         wanted = JOURNAL_FILES + files_for(snapshot_bytes)
         with self._lock:
             if not self._can_grow:
@@ -215,8 +215,8 @@ def _ignoring_full_disk() -> Iterator[None]:
 class DiskWithReserve:
     """A `Volume` that calls `release` and tries again when the file system is full.
 
-    `release` gets the number of missing bytes, and returns whether it has freed them. Only calls that have no
-    doubtful outcome are repeated, so a sync never is. `before_create` runs ahead of each new file.
+    `release` gets the number of missing bytes, and returns whether it has freed them. Only calls that have a
+    known outcome are repeated, so a sync never is. `before_create` runs ahead of each new file.
     """
 
     def __init__(
@@ -241,15 +241,15 @@ class DiskWithReserve:
 
     def create(self, name: str) -> File:
         self._before_create()
-        return _FileWithReserve(self.with_room(_LEAST_SPACE, self._disk.create, name), self)
+        return _FileWithReserve(self.with_space(_LEAST_SPACE, self._disk.create, name), self)
 
     def reopen(self, name: str) -> File:
         return _FileWithReserve(self._disk.reopen(name), self)
 
     def rename(self, name: str, to: str) -> None:
-        self.with_room(_LEAST_SPACE, self._disk.rename, name, to)
+        self.with_space(_LEAST_SPACE, self._disk.rename, name, to)
 
-    def with_room(self, size_bytes: int, call: Callable[..., T], *arguments: object) -> T:
+    def with_space(self, size_bytes: int, call: Callable[..., T], *arguments: object) -> T:
         """Runs a call that needs this much space. The loop ends because each round shrinks the reserve."""
         while True:
             try:
@@ -268,7 +268,7 @@ class _FileWithReserve:
         self.close = file.close
 
     def preallocate(self, size: int) -> bool:
-        return self._disk.with_room(size, self._preallocate, size)
+        return self._disk.with_space(size, self._preallocate, size)
 
     def _preallocate(self, size: int) -> bool:
         """Reports a full disk rather than use the `rescue_bytes`. The exception is the tiny segment that
@@ -281,4 +281,4 @@ class _FileWithReserve:
         return self._file.preallocate(size)
 
     def write(self, offset: int, data: bytes) -> None:
-        self._disk.with_room(_LEAST_SPACE, self._file.write, offset, data)
+        self._disk.with_space(_LEAST_SPACE, self._file.write, offset, data)

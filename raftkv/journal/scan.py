@@ -59,7 +59,7 @@ class Found(Enum):
 class Finding(NamedTuple):
     what: Found
     reason: str  # for error messages
-    head: FrameHead | None = None  # of the frame, if that much is intact
+    head: FrameHead | None = None  # The frame's head, if that is intact.
 
 
 class Region(Enum):

@@ -57,7 +57,7 @@ class Wal:
 
     # Consensus reads these for every message, so they are kept up to date instead of computed on demand.
     entries: list[LogEntry]  # those in memory; dropping the oldest ones replaces the list
-    base_index: int  # of the log's first entry, which may be evicted; 0 for an empty log
+    base_index: int  # The log's first entry, which may be evicted. It is 0 for an empty log.
     durable_index: int  # Up to here, the current log is on disk. A truncation may lower it.
 
     @classmethod

@@ -42,7 +42,7 @@ from raftkv.journal.segment_header import (
 )
 from raftkv.journal.segments import Segments
 
-GROUP_BYTES_MAX = 1 << 31  # half of a frame's limit, which leaves room for a carried state
+GROUP_BYTES_MAX = 1 << 31  # half of a frame's limit, which leaves space for a segment's first record
 WRITING_FRAME = "writing a frame"
 # On a disk that is nearly full, a segment takes only a share of what is left, and can be deleted sooner.
 FREE_SHARE_DIVISOR = 8
@@ -63,7 +63,7 @@ class _OpenSegment:
         self._limit = limit  # No frame may end beyond this offset.
         self._preallocated_bytes = header.preallocated_bytes
         self.offset = offset  # where the next frame begins
-        self.sequence = sequence  # of that frame
+        self.sequence = sequence  # that frame's sequence number
 
     def encode(self, group: Group, *, may_space: bool) -> bytes | None:
         """Returns the group as the frame at `offset`, or None if that would not fit."""
@@ -118,19 +118,19 @@ class Writer:
         segment_bytes_max: int,
         clock: Callable[[], float],
         keys: DiskKeys,
-        draw_salt: Callable[[int], bytes],
+        random_salt: Callable[[int], bytes],
     ) -> None:
         self.segments = Segments()
         self.sync_count = 0
         self.sync_seconds_last = 0.0
         self._disk = disk
         self._journal_id = journal_id
-        self._next_number = number  # of a segment
+        self._next_number = number  # The next segment's number.
         self._first_sequence = sequence
         self._segment_bytes_max = segment_bytes_max
         self._clock = clock
         self._key = keys.newest
-        self._draw_salt = draw_salt
+        self._random_salt = random_salt
         self._failure: JournalFailed | None = None  # Once set, it stays, and every write raises.
         self._may_space = True
         self._open: _OpenSegment | None = None  # None before `begin` or `resume`, and after `close`
@@ -291,7 +291,7 @@ class Writer:
                 on_failure.pop_all()
         except OSError as error:
             failure = journal_failure(error, self._disk.directory, action, size)
-            if not isinstance(failure, DiskFull):  # That leaves nothing in doubt, so it may be tried again.
+            if not isinstance(failure, DiskFull):  # Nothing was written then, so it may be retried.
                 self._fail(failure)
             raise failure from error
         return file, preallocated
@@ -299,7 +299,9 @@ class Writer:
     def _next_header(
         self, sequence: int, frame_count: int, *, anew: bool, preallocated_bytes: int
     ) -> SegmentHeader:
-        encryption = None if self._key is None else Encryption(key_id(self._key), self._draw_salt(SALT_BYTES))
+        encryption = (
+            None if self._key is None else Encryption(key_id(self._key), self._random_salt(SALT_BYTES))
+        )
         return SegmentHeader(
             journal_id=self._journal_id,
             number=self._next_number,

@@ -72,7 +72,7 @@ class DataDirectory:
 
         def open_snapshots() -> DirectoryStore:
             store = DirectoryStore(
-                OsDisk(path / "snapshots"), keys=keys, make_room=reserve.release_for_snapshot
+                OsDisk(path / "snapshots"), keys=keys, free_space=reserve.release_for_snapshot
             )
             return on_failure.enter_context(closing(store))
 

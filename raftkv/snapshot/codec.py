@@ -71,7 +71,7 @@ _COMPRESSION_LEVEL: Final = 1  # compression competes with the event loop for th
 _SPREAD: Final = 0x9E3779B1  # 2**32 divided by the golden ratio; odd
 
 _PAGE_HEAD = struct.Struct("<BI")
-_LENGTH_BYTES: Final = 4  # of each key's and each record's length in a page
+_LENGTH_BYTES: Final = 4  # The size of each length field in a page.
 _SECTIONS = frozenset(Section)
 SNAPSHOT_ID: Final = re.compile(
     r"[0-9]{16,20}-[0-9]{8,20}-r[0-9]{1,20}-[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9A-Za-z_]{0,8}", re.ASCII
@@ -84,7 +84,7 @@ class Chunk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
     bytes: int  # as stored
     raw_bytes: int  # before compression
-    sha256: str  # of the stored bytes
+    sha256: str  # It covers the stored bytes.
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,7 +99,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     time_ms: int  # Unix time on the writer's clock, for display only
     log_time_ms: int
-    sequence: int  # of the idempotency table
+    sequence: int  # The idempotency table's sequence number.
     membership: Membership
     keys: int
     data_bytes: int

@@ -5,7 +5,7 @@ backup. From format 6 on, the items leave out the records that they share with t
 (`kv/history/format_6.py`). A conversion to format 5 fills those in, and encodes the history in the older way.
 All other pages stay as they are.
 
-A node has no room for a second copy of its state, in memory or on disk. So the snapshot is converted once to
+A node has no space for a second copy of its state, in memory or on disk. So the snapshot is converted once to
 compute the manifest, and each chunk again when it is requested. Only the shared records stay in memory.
 
 The result has as many chunks as the original, because a client may take that number from `/v1/snapshots/ID`.
@@ -41,7 +41,9 @@ from raftkv.snapshot.loader import stored_chunk
 from raftkv.snapshot.older_formats import FORMAT_WITH_RENEWALS
 from raftkv.snapshot.store import Reader, damaged
 
-_CUTTING: Final = 0  # No writer has this, so nobody compares the hash with that of another snapshot.
+# The version of the chunking rule. No writer has this one, so nobody compares the hash with that of another
+# snapshot.
+_CUTTING: Final = 0
 _OMISSIONS: Final = {Section.QUOTAS: "quotas", Section.LONG_LIVED_OUTCOMES: "long-lived idempotency keys"}
 
 
@@ -57,17 +59,17 @@ def omitted_from(manifest: Manifest) -> str:
     )
 
 
-class _Place(NamedTuple):
-    """Identifies a converted page. Places compare in the order of their pages."""
+class _PagePosition(NamedTuple):
+    """Identifies a converted page. Positions compare in the order of their pages."""
 
-    chunk: int  # of the original
-    page: int  # among those that this chunk is converted to
+    chunk: int  # The chunk's number in the original snapshot.
+    page: int  # The page's number among those that this chunk is converted to.
 
 
 class _Span(NamedTuple):
     """The consecutive pages that make up a converted chunk."""
 
-    start: _Place
+    start: _PagePosition
     pages: int
 
 
@@ -124,32 +126,32 @@ class Conversion:
                         shared.setdefault(key, new)
         return shared
 
-    def _cut(self) -> Iterator[tuple[_Place, list[bytes]]]:
+    def _cut(self) -> Iterator[tuple[_PagePosition, list[bytes]]]:
         """Yields the start and the pages of each chunk. A chunk ends when it has its share of the bytes. It
         ends earlier if the original is a chunk ahead, so that enough pages remain for the rest."""
         count = len(self._original.chunks)
         share = self._original.image_bytes / count
-        start, number, size = _Place(0, 0), 0, 0
+        start, number, size = _PagePosition(0, 0), 0, 0
         pages: list[bytes] = []
-        for place, page in self._converted(start):
-            is_behind = number < place.chunk
+        for position, page in self._converted(start):
+            is_behind = number < position.chunk
             is_last = number == count - 1
             has_its_share = size >= share * (number + 1)  # `size` includes the earlier chunks.
             if is_behind or (has_its_share and not is_last):
                 yield start, pages
-                start, number, pages = place, number + 1, []
+                start, number, pages = position, number + 1, []
             pages.append(page)
             size += len(page)
         yield start, pages
 
-    def _converted(self, start: _Place) -> Iterator[tuple[_Place, bytes]]:
+    def _converted(self, start: _PagePosition) -> Iterator[tuple[_PagePosition, bytes]]:
         """Yields the converted pages from `start` on, encoded."""
         for number in range(start.chunk, len(self._original.chunks)):
             pages = (part for page in self._stored(number) for part in self._convert(page))
             for at, page in enumerate(pages):
-                place = _Place(number, at)
-                if place >= start:
-                    yield place, encode_page(page)
+                position = _PagePosition(number, at)
+                if position >= start:
+                    yield position, encode_page(page)
 
     def _convert(self, page: Page) -> Iterator[Page]:
         if SECTION_FORMATS.get(page.section, 0) > self._format:

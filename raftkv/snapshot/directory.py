@@ -29,7 +29,7 @@ from raftkv.snapshot.store import damaged
 
 
 @dataclass(frozen=True, slots=True)
-class _Offer:
+class _Transfer:
     """A snapshot that is being received. It outlives its receiver, so that a broken transfer can resume."""
 
     snapshot: str
@@ -52,12 +52,13 @@ class DirectoryStore:
         disk: Volume,
         clock: Callable[[], float] = time.time,
         keys: DiskKeys = NOT_ENCRYPTED,
-        make_room: Callable[[int], bool] = lambda size_bytes: False,
+        free_space: Callable[[int], bool] = lambda size_bytes: False,
     ) -> None:
-        """On a full disk, `make_room` gets the number of missing bytes, and returns whether it freed them."""
-        self._disk = EncryptedDisk(DiskWithReserve(disk, make_room), keys)
+        """On a full disk, `free_space` gets the number of missing bytes, and returns whether it freed
+        them."""
+        self._disk = EncryptedDisk(DiskWithReserve(disk, free_space), keys)
         self._clock = clock
-        self._offer: _Offer | None = None  # from the last call of `receive`
+        self._transfer: _Transfer | None = None  # from the last call of `receive`
         # The snapshots under `hold`, once for each holder. It is a tuple, because another thread reads it.
         self._held: tuple[str, ...] = ()
         self._remove_unfinished()
@@ -85,26 +86,27 @@ class DirectoryStore:
         process has synced. Other files of the snapshot are written again: they may be truncated, or exist
         only in the page cache after a failed sync."""
         names = self._disk.names()
-        offer = self._resume_offer(manifest.id, names)
+        transfer = self._resume_transfer(manifest.id, names)
         name = manifest_name(manifest.id)
         if name in names:  # its last commit failed at the end, or it could not be loaded
             self.delete(manifest.id)
-            offer.durable.clear()
+            transfer.durable.clear()
         elif name + UNFINISHED in names:
             self._disk.unlink(name + UNFINISHED)
-        _remove_chunks(self._disk, manifest.id, keep=offer.durable)
-        return DirectoryReceiver(self._disk, manifest, offer.durable)
+        _remove_chunks(self._disk, manifest.id, keep=transfer.durable)
+        return DirectoryReceiver(self._disk, manifest, transfer.durable)
 
-    def _resume_offer(self, snapshot: str, file_names: Container[str]) -> _Offer:
-        """Continues the offer of this snapshot, or begins one. That aborts an unfinished offer of another."""
-        previous = self._offer
+    def _resume_transfer(self, snapshot: str, file_names: Container[str]) -> _Transfer:
+        """Continues the transfer of this snapshot, or begins one. That aborts an unfinished transfer of
+        another."""
+        previous = self._transfer
         if previous is not None:
             if previous.snapshot == snapshot:
                 return previous
             if manifest_name(previous.snapshot) not in file_names:
                 DirectoryPublication(self._disk, previous.snapshot).abort()
-        self._offer = _Offer(snapshot)
-        return self._offer
+        self._transfer = _Transfer(snapshot)
+        return self._transfer
 
     def delete(self, snapshot: str) -> None:
         """Raises SnapshotMissing."""

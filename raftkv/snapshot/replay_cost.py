@@ -31,7 +31,7 @@ class IdleDetector:
     """Measures the rate of writes, in periods of `IDLE_S`.
 
     A period ends early once it has too many writes. So after a bulk load, the first quiet period ends at
-    about the same time on all members, and they can count their turns from there.
+    about the same time on all members, and they can stagger their snapshots from there.
     """
 
     def __init__(self) -> None:

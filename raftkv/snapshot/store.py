@@ -181,22 +181,22 @@ class SnapshotWriter:
         self._state = image.state
         self._sharing = image.sharing
         self._begun: _Begun | None = None  # set at the first write, because the constructor must not block
-        self._cutter = _Cutter()
+        self._chunker = _Chunker()
 
         # What the manifest will say.
         self._chunks: list[Chunk] = []  # those that are durable
-        self._counts = dict.fromkeys(Section, 0)  # of records
-        self._digest = hashlib.sha256()  # of the raw bytes of `_chunks`
+        self._counts = dict.fromkeys(Section, 0)  # The number of records in each section.
+        self._digest = hashlib.sha256()  # It covers the raw bytes of `_chunks`.
 
     def write(self, page: Page) -> None:
         """Adds the image's next page, and writes any chunk that is full."""
         self._counts[page.section] += len(page)
-        for raw in self._cutter.add(page):
+        for raw in self._chunker.add(page):
             self._write_chunk(raw)
 
     def commit(self) -> Manifest:
         """Writes the rest and the manifest. The snapshot is then durable and visible."""
-        for raw in self._cutter.end_chunk():
+        for raw in self._chunker.end_chunk():
             self._write_chunk(raw)
         begun = self._ensure_begun()
         manifest = self._manifest(begun)
@@ -208,7 +208,7 @@ class SnapshotWriter:
 
     def abort(self) -> None:
         """Removes what was written, and frees what was not. Idempotent."""
-        self._cutter = _Cutter()
+        self._chunker = _Chunker()
         if self._begun is not None:
             self._begun.publication.abort()
 
@@ -255,7 +255,7 @@ class SnapshotWriter:
             sequence=self._state.sequence,
             membership=self._membership,
             keys=counts[Section.ITEMS],
-            data_bytes=self._cutter.item_bytes,
+            data_bytes=self._chunker.item_bytes,
             idempotency_records=counts[Section.PLAIN] + counts[Section.OUTCOMES],
             bytes=sum(chunk.bytes for chunk in self._chunks),
             raw_bytes=sum(chunk.raw_bytes for chunk in self._chunks),
@@ -267,12 +267,12 @@ class SnapshotWriter:
         )
 
 
-class _Cutter:
+class _Chunker:
     """Regroups records into the pages and chunks of `codec.py`. Each chunk begins a new page, so that equal
     records give equal chunks. Its methods yield the raw bytes of each chunk that they complete."""
 
     def __init__(self) -> None:
-        self.item_bytes = 0  # of the keys and records in the closed pages of items
+        self.item_bytes = 0  # The size of the keys and records in the closed pages of items.
 
         # The page that is being filled.
         self._section = Section.ITEMS
@@ -309,10 +309,10 @@ class _Cutter:
         A snapshot has millions of records, so they are measured and moved in bulk, and not one by one.
         """
         while keys:
-            room = PAGE_RECORDS - len(self._keys)
-            sizes = map(add, map(len, keys[:room]), map(len, records[:room]))
+            capacity = PAGE_RECORDS - len(self._keys)
+            sizes = map(add, map(len, keys[:capacity]), map(len, records[:capacity]))
             filled = list(accumulate(sizes, initial=self._page_bytes))  # at n, the size with n more records
-            end = min(bisect_left(filled, PAGE_BYTES), room, len(keys))
+            end = min(bisect_left(filled, PAGE_BYTES), capacity, len(keys))
             self._page_bytes = filled[end]
             self._keys += keys[:end]
             self._records += records[:end]
@@ -335,7 +335,8 @@ class _Cutter:
 
 def _with_sharing(manifest: Manifest, sharing: Sharing, format: int) -> Manifest:
     """Accounts for the records that the items have left to the history. Raises HistoryDisagrees."""
-    if sharing.left_out != sharing.supplied:  # The journal must not give way to a snapshot that lacks data.
+    # The journal must not be replaced by a snapshot that lacks data.
+    if sharing.left_out != sharing.supplied:
         raise HistoryDisagrees(
             "the keys and their history disagree; the next snapshot will contain both in full"
         )

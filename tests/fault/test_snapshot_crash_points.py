@@ -213,7 +213,7 @@ def test_a_snapshot_asks_for_room_on_a_full_disk(keys: DiskKeys) -> None:
         disk.capacity_bytes += 512
         return True
 
-    store = DirectoryStore(disk, keys=keys, make_room=make_room)
+    store = DirectoryStore(disk, keys=keys, free_space=make_room)
     assert dump(load_machine(store, publish(store, MACHINES[A]).id)) == dump(MACHINES[A])
     assert disk.capacity_bytes > 0
 
