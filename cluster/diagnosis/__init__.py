@@ -9,7 +9,7 @@ A survey does the requests, and pure functions judge its result, so that tests n
     activity.py         the samples of `raftkv top`
     check.py            the result of a check of `raftkv doctor`
     cluster_checks.py   its checks of a running cluster
-    machine_checks.py   its trials of this machine
-    store_checks.py     its trials of a backup store
+    machine_checks.py   its checks of this machine
+    store_checks.py     its checks of a backup store
     bundle.py           `raftkv debug bundle`
 """

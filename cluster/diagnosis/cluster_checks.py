@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from cluster.diagnosis.check import SYNC_S_P99_MAX, Check, gib
 from cluster.diagnosis.health import assess_health, records_of, store_of, unreached_by
 from cluster.diagnosis.readings import Delta, Readings, quantile
-from cluster.diagnosis.survey import Node, without_strangers
+from cluster.diagnosis.survey import Node, in_same_cluster
 from raftkv.levels import WITH_PLACEMENT
 from raftkv.model import LEADER_PRIORITY
 from raftkv.raft.core.quorum import majority
@@ -19,13 +19,13 @@ from raftkv.raft.health.records import MemberRecord, vital_zones
 from raftkv.raft.health.verdict import mismatched_settings, summary_of
 from raftkv.system.phrases import byte_size, inflected, phrase
 
-CLOCK_S_MAX = 1.0  # between the clocks of two nodes
-ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
+CLOCK_S_MAX = 1.0  # The tolerated skew between the clocks of two nodes.
+CAPACITY_ALARMS = ("no_room", "disk_low", "quota_near")
 
 ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, which clients notice from here on.
-LATE_S_P99_MAX = 0.1  # of the event loop's lag
+LOOP_LAG_S_P99_MAX = 0.1
 RESERVED_DESCRIPTORS = 320  # not available for clients: `FILES_RESERVED` in raftkv/http/listeners.py
-SHARE_MAX = 0.85  # of memory, and of open files
+SHARE_MAX = 0.85  # Using more of the memory or the open files causes a warning.
 NO_BACKUPS = Check("backup", "ok", "off")
 
 
@@ -36,7 +36,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     """
     for node in nodes:
         yield link_check(node)
-    reachable = [node for node in without_strangers(nodes) if node.responded]
+    reachable = [node for node in in_same_cluster(nodes) if node.responded]
     if not reachable:
         return
     yield from health_checks(nodes)
@@ -89,7 +89,7 @@ def values_check(nodes: Sequence[Node]) -> Check:
 
 def alarms_of(node: Node) -> Iterator[Mapping[str, Any]]:
     """Returns the node's alarms, except those that other checks report."""
-    checked_separately = ("no_leader", "certificate_expiring", *ROOM_ALARMS)
+    checked_separately = ("no_leader", "certificate_expiring", *CAPACITY_ALARMS)
     return (alarm for alarm in node.status.get("alarms", ()) if alarm["name"] not in checked_separately)
 
 
@@ -101,7 +101,7 @@ def link_check(node: Node) -> Check:
     if not node.responded:
         return Check("node", "fail", f"{node.name or node.url}: {node.error}")
     label = f"{node.name} at {node.url}"
-    if node.is_stranger:
+    if node.is_in_other_cluster:
         advice = (
             "Correct --endpoints. If it should be a member, stop it and see `raftkv member replace --help`"
         )
@@ -282,7 +282,7 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
 def capacity_check(node: Node) -> Check:
     """Reports the node's own alarms about quota, disk and memory."""
     raised = {
-        alarm["name"]: alarm["detail"] for alarm in node.status["alarms"] if alarm["name"] in ROOM_ALARMS
+        alarm["name"]: alarm["detail"] for alarm in node.status["alarms"] if alarm["name"] in CAPACITY_ALARMS
     }
     if raised:
         return Check("room", "fail" if "no_room" in raised else "warn", "; ".join(raised.values()))
@@ -332,7 +332,7 @@ def loop_lag_check(now: Readings, earlier: Readings | None) -> Check | None:
     if lag is None:
         return None
     detail = f"event loop lag: {lag.detail}"
-    if lag.seconds > LATE_S_P99_MAX:
+    if lag.seconds > LOOP_LAG_S_P99_MAX:
         return Check("cpu", "warn", f"{detail}: the node has insufficient CPU, which delays requests")
     return Check("cpu", "ok", detail)
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.diagnosis.survey import Node, without_strangers
+from cluster.diagnosis.survey import Node, in_same_cluster
 from raftkv.raft.health.records import Alarm, MemberRecord, shared_settings
 from raftkv.raft.health.verdict import ClusterHealth, Problem, State, find_problems, judge, serves
 
@@ -31,7 +31,7 @@ EXIT_CODES: dict[State, int] = {"healthy": 0, "degraded": 1, "down": 2}
 def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
     """If no node responded, the fields after `problems` keep their defaults."""
     problems = problems_of(nodes)
-    nodes = without_strangers([node for node in nodes if not node.is_internal])
+    nodes = in_same_cluster([node for node in nodes if not node.is_internal])
     best = best_informed(nodes)
     if best is None:
         return ClusterHealth("down", _why_nothing_is_known(nodes), tuple(map(str, problems)))
@@ -46,7 +46,7 @@ def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
 def problems_of(nodes: Sequence[Node]) -> list[Problem]:
     nodes = [node for node in nodes if not node.is_internal]  # The members' records cover those.
     problems = [Problem("other", detail) for detail in _survey_problems(nodes)]
-    nodes = without_strangers(nodes)
+    nodes = in_same_cluster(nodes)
     if (best := best_informed(nodes)) is not None:
         addresses = {peer["name"]: peer.get("peer", "") for peer in best.status["peers"]}
         known_down = {node.name for node in nodes if not node.responded}
@@ -58,10 +58,10 @@ def records_of(nodes: Sequence[Node]) -> list[MemberRecord]:
     """Returns the members' records, and one without a vote for any other node that responded."""
     best = best_informed(nodes)
     records = {} if best is None else _records_at(best)
-    for node in without_strangers(nodes):
+    for node in in_same_cluster(nodes):
         if node.responded:
             record = records.get(node.name) or MemberRecord(node.name, is_voter=False)
-            records[node.name] = _with_own_words(record, node)
+            records[node.name] = _with_own_status(record, node)
     return list(records.values())
 
 
@@ -79,7 +79,7 @@ def _records_at(node: Node) -> dict[str, MemberRecord]:
     return {record.name: record for record in records}
 
 
-def _with_own_words(record: MemberRecord, node: Node) -> MemberRecord:
+def _with_own_status(record: MemberRecord, node: Node) -> MemberRecord:
     """Whether the member responds and has caught up is for the leader to say, and the rest for itself."""
     own = _records_at(node).get(node.name) if "members" in node.status else _older_record(node)
     return replace(
@@ -132,7 +132,7 @@ def _why_nothing_is_known(nodes: Sequence[Node]) -> str:
 
 def best_informed(nodes: Sequence[Node]) -> Node | None:
     """Returns a node with the highest term, preferably its leader, or None if no node responded."""
-    reachable = (node for node in without_strangers(nodes) if node.responded)
+    reachable = (node for node in in_same_cluster(nodes) if node.responded)
     return max(
         reachable, key=lambda node: (int(node.status["term"]), node.status["role"] == "leader"), default=None
     )
@@ -145,7 +145,7 @@ def _survey_problems(nodes: Sequence[Node]) -> Iterator[str]:
     for node in nodes:
         if not node.responded:
             yield f"{node.name or node.url} can't be reached: {node.error}"
-        elif node.is_stranger:
+        elif node.is_in_other_cluster:
             yield f"{node.name} at {node.url} belongs to another cluster, {node.cluster}"
         elif "members" not in node.status:
             behind = (peer for peer in node.status["peers"] if (peer["lag"] or 0) > LAG_ENTRIES_MAX)
@@ -160,7 +160,7 @@ def store_of(node: Node) -> str:
 def document(health: ClusterHealth, nodes: Sequence[Node]) -> dict[str, Any]:
     """Returns the JSON output. `ready` counts the voters that serve clients."""
     voters = {record.name: record for record in records_of(nodes) if record.is_voter}
-    surveyed = (node for node in without_strangers(nodes) if node.name in voters)
+    surveyed = (node for node in in_same_cluster(nodes) if node.name in voters)
     ready = {
         node.name for node in surveyed if node.serves or (node.is_internal and serves(voters[node.name]))
     }

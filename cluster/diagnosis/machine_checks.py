@@ -28,7 +28,7 @@ def machine_checks(data_dir: Path) -> Iterator[Check]:
     """Checks this machine for a node with that data directory."""
     yield sync_check(data_dir)
     yield file_system_check(data_dir)
-    yield room_check(data_dir)
+    yield disk_space_check(data_dir)
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     yield files_check(hard)
     yield memory_check(memory_limit())
@@ -91,7 +91,7 @@ def mounted(directory: Path, mounts: Path) -> tuple[str, str]:
     return best_kind, longest
 
 
-def room_check(directory: Path) -> Check:
+def disk_space_check(directory: Path) -> Check:
     disk = os.statvfs(directory)
     free = disk.f_bavail * disk.f_frsize
     detail = f"{gib(free)} of {gib(disk.f_blocks * disk.f_frsize)} free"

@@ -22,7 +22,7 @@ from raftkv.errors import RaftkvError, StoreUnavailable
 from raftkv.system.phrases import counted, phrase
 
 PROBE_OBJECTS = 4
-PROBE_BYTES = 4 << 20  # of each
+PROBE_BYTES = 4 << 20  # The size of each object.
 
 
 def check_store(open_bucket: Callable[[], Bucket]) -> Iterator[Check]:

@@ -30,13 +30,13 @@ class Node:
     name: str = ""  # empty if it did not respond, and no member knows its URL
     status: Mapping[str, Any] = field(default_factory=dict)  # its `/v1/status`
     error: str = ""  # why a request for its status or metrics failed; empty if none did
-    latency_s: float = 0.0  # of the request for its status
+    latency_s: float = 0.0  # How long the request for its status took.
     offset_s: float = 0.0  # how far its clock is ahead of ours, give or take half of `latency_s`
     ready_error: str | None = None  # why a linearizable read failed; None if it succeeded or was not tried
     access_denied: bool = False  # `error` is a rejection of our token, so the node is in fact up
     readings: Readings | None = None  # its metrics, if they were requested
     earlier: Readings | None = None  # its metrics from a survey a few seconds before, if there was one
-    is_stranger: bool = False  # It belongs to another cluster than the one that the survey is about.
+    is_in_other_cluster: bool = False  # It belongs to another cluster than the one that the survey is about.
     is_internal: bool = False  # Its `error` only shows that this machine is outside of the cluster's network.
 
     @property
@@ -77,11 +77,11 @@ async def survey(
 
     nodes = list(await asyncio.gather(*(query(url) for url in client.endpoints)))
     cluster = asked_cluster(nodes)
-    missing = unqueried(without_strangers(with_strangers_marked(nodes, cluster)))
+    missing = unqueried(in_same_cluster(with_other_clusters_marked(nodes, cluster)))
     discovered = await asyncio.gather(*(query(url, name) for name, url in missing.items()))
     is_internal = _are_silent(discovered) and await _is_outside(client, nodes, timeout_s)
     nodes += [replace(node, is_internal=is_internal) for node in discovered]
-    nodes = in_order(with_strangers_marked(nodes, cluster or asked_cluster(nodes)))
+    nodes = in_order(with_other_clusters_marked(nodes, cluster or asked_cluster(nodes)))
     if cluster and ",".join(url.partition("://")[2] for url in client.endpoints) == DEFAULT_HOSTS:
         # The default endpoints are a guess. A smaller cluster lacks nothing if no member has one of them.
         return [node for node in nodes if node.name or node.access_denied]
@@ -114,13 +114,13 @@ def asked_cluster(endpoints: Sequence[Node]) -> str:
     return max(counts, key=counts.__getitem__, default="")
 
 
-def with_strangers_marked(nodes: Sequence[Node], cluster: str) -> list[Node]:
-    return [replace(node, is_stranger=node.cluster not in ("", cluster)) for node in nodes]
+def with_other_clusters_marked(nodes: Sequence[Node], cluster: str) -> list[Node]:
+    return [replace(node, is_in_other_cluster=node.cluster not in ("", cluster)) for node in nodes]
 
 
-def without_strangers(nodes: Sequence[Node]) -> list[Node]:
+def in_same_cluster(nodes: Sequence[Node]) -> list[Node]:
     """A name means something only within one cluster, so whatever compares nodes by name begins here."""
-    return [node for node in nodes if not node.is_stranger]
+    return [node for node in nodes if not node.is_in_other_cluster]
 
 
 def unqueried(nodes: Sequence[Node]) -> dict[str, str]:
@@ -138,12 +138,12 @@ def unqueried(nodes: Sequence[Node]) -> dict[str, str]:
 
 def in_order(nodes: Sequence[Node]) -> list[Node]:
     """Deduplicates and sorts by name. An unresponsive node gets the name that a peer has for its URL."""
-    peers = (peer for node in without_strangers(nodes) for peer in node.status.get("peers", ()))
+    peers = (peer for node in in_same_cluster(nodes) for peer in node.status.get("peers", ()))
     names = {peer["client_url"]: peer["name"] for peer in peers}
     by_name: dict[str, Node] = {}
     for node in nodes:
         node = replace(node, name=node.name or names.get(node.url, ""))
-        key = f"{node.name} of {node.cluster}" if node.is_stranger else node.name or node.url
+        key = f"{node.name} of {node.cluster}" if node.is_in_other_cluster else node.name or node.url
         if key not in by_name or (node.responded and not by_name[key].responded):
             by_name[key] = node
     return sorted(by_name.values(), key=lambda node: (node.name == "", node.name, node.url))

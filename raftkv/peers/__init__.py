@@ -1,7 +1,7 @@
 """The connections between members: who may connect, and how messages travel.
 
-**The problem.** The raft port can change all data, so strangers must be kept out. A shared secret is not
-enough: a member with an empty disk, a copied disk or an old address knows it too, and could break Raft's
+**The problem.** The raft port can change all data, so unauthorized hosts must be kept out. A shared secret is
+not enough: a member with an empty disk, a copied disk or an old address knows it too, and could break Raft's
 guarantees. So two nodes first prove that they hold the cluster secret. Then each checks that the other is the
 member that it claims to be, on the disk that the cluster knows. A refusal says what is wrong and what to do.
 
@@ -31,6 +31,6 @@ member that it claims to be, on the disk that the cluster knows. A refusal says 
   from a replacement.
 - A member is dialed at its recorded address first, and else where it may have **moved**. While one process
   responds for a member, a second one is rejected as a **clone**.
-- A new cluster **forms** when every founder is present with an empty disk. A majority is not enough, because
-  a node that lost its disk could then found a second cluster.
+- A new cluster **forms** when every initial member is present with an empty disk. A majority is not enough,
+  because a node that lost its disk could then bootstrap a second cluster.
 """

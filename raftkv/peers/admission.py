@@ -3,6 +3,9 @@
 The secret does not show that a peer is the member that it claims to be. A node with an empty or a copied disk
 knows it too, but not the votes and entries that were promised in its name. So each end introduces itself with
 a `Hello`, which the other compares with the membership. A `Refusal` tells the operator what to do.
+
+An *instance* is the random ID of a node's disk. A node has *formed* once it belongs to a bootstrapped
+cluster.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class Limits:
     unauthenticated_connections_max: int = 128  # beyond this, an old one is evicted; a member needs only one
     reconnect_seconds_min: float = 0.05
     reconnect_seconds_max: float = 1.0
-    peer_timeout_ms: int = 2000  # for TCP's acknowledgements; a few election timeouts
+    peer_timeout_ms: int = 2000  # The wait for TCP's acknowledgements: a few election timeouts.
     ping_seconds: float = 0.5  # a connection ends after `SILENT_PINGS_MAX` times this without a response
 
 

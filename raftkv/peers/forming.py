@@ -1,7 +1,10 @@
 """Cluster bootstrap: how the initial members agree on a new cluster, exactly once. No I/O.
 
+A node has *formed* once the cluster's first, or *founding*, membership is on its disk. Its *instance* is the
+random ID of that disk.
+
 Every initial member must be present and empty. A majority would not do, because a node with a wiped disk and
-a late starter could then found a second cluster beside the first. The member with the smallest name
+a late starter could then bootstrap a second cluster beside the first. The member with the smallest name
 coordinates:
 
     coordinator                                              every other member, while it is empty
@@ -16,7 +19,7 @@ Every member that has formed sends Found to any unformed peer whose instance the
 coordinator that crashes halfway leaves nobody behind.
 
 Why there is never a second cluster: suppose that a coordinator persists cluster X and then loses its disk.
-Its new instance founds nothing without a Ready from every member, sent to that instance on its current
+Its new instance bootstraps nothing without a Ready from every member, sent to that instance on its current
 connection. A member that X has reached is not empty, and sends none. A member that has sent one receives
 nothing more from the old instance, because the transport replaces a peer's older connection and discards what
 it still held. And X spreads only from members that have it on disk. `round` ties a Ready to the coordinator's
@@ -64,7 +67,7 @@ class Ready(_Control, frozen=True, tag="r"):
 
 
 class Found(_Control, frozen=True, tag="f"):
-    """The cluster is founded, and the sender has its founding `membership` on disk.
+    """The cluster is bootstrapped, and the sender has its founding `membership` on disk.
 
     `current` is the latest membership that the sender knows to be committed, if that is a different one.
     """
@@ -108,7 +111,7 @@ class SendControl:
 class Persist:
     """Write the membership to disk (`join_cluster` in `node/data_directory.py`), then call `persisted()`.
 
-    `joined` is the membership that added this node, if it is not a founder.
+    `joined` is the membership that added this node, if it is not an initial member.
     """
 
     membership: Membership
@@ -132,7 +135,7 @@ class _ReceivedProbe(NamedTuple):
 
 @dataclass(slots=True)
 class _Empty:
-    """The node knows of no cluster, and so may help to found one."""
+    """The node knows of no cluster, and so may help to bootstrap one."""
 
     # On the coordinator: the round that was sent on each current connection, and who has responded to it.
     rounds: dict[str, str] = field(default_factory=dict)
@@ -208,7 +211,7 @@ class Forming:
         return not self._joining and self._coordinator == self._identity.name
 
     def start(self) -> tuple[Action, ...]:
-        """Handles the node's start. A sole member founds its cluster at once."""
+        """Handles the node's start. A sole member bootstraps its cluster at once."""
         if isinstance(self._state, _Empty):
             return self._found_if_all_ready(self._state)
         return (Formed(self._state.founding),) if isinstance(self._state, _Durable) else ()
@@ -293,7 +296,7 @@ class Forming:
         return self._found_if_all_ready(state)
 
     def _found_if_all_ready(self, state: _Empty) -> tuple[Action, ...]:
-        """On the coordinator, founds the cluster once all members are ready and none has one already."""
+        """On the coordinator, bootstraps the cluster once all members are ready and none has one already."""
         own = self._identity
         all_are_ready = state.ready | {own.name} == set(self._names)
         if not self._coordinates or not all_are_ready or self._formed_peers:

@@ -106,7 +106,7 @@ class Opener:
         self._cipher = _cipher_of(key)
         self._sequence = 0
         self._frame_bytes_max = frame_bytes_max
-        self._parts: list[bytes] = []  # of an unfinished frame
+        self._parts: list[bytes] = []  # The pieces of an unfinished frame.
         self._frame_bytes = 0  # the size of that frame, or 0 until its length has arrived
         self.buffered_bytes = 0
 

@@ -52,7 +52,7 @@ class Stored:
 
     `founding` is the cluster's first membership, or None before this node has formed.
 
-    `joined` is the membership that added this node, if it is not a founder.
+    `joined` is the membership that added this node, if it is not an initial member.
     """
 
     identity: Identity
@@ -266,7 +266,8 @@ def _load(path: Path, name: str) -> Stored:
 
 
 def refuse_foreign_directory(directory: Path) -> None:
-    """Raises ConfigError if a new node would found an empty cluster beside the data that it was meant for."""
+    """Raises ConfigError if a new node would bootstrap an empty cluster beside the data that it was meant
+    for."""
     if (directory / FILE).exists():
         return
     refuse_etcd_directory(directory, for_one_node=True)

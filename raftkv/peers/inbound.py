@@ -164,12 +164,12 @@ class Listener:
             return refusal
         connector = self._connectors.get(hello.name)
         if connector is not None and connector.link is not None:
-            return check_duplicate(hello, connector.link.peer, both_run=connector.note_rival)
+            return check_duplicate(hello, connector.link.peer, both_run=connector.note_duplicate)
         active = self._active(hello.name)
         if active is None:
             return None
         # Only an outbound connection could prove that the earlier process is still alive.
-        return check_duplicate(hello, active.peer, both_run=lambda rival: False)
+        return check_duplicate(hello, active.peer, both_run=lambda duplicate: False)
 
     def recheck_peers(self) -> None:
         """Closes the connections of peers that would no longer be admitted."""
@@ -430,8 +430,8 @@ class FrameReceiver:
         """While a message is incomplete, takes a response on the other connection as a sign of life. That
         bridges the time in which TCP recovers from packet loss."""
         now = monotonic()
-        is_hopeless = now > self._heard_at + STALL_TIMEOUTS_MAX * self._timeout_s
-        if self._is_stopped or not self.has_partial_message or is_hopeless:
+        has_timed_out = now > self._heard_at + STALL_TIMEOUTS_MAX * self._timeout_s
+        if self._is_stopped or not self.has_partial_message or has_timed_out:
             self._stall_check = None
             return
         self._check_stall_later()

@@ -47,7 +47,7 @@ class KnownMembers:
     """The node reports memberships and connections to it, and asks it whom to admit and to dial.
 
     `initial` holds the configured members, and `name` is this node's. `joined` is the membership that added
-    this node, if any. With `joining`, the node waits to be added to a cluster instead of founding one.
+    this node, if any. With `joining`, the node waits to be added to a cluster instead of bootstrapping one.
     """
 
     def __init__(
@@ -62,8 +62,8 @@ class KnownMembers:
 
         # From handshakes, by the peer's name.
         self._inbound: dict[str, Hello] = {}  # the latest of each peer that dialed us, even if it is gone
-        self._outbound: dict[str, Hello] = {}  # of the connections that are up
-        self.refusals: dict[str, Refused] = {}  # of each peer that we dialed, until it admits us
+        self._outbound: dict[str, Hello] = {}  # One for each connection that is up.
+        self.refusals: dict[str, Refused] = {}  # Why each dialed peer rejects this node, until it admits it.
 
         # A removed member is *departing* while it finishes its requests, and stays connected for that.
         self._departing: dict[str, Member] = {}  # by disk
@@ -304,7 +304,7 @@ class Moves:
         actual = self._confirmed(name, membership)
         if actual is None or actual == membership.member(name) or name in self._settled:
             return None
-        return Move(actual, self._making_way(actual, membership))
+        return Move(actual, self._displaced_by(actual, membership))
 
     def awaited(self, membership: Membership) -> set[str]:
         """Returns the members that still run at the address from which they were redirected."""
@@ -315,7 +315,7 @@ class Moves:
                 names.add(name)
         return names
 
-    def _making_way(self, moved: Member, membership: Membership) -> tuple[Member, ...]:
+    def _displaced_by(self, moved: Member, membership: Membership) -> tuple[Member, ...]:
         """Returns the members that must move too, because their addresses are taken, as in an exchange."""
         arrivals = [moved]
         for arrival in arrivals:  # It grows, by each member at most once.

@@ -50,7 +50,7 @@ RENEW_SECONDS = 2.0
 # Failover waits for that, so the backoff after a lost connection starts this many doublings lower.
 _QUICK_DIALS = 4
 _DOUBLINGS_MAX = 16  # This only bounds the exponent. `Limits` bounds the delay itself.
-_RIVALS_MAX = 16  # A clone that is restarted in a loop is a new process each time.
+_DUPLICATES_MAX = 16  # A clone that is restarted in a loop is a new process each time.
 # A larger payload is written separately from its header, which is cheaper than copying it.
 _JOIN_BYTES_MAX = 64 * 1024
 
@@ -97,8 +97,8 @@ class Connector:
         self._found_at = address  # where the peer last responded
         self.link: OutboundConnection | None = None  # None unless authenticated
         self.problem = "not connected yet"
-        self._rivals: dict[str, float] = {}  # when each other process first called in the peer's name
-        self._secret_index = 0  # of the secret to dial with
+        self._duplicates: dict[str, float] = {}  # when each other process first connected in the peer's name
+        self._secret_index = 0  # Selects the secret to dial with.
         self._renewal: asyncio.Task[None] | None = None  # runs `_renew_link`
         self._renewed: OutboundConnection | None = None  # authenticated, and about to replace `link`
         self._task: asyncio.Task[None] | None = tasks.create_task(self._run(), name=f"raft dialer of {name}")
@@ -310,20 +310,21 @@ class Connector:
             self._address = address
         return address == self._address
 
-    def note_rival(self, rival: Hello) -> bool:
-        """Notes that another process calls in the peer's name, and returns whether both are proven to run.
+    def note_duplicate(self, duplicate: Hello) -> bool:
+        """Notes that another process connects in the peer's name, and returns whether both are proven to run.
 
-        That is so if the connected process has responded between the rival's first call and this one.
+        That is so if the connected process has responded between the duplicate's first connection and this
+        one.
         """
         if self.link is None:
             return False
-        if rival.process not in self._rivals:
-            if len(self._rivals) >= _RIVALS_MAX:
-                self._rivals.clear()
-            self._rivals[rival.process] = monotonic()
+        if duplicate.process not in self._duplicates:
+            if len(self._duplicates) >= _DUPLICATES_MAX:
+                self._duplicates.clear()
+            self._duplicates[duplicate.process] = monotonic()
             if not self.link.has_pings:  # Then only a new handshake can show that the peer is alive.
                 self.link.end("another process has connected under the same name; reconnecting")
-        return self.link.pings.alive_after > self._rivals[rival.process]
+        return self.link.pings.alive_after > self._duplicates[duplicate.process]
 
     def recheck_peer(self) -> None:
         """Closes the connection if the peer would no longer be admitted."""
@@ -480,7 +481,7 @@ class OutboundConnection(asyncio.Protocol):
         """
         while self.has_pings and not self.lost.done():
             await wait_for_any((self.lost,), self._context.limits.ping_seconds)
-            is_excused = self.pings.may_be_crowded_out and is_sending()
+            is_excused = self.pings.may_be_congested and is_sending()
             if self.pings.is_silent and not is_excused:
                 self.end("the connection is open, but the peer does not respond")
             else:
@@ -555,7 +556,7 @@ class _Backoff:
     def __init__(self, limits: Limits, rng: random.Random) -> None:
         self._limits = limits
         self._rng = rng
-        self._doublings = 0  # of `reconnect_seconds_min`; negative after `restart`
+        self._doublings = 0  # How often the shortest pause is doubled. It is negative after `restart`.
         self._skipped = asyncio.Event()
 
     async def pause(self, spent_s: float) -> None:

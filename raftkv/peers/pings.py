@@ -67,7 +67,7 @@ class Pings:
         return self._silent_pings >= SILENT_PINGS_MAX
 
     @property
-    def may_be_crowded_out(self) -> bool:
+    def may_be_congested(self) -> bool:
         """Whether the silence is short enough to be explained by a full link."""
         return self._silent_pings < STALL_TIMEOUTS_MAX * SILENT_PINGS_MAX
 

@@ -34,7 +34,7 @@ from raftkv.system.futures import wake
 
 WINDOW_BYTES: Final = 64 << 10  # at first, and the most credit that one segment can carry
 WINDOW_BYTES_MAX: Final = 2 << 20  # A reader that stops holds this much, and there may be many.
-STREAM_ID_BITS: Final = 63  # of a stream's random ID
+STREAM_ID_BITS: Final = 63
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True):

@@ -568,7 +568,7 @@ class Engine:
         self._snapshot_sender.forget_offer(peer)
         self.catch_up.peer_connected(peer)
         self.fitness.report_soon()
-        self.fitness.favourites.reconnected(peer)
+        self.fitness.preferred.reconnected(peer)
         self.forwarder.peer_connected(peer)
         self.core.peer_connected(peer)
 

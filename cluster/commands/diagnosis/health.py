@@ -14,7 +14,7 @@ from cluster.commands.failures import advise
 from cluster.commands.output import escaped, output_option, print_json, print_table
 from cluster.commands.wording import report
 from cluster.diagnosis.health import EXIT_CODES, assess_health, document, problems_of, records_of
-from cluster.diagnosis.survey import NODE_SECONDS, Node, survey, without_strangers
+from cluster.diagnosis.survey import NODE_SECONDS, Node, in_same_cluster, survey
 from raftkv.client import Client
 from raftkv.raft.health.grouping import ProblemGroup, group_problems
 from raftkv.raft.health.verdict import ClusterHealth, summary_of
@@ -71,7 +71,7 @@ def _print_problems(health: ClusterHealth, nodes: Sequence[Node], *, err: bool) 
     problems = health.problems
     if (sys.stderr if err else sys.stdout).isatty() and health.voters:
         problems = tuple(
-            map(_describe, group_problems(problems_of(nodes), records_of(without_strangers(nodes))))
+            map(_describe, group_problems(problems_of(nodes), records_of(in_same_cluster(nodes))))
         )
     for problem in problems:
         click.echo(f"problem: {problem}", err=err)

@@ -18,7 +18,7 @@ from cluster.commands.connection import connection_options
 from cluster.commands.diagnosis.health import exit_if_denied, report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table, size
 from cluster.diagnosis.health import assess_health, records_of
-from cluster.diagnosis.survey import Node, without_strangers
+from cluster.diagnosis.survey import Node, in_same_cluster
 from raftkv.model import LEADER_PRIORITY
 
 _FIELDS = ("name", "role", "leader", "term", "commit_index", "applied_index", "revision", "keys", "bytes")
@@ -65,7 +65,7 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
         _print_nodes(_COLUMNS, [_row(node) for node in nodes])
     health = assess_health(nodes)
     report_health(health, nodes)
-    nodes = without_strangers(nodes)
+    nodes = in_same_cluster(nodes)
     for line in _placement(nodes):
         click.echo(line, err=True)
     if builds := _builds(nodes):

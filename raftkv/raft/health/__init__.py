@@ -7,7 +7,7 @@ Raft itself replaces only a leader that is dead. Nothing here affects which entr
     records.py           that record, and how many failures the cluster tolerates
     verdict.py           the cluster's health, from the records
     grouping.py          its problems, grouped by cause
-    preference.py        which of the fit voters should lead: priorities, distance, and when to give way
+    preference.py        which of the fit voters should lead: priorities, distance, and when to step down
     transfer.py          hands leadership over, on request or to a fitter or preferred voter
     agreement.py         checks that all members have the same state
 """

@@ -39,9 +39,9 @@ class Agreement:
         self._applier = applier
         self._clock = core.clock
         self._next_send_at = float("-inf")
-        self._sent_index = 0  # at which this node, as the leader, last took its hash
+        self._sent_index = 0  # Where this node, as the leader, last took its hash.
         self.pending: _Expected | None = None  # the leader's hash at an index that is not applied here yet
-        self.checked_index = 0  # of the latest comparison, or 0 before the first
+        self.checked_index = 0  # Where the hashes were last compared, or 0 before the first time.
         self.checks = 0
         self.mismatches = 0
         self.divergence: Divergence | None = None  # the first mismatch since the state was last replaced

@@ -1,4 +1,4 @@
-"""The one rule that says whether a node is fit for its job, and if not, why. Pure.
+"""The one rule that says whether a node is healthy, or *fit* to lead, and if not, why. Pure.
 
 Raft replaces a leader that is dead. It keeps one that is alive but useless, for example because its disk is
 full, and then one machine's problem stops the whole cluster. So each node judges its own `Condition` with
@@ -42,10 +42,12 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     stopping: bool = False
     slow_syncs_s: float = 0.0  # the time spent in slow syncs since the disk was last fast
     lacks_room: Sequence[str] = ()  # why it would reject writes that add data
-    low_room_bytes: int | None = None  # the room on its disk, if that is below the minimum, even briefly
-    # The room that a better leader needs (`disk/stages.py`). None unless disk space is all that it lacks.
+    # The free space on its disk, if that is below the minimum, even briefly.
+    low_room_bytes: int | None = None
+    # The free space that a better leader needs (`disk/stages.py`). None unless disk space is all that it
+    # lacks.
     successor_room_bytes_min: int | None = None
-    room_bytes: int | None = None  # the room on its disk, low or not; None if it is not measured
+    room_bytes: int | None = None  # the free space on its disk, low or not; None if it is not measured
     space_bytes: int | None = None  # while its journal waits for space, what a snapshot could still use
     expired_api_certificates: Sequence[str] = ()  # their files
     expired_peer_certificates: Sequence[str] = ()

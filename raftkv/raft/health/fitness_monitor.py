@@ -1,4 +1,4 @@
-"""Members tell each other how they are, and leadership goes to the fitter one. No I/O.
+"""Members exchange health reports, and leadership moves to a healthier one. No I/O.
 
 Every member sends its report to all others. From these reports and from what the leader measures, each keeps
 a record of every member (`records.py`).
@@ -31,7 +31,7 @@ from raftkv.model import Membership, Placement
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.quorum import is_majority
 from raftkv.raft.health.fitness import Condition, Defect, assess, severity, symptoms
-from raftkv.raft.health.preference import Distance, Favourites, could_serve_all, displaces, rank_of
+from raftkv.raft.health.preference import Distance, PreferredVoters, could_serve_all, displaces, rank_of
 from raftkv.raft.health.records import Alarm, MemberRecord
 from raftkv.raft.journal_syncs import JournalSyncs
 from raftkv.raft.messages import AT_ONCE, FitnessReport
@@ -48,7 +48,7 @@ REPORT_INTERVALS: Final = 3
 # leadership would circle forever, unless the failure is held against a member for a while.
 JOB_MEMORY_S: Final = 600.0
 SYMPTOM_MEMORY_S: Final = 30.0  # This spans 15 probes, and a flaky store is unlikely to pass them all.
-ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its room has changed by this share.
+ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its free space has changed by this share.
 _NO_REPORT: Final = FitnessReport(())
 _OVERDUE: Final = -math.inf  # as the time of the next assessment or report
 
@@ -67,9 +67,9 @@ class FitnessMonitor:
     """
 
     def __init__(self, core: Core, syncs: JournalSyncs, hooks: Hooks, placement: Placement) -> None:
-        self.defects: tuple[Defect, ...] = ()  # of this node, as last assessed
+        self.defects: tuple[Defect, ...] = ()  # This node's defects, as last assessed.
         self.records: list[MemberRecord] = []  # as of the last assessment or report, for the path of a write
-        self.favourites = Favourites()
+        self.preferred = PreferredVoters()
         self._core = core
         self._placement = placement
         self._distance = Distance()
@@ -92,13 +92,13 @@ class FitnessMonitor:
             return
         self._assess_at = now + ASSESS_S
         self._assess()
-        if now >= self._report_at or _is_news(self._own, self._sent):
+        if now >= self._report_at or _is_significant_change(self._own, self._sent):
             self._report()
         self._compare_with_voters(now)
         self._update_records()
-        self.favourites.observe(self._able_favourites(), now)
+        self.preferred.observe(self._eligible_preferred_voters(), now)
 
-    def _able_favourites(self) -> list[str]:
+    def _eligible_preferred_voters(self) -> list[str]:
         """Returns the voters that outrank this leader, and that would do its job at least as well."""
         core = self._core
         if not core.is_leader or not self.shares_placement:
@@ -207,7 +207,8 @@ class FitnessMonitor:
         return self._core.committed_membership.level >= WITH_PLACEMENT
 
     def report_soon(self) -> None:
-        """Call it for each new connection. A leader must know the room of its followers before it writes."""
+        """Call it for each new connection. A leader must know the free space of its followers before it
+        writes."""
         self._assess_at = self._report_at = _OVERDUE
 
     def _report(self) -> None:
@@ -385,9 +386,9 @@ class FitnessMonitor:
         self._fitter_since.clear()
 
 
-def _is_news(report: FitnessReport, sent: FitnessReport) -> bool:
-    """Whether the others should get this report at once. Any change of the room counts while it is low, but
-    not a figure that has changed in the wording of a problem."""
+def _is_significant_change(report: FitnessReport, sent: FitnessReport) -> bool:
+    """Whether the others should get this report at once. Any change of the free space counts while it is low,
+    but not a figure that has changed in the wording of a problem."""
 
     def gist(report: FitnessReport) -> tuple[object, ...]:
         problems = (bool(report.stalled), bool(report.not_ready), [name for name, _ in report.alarms])

@@ -1,12 +1,12 @@
-"""Which of the fit voters should lead, and when a leader gives way to it. Pure.
+"""Which of the fit voters should lead, and when a leader transfers leadership to it. Pure.
 
 A voter's `Rank` is its `--leader-priority` and, among equals, whether it is near a majority. The rank changes
 no vote. It orders the campaigns after a failure (`core/election.py`) and the successors in a transfer, so the
 lowest rank still leads if nobody else can.
 
-A working leader is worth more than a well placed one. So it gives way only to a voter that could have done
+A working leader is worth more than a well placed one. So it steps down only for a voter that could have done
 its job for `STEADY_S` without a break, and it waits twice as long for each recent attempt. That covers a
-favourite that fails to take over, and one that fails whenever it leads.
+preferred voter that fails to take over, and one that fails whenever it leads.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ def could_serve_all(candidate: MemberRecord, records: Sequence[MemberRecord]) ->
     )
 
 
-class Favourites:
-    """A leader's account of the voters that outrank it. Only its attempts outlast its term."""
+class PreferredVoters:
+    """A leader's record of the voters that outrank it. Only its attempts outlast its term."""
 
     def __init__(self) -> None:
         self._steady_since: dict[str, float] = {}

@@ -186,9 +186,9 @@ def _failures_survived(voters: Sequence[MemberRecord], needed: int) -> int:
 def tightest_voter(records: Iterable[MemberRecord]) -> MemberRecord | None:
     """Returns the voter whose memory holds the least data, or None if none has said how much it holds.
 
-    A full disk only makes a member wait, so a majority with room is enough. But every member applies every
-    write, and one that runs out of memory is killed and can't start again. So each voter counts, unless it
-    stores nothing anyway. Learners don't, because the cluster loses no vote with them.
+    A full disk only makes a member wait, so a majority with free space is enough. But every member applies
+    every write, and one that runs out of memory is killed and can't start again. So each voter counts, unless
+    it stores nothing anyway. Learners don't, because the cluster loses no vote with them.
     """
     limited = (each for each in records if each.limits_memory and each.data_bytes_max is not None)
     return min(limited, key=lambda record: record.data_bytes_max or 0, default=None)

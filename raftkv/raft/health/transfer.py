@@ -4,7 +4,8 @@ The leader appends no new writes until its successor has caught up and campaigne
 `requests/forwarding.py`, like those of a follower. The leader gives up after an election timeout, or after
 `Timing.lag_s_max` if the successor keeps up and may only be waiting for its disk.
 
-`_Merit` chooses the successor for every kind of transfer. Only an operator who names a target overrides it.
+`_SuccessorRank` chooses the successor for every kind of transfer. Only an operator who names a target
+overrides it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftkv.raft.journal_syncs import SyncTimer
 log = logging.getLogger("raftkv.raft")
 
 
-class _Merit(NamedTuple):
+class _SuccessorRank(NamedTuple):
     """Ranks successors, the best one highest. Above all, it must be able to take over now."""
 
     stores: bool
@@ -76,10 +77,10 @@ class Transfer:
         voters = [peer for peer in candidates if peer in core.connected and peer in core.members.voters]
         return max(voters, key=self._merit, default=None)
 
-    def _merit(self, peer: str) -> _Merit:
+    def _merit(self, peer: str) -> _SuccessorRank:
         record = self._record_of(peer)
         linked = [each.name for each in self._fitness.records if each.responds and are_linked(record, each)]
-        return _Merit(
+        return _SuccessorRank(
             record.stores,
             record.is_dependable,
             not record.awaits_report and is_majority(linked, self._core.members.voters),
@@ -113,15 +114,15 @@ class Transfer:
 
     def hand_over_if_outranked(self) -> None:
         """Starts a transfer if a preferred voter has proved itself. Call it on every tick."""
-        core, favourites = self._core, self._fitness.favourites
-        due = favourites.due(self._clock())
+        core, preferred = self._core, self._fitness.preferred
+        due = preferred.due(self._clock())
         # A new leader would cut off a removed member, which is still finishing its requests.
         if not due or self.to is not None or core.members.departing:
             return
         successor = self._best_of(due)
         if successor is not None:
             self._begin(successor)
-            favourites.attempted(successor, self._clock())
+            preferred.attempted(successor, self._clock())
             log.info("giving_way node=%s next_leader=%s", core.name, successor)
 
     def _hand_over_if_disk_hangs(self) -> None:

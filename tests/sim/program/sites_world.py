@@ -392,17 +392,31 @@ MUTANTS = (
     Mutant(
         "flapping-without-backoff",
         "a favourite that keeps failing gets the leadership back as soon as ever",
-        (Edit(preference.Favourites, "_wait_s", "1 << attempts", "1"),),
+        (Edit(preference.PreferredVoters, "_wait_s", "1 << attempts", "1"),),
     ),
     Mutant(
         "half-connected-takes-over",
         "a favourite needs only its link to the leader",
-        (Edit(fitness_monitor.FitnessMonitor, "_able_favourites", "(each, self.records)", "(each, [each])"),),
+        (
+            Edit(
+                fitness_monitor.FitnessMonitor,
+                "_eligible_preferred_voters",
+                "(each, self.records)",
+                "(each, [each])",
+            ),
+        ),
     ),
     Mutant(
         "by-hand-is-undone",
         "a leader does not know that an operator chose it",
-        (Edit(fitness_monitor.FitnessMonitor, "_able_favourites", "core.election.chosen_s_ago", "None"),),
+        (
+            Edit(
+                fitness_monitor.FitnessMonitor,
+                "_eligible_preferred_voters",
+                "core.election.chosen_s_ago",
+                "None",
+            ),
+        ),
     ),
     Mutant(
         "rehearsal-is-believed",

@@ -32,7 +32,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a rebooted node is taken for a clone, because a proxy still holds its old connection",
         (
             _NEVER_SILENT,
-            Edit(outbound.Connector, "note_rival", "return self.link.", "return True or self.link."),
+            Edit(outbound.Connector, "note_duplicate", "return self.link.", "return True or self.link."),
         ),
         exposed_by=lambda given: given.episode == "reboot" and given.has_proxies,
         seed=4,

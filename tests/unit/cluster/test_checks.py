@@ -19,7 +19,7 @@ from cluster.diagnosis.cluster_checks import (
     readings_checks,
     secret_check,
 )
-from cluster.diagnosis.machine_checks import file_system_check, files_check, room_check, sync_check
+from cluster.diagnosis.machine_checks import disk_space_check, file_system_check, files_check, sync_check
 from cluster.diagnosis.readings import Readings
 from cluster.diagnosis.survey import Node
 from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Sample
@@ -198,7 +198,7 @@ def test_disk_is_timed_and_left_unchanged(tmp_path: Path) -> None:
     check = sync_check(tmp_path)
     assert "p99" in check.detail
     assert list(tmp_path.iterdir()) == []
-    assert room_check(tmp_path).name == "room"
+    assert disk_space_check(tmp_path).name == "room"
     assert sync_check(tmp_path / "not there").state == "fail"
 
 

@@ -6,7 +6,7 @@ from raftkv.levels import WITH_PLACEMENT
 from raftkv.model import Placement
 from raftkv.raft.health import preference
 from raftkv.raft.health.fitness import Condition
-from raftkv.raft.health.preference import Distance, Favourites, Rank, displaces
+from raftkv.raft.health.preference import Distance, PreferredVoters, Rank, displaces
 from raftkv.raft.health.verdict import find_problems, judge
 from raftkv.raft.messages import FitnessReport
 from tests.unit.raft.core.test_failover import kill, leaders
@@ -92,12 +92,12 @@ def test_a_follower_still_knows_the_zone_and_priority_of_a_member_that_is_down()
 
 
 def test_the_wait_doubles_up_to_a_limit_and_is_forgotten():
-    favourites, attempts = Favourites(), []
+    preferred, attempts = PreferredVoters(), []
     for minute in (*range(50), 200, 201):
-        if favourites.due(60 * minute):
-            favourites.attempted("n2", 60 * minute)
+        if preferred.due(60 * minute):
+            preferred.attempted("n2", 60 * minute)
             attempts.append(minute)
-        favourites.observe([] if minute == 49 else ["n2"], 60 * minute)
+        preferred.observe([] if minute == 49 else ["n2"], 60 * minute)
     assert attempts == [1, 3, 7, 15, 31, 47, 201]
 
 
