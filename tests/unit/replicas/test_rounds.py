@@ -154,7 +154,7 @@ async def test_damage_is_tried_again_at_once_when_the_mirror_is_back(leader: Lea
 )
 async def test_a_mirror_that_fails_is_no_source(leader, spy, monkeypatch, error: Exception, doubts) -> None:
     await leader.run("mirror")
-    mirror, doubt = leader.maintenance._mirror, spy(Replica, "doubt")
+    mirror, invalidate_listing = leader.maintenance._mirror, spy(Replica, "invalidate_listing")
     assert mirror.is_copy_of(leader.membership.store)
     assert not mirror.is_copy_of(StoreIdentity(NEW, "other"))
     leader.term = 2
@@ -164,7 +164,7 @@ async def test_a_mirror_that_fails_is_no_source(leader, spy, monkeypatch, error:
 
     await leader.run("mirror")
 
-    assert (mirror.is_copy_of(leader.membership.store), doubt.called) == (False, doubts)
+    assert (mirror.is_copy_of(leader.membership.store), invalidate_listing.called) == (False, doubts)
     assert leader.values.mirror.is_failing == isinstance(error, StoreUnavailable)
     assert [each.url for each in leader.membership.copies] == [MIRROR]
 
