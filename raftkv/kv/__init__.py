@@ -18,6 +18,7 @@ The parts of the state:
     idempotency.py   stored outcomes, so that a retried write is applied once; `long_lived.py` for days
     tokens.py        tokens, users and roles
     quotas.py        limits for a prefix or a token; `usage.py` measures what a prefix holds
+    queues.py        finds the ready jobs of work queues; `queue_allowance.py` lets full ones drain
     objects.py       the objects in the store that hold values
     image.py         a point-in-time view of all parts, which stays valid while writes continue
     state_hash.py    a hash of every change, which nodes compare to detect divergence

@@ -9,7 +9,7 @@ each lease's last renewal. The leader's timers (`raft/requests/lease_deadlines.p
     owners      id u64 big endian       -> the id of the token whose quota it counts towards
 
 `granted` is the index of the log entry that created the lease. An `own` lease was made for a key with a time
-to live, and is deleted with its last key.
+to live or for the claim of a job, and is deleted with its last key.
 
 A lease's *owner* is the token that it was granted to. That is for accounting and listings, and gives no
 rights. If the token has a quota of leases, the lease is *charged* to it, which is replicated. Otherwise the
@@ -197,6 +197,13 @@ class LeaseTable:
         renewed = b"" if now_ms is None else _RENEWED.pack(now_ms)
         self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own) + renewed)
         self.news.append(TimerUpdate(lease, ttl_ms))
+
+    def end_with_last_key(self, lease: int) -> None:
+        """Turns a lease that exists into an `own` lease."""
+        encoded = self.leases.get(_ID.pack(lease))
+        assert encoded is not None
+        ttl_ms, granted, keys, _ = _LEASE.unpack_from(encoded)
+        self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, granted, keys, True) + encoded[_LEASE.size :])
 
     def set_owner(self, lease: int, token_id: str, *, charged: bool) -> None:
         """Does nothing if the lease has ended, or is charged already."""

@@ -35,13 +35,14 @@ from raftkv.errors import NotReady
 from raftkv.kv import record
 from raftkv.kv.history import history
 from raftkv.kv.history.bounds import Window
-from raftkv.kv.history.changes import DELETED, Changes, DeletedRun, lease_of, runs_of
+from raftkv.kv.history.changes import DELETED, Changed, Changes, DeletedRun, lease_of, runs_of
 from raftkv.kv.history.history import History
 from raftkv.kv.idempotency import IdempotencyTable, Keyed, Known
 from raftkv.kv.image import Image, Layout, MachineState, Page, Section, load_pages, take_image
 from raftkv.kv.leases import LOCK_KEYS_MAX, NO_LEASE, Lease, LeaseTable, LockHolders
 from raftkv.kv.objects import Mode, ObjectTable
 from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.queues import ReadyJobs
 from raftkv.kv.quotas import QuotaTable, WriteRefused
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
@@ -82,6 +83,7 @@ class Machine:
         "objects",
         "open_history",
         "quotas",
+        "ready_jobs",
         "revision",
         "tokens",
     )
@@ -108,6 +110,7 @@ class Machine:
 
         # These are local to the node.
         self._lock_holders = LockHolders()
+        self.ready_jobs = ReadyJobs()
         self.awaits_swap = False  # from `expect_swap` until `swap`
 
     def apply(self, index: int, log_time_ms: int, command: Command) -> Applied:
@@ -215,11 +218,28 @@ class Machine:
             if self.leases.leases.count:  # `LeaseTable.count` would cost a tenth of a put.
                 self.leases.move(key, lease_of(old), lease_of(new))
         self.items.store(block, key, old, new)
+        if self.ready_jobs.indexes:
+            self.ready_jobs.key_changed(self.items, key)
         self.revision = revision
+
+    def write_unchecked(self, changes: list[Changed]) -> None:
+        """Makes these changes to distinct keys, even if they exceed a quota. Not for use in a transaction."""
+        undo = self._undo = _UndoLog()
+        for revision, key, old, new in changes:
+            if new == DELETED:
+                self.remove(key, revision)
+            else:
+                self.write(self.items.locate(key), key, old, revision, new)
+        self._undo = None
+        self.quotas.charge_unchecked(changes)
+        if self.open_history.window is not None:
+            undo.commit(self.open_history, self.leases)
 
     def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
         """Deletes a key that exists. `tombstone` tells the history why."""
         old = self.items.delete(key)
+        if self.ready_jobs.indexes:
+            self.ready_jobs.key_changed(self.items, key)
         if self.quotas.accounts and self._undo is None:
             self.quotas.charge(key, old, DELETED)
         if self._undo is not None:
@@ -238,6 +258,7 @@ class Machine:
         if runs:
             self.revision = revision
             self._hash_deletion(start, end, runs)
+            self.ready_jobs.range_deleted(start, end)
         for run in runs:
             if self._undo is not None:
                 self._undo.changes.add_run(run)
@@ -292,6 +313,8 @@ class Machine:
             result = self.quotas.charge_all(undo.changes) or result
         if isinstance(result, Refused):
             undo.roll_back(self.items, self.leases)
+            for _, key, _, _ in undo.changes.singles:
+                self.ready_jobs.key_changed(self.items, key)
             self.revision = revision_before
         elif self.open_history.window is not None:
             undo.commit(self.open_history, self.leases)
@@ -415,6 +438,7 @@ class Machine:
         clone.leases.copy_owners(self.leases)
         clone.quotas.copy_derived(self.quotas)
         clone.objects.copy_totals(self.objects)
+        clone.ready_jobs.copy_from(self.ready_jobs)
         return clone
 
     def expect_swap(self) -> None:

@@ -2,6 +2,7 @@
 
     "p" | prefix       -> msgpack of `PrefixQuota`: an array of its fields
     "t" | token's id   -> msgpack of `TokenQuota`, the same
+    "a" | prefix, in hexadecimal   -> msgpack of the `Allowance` of its queues, while that is in use
 
 A write is checked when it is applied, so all members agree, and no race exceeds a quota. It is refused only
 if it increases a number that then is above its limit. So a prefix that is above a lowered quota can still
@@ -20,15 +21,16 @@ The prefixes cut the keys into *segments*, so one bisection finds all quotas of 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 import msgspec
 
 from raftkv.errors import OverQuota
-from raftkv.kv.history.changes import Changes, DeletedRun
+from raftkv.kv.history.changes import DELETED, Changed, Changes, DeletedRun
 from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.queue_allowance import UNUSED, Allowance
 from raftkv.kv.record import HEAD_BYTES, Key, Record, value_growth, value_length
 from raftkv.kv.table import Table
 from raftkv.kv.usage import Usage, usage_of, usage_of_block, usage_within
@@ -38,6 +40,7 @@ PREFIX_QUOTAS_MAX: Final = 2_000  # a constant, because all replicas must enforc
 
 _PREFIX: Final = b"p"
 _TOKEN: Final = b"t"
+_ALLOWANCE: Final = b"a"
 
 Resource = Literal["bytes", "keys", "leases", "watches"]
 _Growth = tuple[int, int]  # in keys and in bytes. Every write makes one, and a `Usage` would cost more.
@@ -124,15 +127,19 @@ class Account:
         return None
 
 
-class QuotaTable:
-    """All quotas. `accounts` and `tokens` have the rows of `table` in decoded form, and are read only."""
+_SegmentGrowth = tuple[tuple[Account, ...], _Growth]
 
-    __slots__ = ("_segments", "accounts", "bounds", "table", "tokens")
+
+class QuotaTable:
+    """All quotas. `accounts`, `tokens` and `allowances` are the decoded rows of `table`, and read only."""
+
+    __slots__ = ("_segments", "accounts", "allowances", "bounds", "table", "tokens")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.table = Table(changes)
         self.accounts: dict[Key, Account] = {}  # by prefix
         self.tokens: dict[str, TokenQuota] = {}  # by id
+        self.allowances: dict[Key, Allowance] = {}  # by prefix
         self.bounds: list[Key] = [b""]  # the lowest key of each segment
         self._segments: list[tuple[Account, ...]] = [()]  # the accounts of each, the outermost first
 
@@ -150,7 +157,7 @@ class QuotaTable:
     def charge(self, key: Key, old: Record | None, new: Record) -> BeyondQuota | None:
         """Counts a write, or refuses it and counts nothing. A deletion, whose `new` is `DELETED`, is never
         refused. This runs for every put, where each call of a function costs half a percent. So it spells out
-        `accounts_of` and `_growth`, and itself counts a write that fits into its only quota."""
+        `accounts_of` and `growth_of`, and itself counts a write that fits into its only quota."""
         accounts = self._segments[bisect_right(self.bounds, key) - 1]
         if not accounts:
             return None
@@ -161,7 +168,7 @@ class QuotaTable:
             if not size:
                 return None
         else:
-            keys, size = _growth(key, old, new)
+            keys, size = growth_of(key, old, new)
         if len(accounts) == 1:
             (account,) = accounts
             quota, used = account.quota, account.used
@@ -176,7 +183,7 @@ class QuotaTable:
     def charge_all(self, changes: Changes) -> BeyondQuota | None:
         """Like `charge`, for the net effect of a transaction. Most stay within one segment, which saves the
         sums for each account."""
-        if changes.runs or not changes.singles:
+        if changes.runs or not changes.singles or self.allowances:
             return self._charge_across_segments(changes)
         bounds, (_, first, _, _) = self.bounds, changes.singles[0]
         following = bisect_right(bounds, first)
@@ -184,33 +191,70 @@ class QuotaTable:
         for _, key, old, new in changes.singles:
             if key < bounds[following - 1] or (following < len(bounds) and key >= bounds[following]):
                 return self._charge_across_segments(changes)
-            more_keys, more_size = _growth(key, old, new)
+            more_keys, more_size = growth_of(key, old, new)
             keys += more_keys
             size += more_size
         return _charge(self._segments[following - 1], (keys, size))
 
     def _charge_across_segments(self, changes: Changes) -> BeyondQuota | None:
-        totals: dict[Account, _Growth] = {}
-        growths = [(self.accounts_of(key), _growth(key, old, new)) for _, key, old, new in changes.singles]
+        growths = self._growths(changes.singles)
         for _, run in changes.runs:
             growths += self._shrinkage(run)
-        for accounts, (keys, size) in growths:
-            for account in accounts:
-                keys_before, size_before = totals.get(account, (0, 0))
-                totals[account] = keys_before + keys, size_before + size
-        for account, (keys, size) in totals.items():
-            if (refused := account.refusal(keys, size)) is not None:
-                return refused
-        for account, (keys, size) in totals.items():
-            account.add(keys, size)
-        return None
+        refused = _first_refusal(growths + self._repayments(changes) if self.allowances else growths)
+        if refused is None:
+            _add(growths)
+        return refused
+
+    def _growths(self, changes: Iterable[Changed]) -> list[_SegmentGrowth]:
+        return [(self.accounts_of(key), growth_of(key, old, new)) for _, key, old, new in changes]
+
+    def _repayments(self, changes: Changes) -> list[_SegmentGrowth]:
+        """Returns what the changes free of borrowed keys, as a growth that cancels it."""
+        freed = [(at, key, old, new) for at, key, old, new in changes.singles if self.is_borrowed(key, old)]
+        for _, run in changes.runs:
+            lenders = (
+                each for prefix, each in self.allowances.items() if run.overlaps(prefix, prefix_end(prefix))
+            )
+            candidates = {key for allowance in lenders for key in allowance.borrowed}
+            for block in run.blocks if candidates else ():
+                deleted = [
+                    key for key in sorted(candidates & block.keys()) if self.is_borrowed(key, block[key])
+                ]
+                freed += [(run.revision, key, block[key], DELETED) for key in deleted]
+        return [(accounts, (-keys, max(0, -size))) for accounts, (keys, size) in self._growths(freed)]
+
+    def refusal_of_all(self, changes: Iterable[Changed]) -> BeyondQuota | None:
+        """Returns why the net effect of these changes would not fit. It counts nothing."""
+        return _first_refusal(self._growths(changes)) if self.accounts else None
+
+    def charge_unchecked(self, changes: Iterable[Changed]) -> None:
+        if self.accounts:
+            _add(self._growths(changes))
 
     def release_run(self, run: DeletedRun) -> None:
-        for accounts, (keys, size) in self._shrinkage(run):
-            for account in accounts:
-                account.add(keys, size)
+        _add(self._shrinkage(run))
 
-    def _shrinkage(self, run: DeletedRun) -> Iterator[tuple[tuple[Account, ...], _Growth]]:
+    def allowance_of(self, queue: bytes) -> tuple[Key, Allowance]:
+        """Returns the innermost prefix with a quota that contains the queue, or else the empty prefix, and
+        the allowance of that prefix."""
+        accounts = self.accounts_of(queue + b"/")
+        prefix = accounts[-1].prefix if accounts else b""
+        return prefix, self.allowances.get(prefix, UNUSED)
+
+    def is_borrowed(self, key: Key, stored: Record | None) -> bool:
+        prefixes = (b"", *[account.prefix for account in self.accounts_of(key)])
+        return any(self.allowances.get(prefix, UNUSED).has_lent(key, stored) for prefix in prefixes)
+
+    def set_allowance(self, prefix: Key, allowance: Allowance) -> None:
+        name = _ALLOWANCE + prefix.hex().encode()
+        if allowance == UNUSED:
+            self.table.delete(name)
+            self.allowances.pop(prefix, None)
+        elif allowance != self.allowances.get(prefix):
+            self.table.set(name, msgspec.msgpack.encode(allowance))
+            self.allowances[prefix] = allowance
+
+    def _shrinkage(self, run: DeletedRun) -> Iterator[_SegmentGrowth]:
         """Yields the accounts of each segment that the run has keys in, and their negative growth."""
         bounds = self.bounds
         following = bisect_right(bounds, run.start)
@@ -238,6 +282,7 @@ class QuotaTable:
     def delete_prefix(self, prefix: Key) -> None:
         """The prefix must have a quota."""
         self.table.delete(_PREFIX + prefix)
+        self.set_allowance(prefix, UNUSED)
         account, segments = self.accounts.pop(prefix), self._segments
         span = self._span(prefix)
         for at in span:
@@ -283,6 +328,10 @@ class QuotaTable:
             for name, row in zip(names, rows, strict=True):
                 if name.startswith(_PREFIX):
                     self._open(Account(name[1:], msgspec.msgpack.decode(row, type=PrefixQuota), Usage()))
+                elif name.startswith(_ALLOWANCE):
+                    self.allowances[bytes.fromhex(name[1:].decode())] = msgspec.msgpack.decode(
+                        row, type=Allowance
+                    )
                 else:
                     self.tokens[name[1:].decode()] = msgspec.msgpack.decode(row, type=TokenQuota)
         except msgspec.MsgspecError as error:
@@ -297,8 +346,27 @@ class QuotaTable:
     def copy_derived(self, other: QuotaTable) -> None:
         """Like `load`, for a copy of the other's table. It reads no keys."""
         self.tokens = dict(other.tokens)
+        self.allowances = dict(other.allowances)
         for account in other.accounts.values():
             self._open(Account(account.prefix, account.quota, replace(account.used)))
+
+
+def _first_refusal(growths: list[_SegmentGrowth]) -> BeyondQuota | None:
+    totals: dict[Account, _Growth] = {}
+    for accounts, (keys, size) in growths:
+        for account in accounts:
+            keys_before, size_before = totals.get(account, (0, 0))
+            totals[account] = keys_before + keys, size_before + size
+    for account, (keys, size) in totals.items():
+        if (refused := account.refusal(keys, size)) is not None:
+            return refused
+    return None
+
+
+def _add(growths: Iterable[_SegmentGrowth]) -> None:
+    for accounts, (keys, size) in growths:
+        for account in accounts:
+            account.add(keys, size)
 
 
 def _charge(accounts: tuple[Account, ...], growth: _Growth) -> BeyondQuota | None:
@@ -315,7 +383,7 @@ def _charge(accounts: tuple[Account, ...], growth: _Growth) -> BeyondQuota | Non
     return None
 
 
-def _growth(key: Key, old: Record | None, new: Record) -> _Growth:
+def growth_of(key: Key, old: Record | None, new: Record) -> _Growth:
     """`new` may be the mark of a deletion, which is shorter than any record."""
     if old is None:
         return 1, len(key) + value_length(new)

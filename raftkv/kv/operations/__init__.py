@@ -11,6 +11,7 @@ needs, and how much it can grow the data.
     fenced.py       any operation, only while a lock is held
     leases.py       grant, renew and end leases
     locks.py        join and leave the queue of a lock
+    queues.py       add, claim and finish the jobs of a work queue
     tokens.py       create and remove tokens and roles
     users.py        users, key ranges and `auth enable`, for etcd's API
     quotas.py       set and remove the quotas of prefixes and tokens
@@ -37,6 +38,7 @@ from raftkv.kv.operations.locks import AbandonLock, ClaimLock, OwnedClaim, Relea
 from raftkv.kv.operations.operation import Condition, Idempotency
 from raftkv.kv.operations.outcomes import ExpireOutcomes
 from raftkv.kv.operations.put import LeasedPut, Put
+from raftkv.kv.operations.queues import QueueCommands
 from raftkv.kv.operations.quotas import SetPrefixQuota, SetTokenQuota
 from raftkv.kv.operations.tokens import (
     CreateIdentityToken,
@@ -122,6 +124,7 @@ Command = (
     | OwnedClaim
     | ReleaseLock
     | AbandonLock
+    | QueueCommands
     | TokenCommand
     | SetPrefixQuota
     | SetTokenQuota

@@ -76,7 +76,9 @@ class Sizes(dict[Key, int | None]):
     def __missing__(self, key: Key) -> int | None:
         if self._outer is not None:
             return self._outer[key]
-        stored = self.machine.lookup(key)
+        stored, quotas = self.machine.lookup(key), self.machine.quotas
+        if quotas.allowances and quotas.is_borrowed(key, stored):
+            stored = None  # Deleting it must not make space for data: see `kv/queue_allowance.py`.
         self[key] = size = None if stored is None else len(key) + len(stored) - record.HEAD_BYTES
         return size
 

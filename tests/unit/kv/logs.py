@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from raftkv.kv import idempotency, leases, objects, record, sorting, state_hash, table
+from raftkv.kv import idempotency, leases, objects, queues, record, sorting, state_hash, table
 from raftkv.kv import operations as op
 from raftkv.kv.history import history, past
 from raftkv.kv.history.bounds import Window
@@ -20,6 +20,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import get, users, values
 from raftkv.kv.operations.compare import CompareOperator, CompareTarget, RangeTarget
 from raftkv.kv.operations.operation import ALL_KEYS
+from raftkv.kv.operations.queues import AddJob, ClaimJob, CompleteJob, FailJob, ReleaseJob
 from raftkv.kv.operations.tokens import HandOverTokens, Transfer, TransferTokens
 from raftkv.kv.quotas import PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Grant, IdentityToken, Permission, Role, Token, User
@@ -49,6 +50,11 @@ CHOICES = {
     **dict.fromkeys(("unix_ms", "nonce", "point", "time_ms"), (0, 1, 5_000)),
     **dict.fromkeys(("cluster", "hashes_ranges_in", "isolates_in"), ("c1", "c1", "c2")),
     **dict.fromkeys(("prefix", "lock"), PREFIXES),
+    **dict.fromkeys(("is_out_of_space", "unless_repeated"), FLAG),
+    **dict.fromkeys(("backoff_ms", "backoff_ms_max"), (0, TICK_MS, 3 * TICK_MS)),
+    "queue": (b"a", b"a", b"a/x"),
+    "error": VALUES,
+    "attempts_max": (0, 1, 2),
     "key": KEYS,
     "start": (b"", b"a/", b"a/2", b"a/x/"),
     "end": (b"a/2", b"a/x0", b"a0", None),
@@ -95,6 +101,14 @@ TOPICS = {
     ),
     "users": (*get_args(users.UserCommand), op.SetRole, op.DeleteRole, op.RevokeToken, op.SetTokenQuota),
     "cold_values": (*DATA, *UPLOADS * 3, values.RecallValues, op.SetPrefixQuota, *[values.WithValues] * 6),
+    "queues": (
+        *(AddJob, ClaimJob, FailJob) * 3,
+        CompleteJob,
+        ReleaseJob,
+        op.EndLease,
+        op.SetPrefixQuota,
+        op.Transaction,
+    ),
     "objects": (*PUTS, op.DeleteRange, *UPLOADS, *get_args(values.ValueCommands)),
 }
 
@@ -121,6 +135,7 @@ def shrink_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         record: {"_ROWS_PER_CALL": 2},
         state_hash: {"_PARTS_AT_ONCE": 5, "_PIECES_AT_ONCE": 2},
         leases: {"LONG_QUEUE_MIN": 1, "KNOWN_QUEUES_MAX": 1, "_READ_AT_ONCE": 1},
+        queues: {"SKIPPED_KEYS_MIN": 1, "INDEXES_MAX": 3},
         objects: {"_SCANNED_AT_ONCE": 2},
         idempotency: {"_SCANNED_AT_ONCE": 2},
     }.items():
@@ -177,6 +192,10 @@ class _Writer:
                 return {"key": key, "lease": lease}
             claim = self.machine.get(key)
             return {"key": key, "token": self.pick(1, claim.create_revision if claim else 0)}
+        if kind in (CompleteJob, FailJob, ReleaseJob):
+            lease = self.pick(1, 2, 3)
+            keys = self.machine.leases.keys_of(lease, 1)
+            return {"lease": lease, "token": self.machine.get(keys[0]).create_revision if keys else 0}
         if kind is op.Fenced:
             return {"token": self.machine.fencing_token(b"a/"), "command": self.make(self.pick(*DATA))}
         if kind is op.SetPrefixQuota:

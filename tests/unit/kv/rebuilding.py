@@ -15,7 +15,7 @@ BYTES_MAX = 100_000  # A larger state is not checked, because that would slow do
 
 # These are caches or upper bounds, or belong to one node.
 NOT_REPLICATED = {
-    "Machine": {"_lock_holders", "attached", "awaits_swap"},
+    "Machine": {"_lock_holders", "attached", "awaits_swap", "ready_jobs"},
     "History": {"_segments", "_dropped", "_dropped_to", "_count", "_bytes", "_releaser"}
     | {"announced", "overflow", "unsaved_writes"},
     "LeaseTable": {"noted", "news", "_drawn_index", "_drawn_number"},

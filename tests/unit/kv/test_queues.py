@@ -1,0 +1,338 @@
+"""The commands of work queues, the search for ready jobs, and the allowance."""
+
+from __future__ import annotations
+
+from itertools import count
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.kv import operations as op
+from raftkv.kv import queues
+from raftkv.kv.command import decode, encode
+from raftkv.kv.image import Layout
+from raftkv.kv.operations import queues as commands
+from raftkv.kv.operations.increment import NotANumber
+from raftkv.kv.operations.leases import LeaseRefused
+from raftkv.kv.operations.operation import ALL_KEYS, Sizes
+from raftkv.kv.operations.queues import (
+    AddJob,
+    ClaimJob,
+    ClaimLost,
+    CompleteJob,
+    FailJob,
+    JobClaimed,
+    NoJobReady,
+    NoSpaceForClaim,
+    ReleaseJob,
+)
+from raftkv.kv.operations.values import TrimHistory
+from raftkv.kv.queue_allowance import ALLOWANCE_KEYS
+from raftkv.kv.quotas import BeyondQuota, PrefixQuota
+from tests.seeds import seeds
+from tests.unit.kv.logs import shrink_steps
+from tests.unit.kv.test_replay import assert_totals
+from tests.unit.kv.test_stored_objects import VALUE, Log
+from tests.unit.snapshot_samples import reloaded
+
+HOUR_MS = 3_600_000
+BACKOFF = {"backoff_ms": HOUR_MS, "backoff_ms_max": HOUR_MS}
+
+
+def key(folder: str, id: int) -> bytes:
+    return b"q/%b/%012d" % (folder.encode(), id)
+
+
+def txn(*steps: op.Step) -> op.Transaction:
+    return op.Transaction((), steps, ())
+
+
+class Queue(Log):
+    """A machine with a queue. `finish` ends the latest claim."""
+
+    def __init__(self, jobs: int = 0, name: bytes = b"q") -> None:
+        super().__init__()
+        self.name, self.is_out_of_space, self._leases = name, False, count(1)
+        for _ in range(jobs):
+            self(AddJob(name, b"job"))
+
+    def limit(self, by: str) -> None:
+        self.is_out_of_space = by == "disk"
+        if by != "disk":
+            self(op.SetPrefixQuota(b"q", PrefixQuota(**{by: 0})))
+
+    def claim(self):
+        self.lease = next(self._leases)
+        self.claimed = self(
+            ClaimJob(self.name, HOUR_MS, lease=self.lease, is_out_of_space=self.is_out_of_space)
+        )
+        return int(self.claimed.job.key[-12:]) if isinstance(self.claimed, JobClaimed) else None
+
+    def finish(self, kind: type = CompleteJob, **fields):
+        return self(
+            kind(
+                self.name,
+                self.claimed.token,
+                **fields,
+                lease=self.lease,
+                is_out_of_space=self.is_out_of_space,
+            )
+        )
+
+    def contents(self) -> dict[bytes, bytes]:
+        return {item.key: item.value for item in self.machine.scan(b"", None, ALL_KEYS)}
+
+
+@pytest.mark.parametrize("last", [None, b"1", b"-3", b"x", b"", b"9" * 5000], ids=range(6))
+def test_a_new_job_comes_after_the_waiting_ones_whatever_the_counter_says(last: bytes | None) -> None:
+    queue = Queue(10)
+    queue(op.Delete(key("jobs", 2)))
+    queue(op.Delete(b"q/last") if last is None else op.Put(b"q/last", last))
+    assert [queue(AddJob(b"q", b"new")).id for _ in range(2)] == [11, 12]
+
+
+@pytest.mark.parametrize("folder", ["dead", "attempts", "errors", "taken"])
+def test_a_new_job_inherits_no_key_of_another(folder: str) -> None:
+    queue = Queue()
+    queue(txn(*(op.Put(key(folder, id), b"9") for id in range(1, 11))))
+    assert queue(AddJob(b"q", b"")).id > 10
+
+
+def test_the_ids_end_at_64_bits() -> None:
+    queue = Queue()
+    queue(op.Put(b"q/last", b"%d" % (2**63 - 2)))
+    assert queue(AddJob(b"q", b"")).id == 2**63 - 1
+    assert isinstance(queue(AddJob(b"q", b"")), NotANumber)
+
+
+def test_a_dead_letter_does_not_overwrite_another() -> None:
+    queue = Queue(1)
+    queue(op.Put(key("dead", 1), b"restored"))
+    queue.claim()
+    queue.finish(FailJob, attempts_max=1)
+    assert [queue.contents()[key("dead", id)] for id in (1, 2)] == [b"restored", b"job"]
+
+
+def test_an_offloaded_job_becomes_a_dead_letter_without_being_read() -> None:
+    queue = Queue()
+    queue.cold(key("jobs", 1))
+    queue.claim()
+    assert queue.finish(FailJob, attempts_max=1).state == "dead"
+    queue.reload()
+    assert queue.resolved(queue.machine.get(key("dead", 1))).value == VALUE
+    assert_totals(queue.machine)
+
+
+def test_a_repeated_claim_returns_the_same_job_and_the_first_node_cannot_release_it() -> None:
+    queue = Queue(2)
+    queue.claim()
+    assert queue.finish(ReleaseJob, unless_repeated=True).state == "ready"
+    assert (queue.claim(), queue.claimed.attempt) == (1, 1)
+    assert queue(ClaimJob(b"q", HOUR_MS, lease=queue.lease)) == queue.claimed
+    assert queue(ClaimJob(b"other", HOUR_MS, lease=queue.lease)) == LeaseRefused("exists")
+    assert queue.finish(ReleaseJob, unless_repeated=True) == ClaimLost()
+    assert queue.finish().state == "completed"
+
+
+def test_a_worker_cannot_complete_the_job_that_a_late_duplicate_has_claimed() -> None:
+    queue = Queue(2)
+    queue.claim()
+    queue(op.EndLease(queue.lease))
+    queue(ClaimJob(b"q", HOUR_MS, lease=99))
+    assert queue(ClaimJob(b"q", HOUR_MS, lease=queue.lease)).job.key == key("jobs", 2)
+    assert queue.finish() == ClaimLost()
+
+
+def test_finishing_a_job_keeps_other_keys_of_its_lease() -> None:
+    queue = Queue(1)
+    queue.claim()
+    queue(op.LeasedPut(b"other", b"", lease=queue.lease))
+    queue.finish()
+    assert list(queue.contents()) == [b"other", b"q/last"]
+
+
+def test_the_work_of_a_claim_does_not_grow_with_the_delayed_jobs(monkeypatch) -> None:
+    queue = Queue(320)
+    for _ in range(300):
+        queue.claim()
+        queue.finish(FailJob, **BACKOFF)
+    queue.reload()
+    assert queue.claim() == 301
+    queue.machine = queue.machine.copy()
+    monkeypatch.setattr(queues, "_is_unclaimed", examined := Mock(wraps=queues._is_unclaimed))
+    queue(op.DeletePrefix(b"q/fence/", ALL_KEYS))
+    queue(op.Delete(key("taken", 7)))
+    assert [queue.claim() for _ in range(3)] == [7, 302, 303]
+    assert examined.call_count < 10
+
+
+LIMITS = pytest.mark.parametrize("limit", ["keys", "bytes", "disk"])
+
+
+@LIMITS
+def test_a_full_queue_keeps_its_order_backoff_and_attempts_but_stores_no_error(limit: str) -> None:
+    queue = Queue(2)
+    queue.limit(limit)
+    queue.claim()
+    assert queue.finish(FailJob, error=b"why", **BACKOFF).state == "delayed"
+    assert (queue.claim(), queue.finish().state, queue.claim()) == (2, "completed", None)
+    queue(op.Delete(key("taken", 1)))
+    assert (queue.claim(), queue.claimed.attempt) == (1, 2)
+    queue.finish(FailJob, error=b"why", attempts_max=2)
+    assert queue.contents() == {key("attempts", 1): b"2", key("dead", 1): b"job", b"q/last": b"2"}
+
+
+@LIMITS
+@pytest.mark.parametrize("name", [b"q", b"q" * 90, b"q" * 4_060], ids=len)
+def test_claims_stop_at_the_documented_bound(limit: str, name: bytes) -> None:
+    queue = Queue(110, name)
+    queue.limit(limit)
+    keys, size = queue.machine.keys, queue.machine.bytes
+    running = len(list(iter(queue.claim, None)))
+    assert queue.claimed == NoSpaceForClaim()
+    assert running == queue.machine.leases.count >= (64 if len(name) < 100 else 1)
+    assert queue.machine.keys - keys <= ALLOWANCE_KEYS
+    assert queue.machine.bytes - size <= 40 << 10
+    queue(op.EndLease(1))
+    assert queue.claim()
+
+
+@pytest.mark.parametrize("ending", ["delayed", "dead", "killed"])
+def test_failures_that_use_up_their_share_do_not_block_later_jobs(ending: str, monkeypatch) -> None:
+    for name, keys in (("ALLOWANCE_KEYS", 12), ("RETRY_KEYS", 8), ("DEAD_LETTER_KEYS", 2)):
+        monkeypatch.setattr(commands, name, keys)
+    queue = Queue(30)
+    queue.limit("keys")
+    for id in range(1, 31):
+        assert queue.claim() == id
+        if ending == "killed" and id > 3:
+            queue(op.EndLease(queue.lease))
+        else:
+            queue.finish(FailJob, attempts_max=int(ending == "dead"), **BACKOFF)
+        for lease in [each for each in queue.machine.leases if each.ttl_ms <= 1_000]:
+            queue(op.EndLease(lease.id))
+        assert queue.machine.keys <= 31 + 12
+
+
+@pytest.mark.parametrize(
+    "freed", [op.Delete(key("attempts", 1)), op.DeleteRange(b"q/taken/", b"q/taken0", ALL_KEYS)]
+)
+@pytest.mark.parametrize("limit", ["keys", "bytes"])
+@pytest.mark.parametrize("is_borrowed", [True, False])
+def test_only_keys_that_are_not_borrowed_can_be_exchanged_for_data(
+    limit: str, freed, is_borrowed: bool
+) -> None:
+    queue, exchange = Queue(2), txn(freed, op.Put(b"q/data", b"x"))
+    if not is_borrowed:
+        queue.claim()
+    queue.limit(limit)
+    queue.claim()
+    queue.reload()
+    assert (exchange.growth(Sizes(queue.machine)) > 0) == is_borrowed
+    assert isinstance(queue(exchange), BeyondQuota) == is_borrowed
+    assert not queue(txn(freed, freed)).failed
+    assert_totals(queue.machine)
+
+
+def test_moving_a_job_from_queue_to_queue_does_not_renew_the_allowance() -> None:
+    queue = Queue(1, b"q/000")
+    queue.limit("keys")
+    for number in range(1, 200):
+        if not queue.claim():
+            break
+        queue.name = b"q/%03d" % number
+        assert not queue(
+            txn(op.Delete(queue.claimed.job.key), op.Put(queue.name + b"/jobs/000000000001", b""))
+        ).failed
+    assert queue.claimed == NoSpaceForClaim()
+    assert queue.machine.keys <= 2 + ALLOWANCE_KEYS
+    queue(AddJob(b"other", b""))
+    assert isinstance(queue(ClaimJob(b"other", HOUR_MS, lease=999, is_out_of_space=True)), JobClaimed)
+
+
+def test_a_drained_queue_leaves_nothing_in_the_table_of_quotas() -> None:
+    queue = Queue(3)
+    queue.limit("disk")
+    while queue.claim():
+        queue.finish()
+    assert (queue.machine.quotas.table.count, queue.machine.leases.count, queue.machine.keys) == (0, 0, 1)
+
+
+NAMES = (b"q", b"q", b"q", b"q/jobs", b"q/jobs/1", b"q/taken", b"", b"\xff\n")
+NUMBERS = (*(b"%012d" % id for id in range(1, 9)), b"", b"1", b"1\0", b"1\n", b"x", b"9" * 19, b"9" * 20)
+
+
+def random_edit(rng: Random) -> op.Step:
+    folder = rng.choice(NAMES) + rng.choice(
+        (b"/jobs/", b"/taken/") * 3 + (b"/attempts/", b"/errors/", b"/dead/")
+    )
+    edited = rng.choice([folder + rng.choice(NUMBERS)] * 9 + [b"q/last", key("fence", 1) + b"/1"])
+    value = rng.choice((b"", b"0", b"3", b"-1", b"\xff", b"9" * 19, b"9" * 5_000))
+    leased = op.LeasedPut(edited, value, lease=rng.randint(0, 3), ttl_ms=HOUR_MS)
+    others = op.Touch(edited, ttl_ms=rng.choice((0, HOUR_MS))), op.DeleteRange(edited, None, 2)
+    return rng.choice((op.Put(edited, value), op.Delete(edited), leased) * 2 + others)
+
+
+def ready_jobs(log: Log, name: bytes) -> list[bytes]:
+    items = log.machine.scan(b"", None, ALL_KEYS)
+    leased, folder = {item.key for item in items if item.lease}, name + b"/jobs/"
+    numbers = [item.key.removeprefix(folder) for item in items if item.key.startswith(folder)]
+    return [
+        each
+        for each in numbers
+        if each.isdigit() and len(each) < 20 and name + b"/taken/" + each not in leased
+    ]
+
+
+@pytest.mark.parametrize("seed", seeds(10))
+def test_results_depend_on_neither_indexes_nor_restarts_whatever_the_keys_contain(
+    seed: int, monkeypatch
+) -> None:
+    """One member searches between the commands, as for waiting workers. The other keeps restarting."""
+    shrink_steps(monkeypatch)
+    for name, keys in (("ALLOWANCE_KEYS", 8), ("RETRY_KEYS", 5), ("DEAD_LETTER_KEYS", 2)):
+        monkeypatch.setattr(commands, name, keys)
+    rng, busy, restarting = Random(seed), Log(20), Log(20)
+    claims = dict.fromkeys(range(1, 6), (b"q", 0))
+    for step in range(400):
+        name, lease = rng.choice(NAMES), rng.choice(list(claims))
+        options = {"lease": lease, "is_out_of_space": rng.random() < 0.2}
+        failure = (*claims[lease], rng.choice((b"", b"why")), rng.choice((0, 1, 2)))
+        command = rng.choice(
+            (
+                *[AddJob(name, b"job"), ClaimJob(name, HOUR_MS, **options), random_edit(rng)] * 3,
+                CompleteJob(*claims[lease], **options),
+                *[FailJob(*failure, rng.choice((0, 50)), HOUR_MS, **options)] * 2,
+                ReleaseJob(*failure, **options),
+                op.EndLease(lease),
+                txn(
+                    random_edit(rng),
+                    random_edit(rng),
+                    op.Delete(b"a", op.Condition(exists=rng.random() < 0.5)),
+                ),
+                op.SetPrefixQuota(
+                    rng.choice((b"", b"q/", b"q/dead/")), rng.choice((None, None, PrefixQuota(keys=9)))
+                ),
+            )
+        )
+        was_empty = not ready_jobs(busy, name)
+        result = busy(command)
+        assert restarting(decode(encode(command))) == result
+        assert was_empty or result != NoJobReady()
+        if isinstance(result, JobClaimed):
+            claims[lease] = name, result.token
+        machine, after, wanted = busy.machine, rng.choice((b"", rng.choice(NUMBERS))), rng.randint(1, 4)
+        expected = [number for number in ready_jobs(busy, name) if number > after][:wanted]
+        assert machine.ready_jobs.find(machine.items, name, wanted, after) == expected
+        if step % 25 == 0:
+            offloaded = [item.key for item in machine.scan(b"q/", None, 9)]
+            for log in (busy, restarting):
+                log(TrimHistory(log.machine.revision))
+                log(log.moves(*offloaded))
+            assert_totals(machine)
+            assert machine.state_hash == restarting.machine.state_hash
+            busy.machine, restarting.machine = (
+                machine.copy(),
+                reloaded(restarting.machine, rng.choice(list(Layout))),
+            )
