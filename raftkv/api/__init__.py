@@ -19,6 +19,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     reads.py           freshness parameters and long polls
     writes.py          prepares a write: fencing, authorization and the idempotency key
     leases.py          grants and revokes leases, and acquires locks
+    queues.py          waits for a job, and claims it
     token_slots.py     frees the slots of expired tokens
     relay/             relays whole requests that need the leader, such as membership changes
     telemetry/         metrics, the request log, traces and alarms

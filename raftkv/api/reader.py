@@ -17,7 +17,7 @@ A read of one key that needs no task is a `Lookup` plan instead, which the pipel
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, closing
 from dataclasses import replace
 from functools import partial
@@ -38,6 +38,7 @@ from raftkv.kv.operations import Get, GetRange, Put
 from raftkv.kv.operations.locks import has_own_lease
 from raftkv.kv.operations.operation import ALL_KEYS, Rights
 from raftkv.kv.prefixes import prefix_end
+from raftkv.kv.queues import JobKeys
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block, TableView
 from raftkv.kv.usage import leased_in
@@ -45,6 +46,7 @@ from raftkv.model import Item
 from raftkv.service import lock_queue
 from raftkv.service.lock_list import LockSearch
 from raftkv.service.lock_queue import Holders, QueueEntry
+from raftkv.service.queue_waiters import Worker
 from raftkv.service.reads import past, scans
 from raftkv.service.reads.scans import Fold, Selection
 from raftkv.service.watch_feeds import Feed, Form, Range
@@ -78,6 +80,9 @@ class Reader:
     def lock(self, prefix: bytes) -> LockView:
         """Opens the order of a lock's claims, which those who may write all claims can also see."""
         return LockView(self._request, _ReadLockOrder(prefix), prefix, prefix_end(prefix))
+
+    def queue(self, name: bytes) -> QueueView:
+        return QueueView(self._request, _ReadReadyJobs(name), name + b"/", prefix_end(name + b"/"))
 
     def watch(self, start: Key, end: Key | None) -> WatchedRange:
         """Opens one of the many watches of a stream. It leaves `Request.permitted` to the stream."""
@@ -365,6 +370,19 @@ class LockView(View):
         return await lock_queue.was_released(self.machine, self.start, token)
 
 
+class QueueView(View):
+    """Whether the queue with the prefix `start` has jobs that are ready."""
+
+    def join(self, must_wake: Callable[[], bool]) -> AbstractContextManager[Worker]:
+        """See `QueueWaiters.join`."""
+        self.recheck()
+        return self._request.service.queue_waiters.join(self.start[:-1], must_wake)
+
+    def has_lease(self, lease: int) -> bool:
+        """Whether the lease exists, which any caller may know."""
+        return self.machine.leases.get(lease) is not None
+
+
 class WatchedRange:
     """Authorized access to the changes of `keys`. Unlike a view, it does not keep its request in memory,
     because a node may have many thousands of idle watches."""
@@ -409,6 +427,15 @@ class _ReadRange(NamedTuple):
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("read", self.start, self.end)
+
+
+class _ReadReadyJobs(NamedTuple):
+    queue: bytes
+
+    def permit(self, caller: Rights) -> None:
+        folders = JobKeys(self.queue)
+        caller.check_range("read", folders.job)
+        caller.check_range("read", folders.claim)
 
 
 class _ReadLockOrder(NamedTuple):

@@ -8,7 +8,18 @@ from typing import Protocol
 from raftkv.api.request import Handler
 from raftkv.rest import console
 from raftkv.rest.admin import access, health, members, node, quotas, snapshots, values
-from raftkv.rest.keyspace import batch, history, keys, leases, locks, multiplex, ranges, transactions, watch
+from raftkv.rest.keyspace import (
+    batch,
+    history,
+    keys,
+    leases,
+    locks,
+    multiplex,
+    queues,
+    ranges,
+    transactions,
+    watch,
+)
 
 
 class Server(watch.Server, multiplex.Server, Protocol):
@@ -41,6 +52,11 @@ def handlers(
         "campaign": locks.take_lock,
         "get_election": locks.get_lock,
         "resign": locks.release_lock,
+        "add_job": queues.add_job,
+        "claim_job": queues.claim_job,
+        "complete_job": queues.complete_job,
+        "fail_job": queues.fail_job,
+        "release_job": queues.release_job,
         "watch": partial(watch.watch, server),
         "get_history": history.get_history,
         "compact_history": history.compact_history,

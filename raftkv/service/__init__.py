@@ -16,6 +16,7 @@ read the state machine directly once the read barrier has found it fresh enough.
     leases.py         renews leases in batches
     locks.py          waits for locks and elections; `lock_queue.py` defines their keys
     lock_list.py      finds the locks under a prefix
+    queue_waiters.py  wakes one waiting worker for each job that is ready
     capacity.py       rejects writes that add data while the quota, the memory or a disk (`disk/`) is short
     resources.py      measures free memory and disk space
     stored_values.py  turns values in the store on and off, and runs the leader's work on them

@@ -28,6 +28,7 @@ from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.leases import Leases
 from raftkv.service.lock_queue import LockQueues
+from raftkv.service.queue_waiters import QueueWaiters
 from raftkv.service.reads.barrier import LINEARIZABLE, Reads
 from raftkv.service.reads.exports import Exports
 from raftkv.service.reads.queries import Queries
@@ -114,6 +115,7 @@ class KVService:
             resolver=self.resolver,
             progress_s=progress_s,
         )
+        self.queue_waiters = QueueWaiters(lambda: consensus.machine, self.watches)
         self._seen_log_time_ms, self._seen_at = -1, 0.0  # for `estimate_log_time_ms`
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these, so they are bound here instead of being wrapped.

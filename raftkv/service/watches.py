@@ -149,7 +149,7 @@ class Watches:
         """Returns True as soon as a key in the ranges has changed after that revision, and False when the
         time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
         if the node is cut off. With a `glob`, only the keys that match it count."""
-        follow = partial(self.follow, ranges=ranges, form=_AnyChange(), glob=glob)
+        follow = partial(self.follow, ranges=ranges, form=AnyChange(), glob=glob)
         waiter = _FirstChange(after, follow, outlasts_close=outlasts_close)
         try:
             async with asyncio.timeout(max(seconds_until(deadline), WAIT_S_MIN)):
@@ -414,7 +414,7 @@ class _ProgressQueue:
 
 
 @dataclass(frozen=True, slots=True)
-class _AnyChange:
+class AnyChange:
     """The form of callers that only need to know that something has changed. Any bytes will do."""
 
     def encode(self, changes: Sequence[Change]) -> bytes:

@@ -30,7 +30,7 @@ LimitError = TypeVar("LimitError", bound=LimitExceeded)
 
 QUOTED_MAX = 80  # characters of a rejected value that an error message quotes
 # The field names that `model.key_fields` uses for keys that are not UTF-8.
-IN_BASE64 = {f"{name}_base64": name for name in ("key", "prefix", "start", "end")}
+IN_BASE64 = {f"{name}_base64": name for name in ("key", "prefix", "start", "end", "queue")}
 
 
 _BAD_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")

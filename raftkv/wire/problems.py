@@ -23,6 +23,7 @@ from raftkv.kv.operations.history import NotInHistory
 from raftkv.kv.operations.increment import NotANumber
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.operation import PreconditionFailed
+from raftkv.kv.operations.queues import ClaimLost
 from raftkv.kv.operations.quotas import QuotaRefused
 from raftkv.kv.operations.tokens import CIRCULAR_HANDOVER, RoleRefused, TokenRefused
 from raftkv.kv.operations.transaction import TooMuchToRead
@@ -399,6 +400,12 @@ def _refusal(result: Result) -> RaftkvError | None:
             state = f"the holder's token is {holder}" if holder else "nobody holds it"
             return errors.LockLost(
                 f"nothing was written: this fencing token does not hold the lock; {state}", token=holder
+            )
+        case ClaimLost():
+            return errors.LockLost(
+                "nothing was written: this lease and token do not hold a job of the queue. The claim has "
+                "expired or already ended, or the job was deleted",
+                token=0,
             )
         case TokenRefused(reason="last_admin"):
             return errors.LastAdmin(

@@ -195,6 +195,15 @@ OTHERS = [
             Case("DELETE", f"/v1/{kind}/{name}?token=0", writes(keys)),
         )
     ),
+    *(
+        Case("POST", f"/v1/queues/{step}queue={name}", (*reads(keys), *writes(keys)), b"")
+        for name, keys in (("app/mail", b"app/mail/"), ("other/mail", b"other/mail/"))
+        for step in (
+            "add?",
+            "claim?",
+            *(f"{end}?lease=1&token=1&" for end in ("complete", "fail", "release")),
+        )
+    ),
     Case("GET", "/readyz?verbose", OPEN),
     # Even a 404 requires a token.
     Case("GET", "/v1/nothing", ANY),

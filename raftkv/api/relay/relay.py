@@ -48,7 +48,7 @@ BATCHES_MAX: Final = 64
 # Error codes that mean that the node no longer leads: another one does, or soon will.
 LEADERSHIP_MOVES: Final = frozenset({NotLeader.code, NoLeader.code, Draining.code})
 # The routes that may wait for other clients, by the last part of their name in either API.
-WAITING_ROUTES: Final = ("take_lock", "campaign", "lock")
+WAITING_ROUTES: Final = ("take_lock", "campaign", "lock", "claim_job")
 
 OWN_CALL_S: Final = 5.0  # for a request that this node makes by itself
 END_LEASE_RETRY_S: Final = 0.2

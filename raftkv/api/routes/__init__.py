@@ -5,7 +5,7 @@ OpenAPI document all read that one declaration, so they can't disagree. `route.p
 each family of routes has a file. To add a route, declare it there, and give it a handler in `rest/table.py`.
 """
 
-from raftkv.api.routes import access, cluster, history, keys, leases, node, quotas, snapshots
+from raftkv.api.routes import access, cluster, history, keys, leases, node, queues, quotas, snapshots
 from raftkv.api.routes.codes import EVERYWHERE
 from raftkv.api.routes.keys import BY_QUERY, CONDITION_HEADERS, KEY_TEMPLATE, POSTED, STORE_TEMPLATE, WRITES
 from raftkv.api.routes.route import ADMINISTRATION, Access, Effect, Route
@@ -29,6 +29,7 @@ __all__ = [
 ROUTES: tuple[Route, ...] = (
     *keys.ROUTES,
     *leases.ROUTES,
+    *queues.ROUTES,
     *history.ROUTES,
     *cluster.ROUTES,
     *access.ROUTES,

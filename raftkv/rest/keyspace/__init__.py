@@ -11,4 +11,5 @@ watch.py              streams changes
 history.py            lists the latest changes, and compacts them
 leases.py             leases
 locks.py              locks and elections
+queues.py             work queues
 """

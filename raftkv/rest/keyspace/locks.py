@@ -130,7 +130,7 @@ def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int,
         request.head = request.head.under_key(secrets.token_hex(16))
     if not isinstance(body.lease, UnsetType):
         return lease_of(body.lease, "body.lease"), Comeback.ALWAYS
-    lease = _implicit_lease(request, prefix)
+    lease = implicit_lease(request, prefix)
     is_served_again = request.lease_to_revoke is not None  # Then an earlier call has made the key up.
     if has_key and not is_served_again:
         return lease, Comeback.AFTER_ERRORS
@@ -138,7 +138,7 @@ def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int,
     return lease, Comeback.NEVER
 
 
-def _implicit_lease(request: Request, prefix: bytes) -> int:
+def implicit_lease(request: Request, prefix: bytes) -> int:
     """Derives the lease id from the idempotency key, so that a retry finds its claim."""
     key = request.headers["Idempotency-Key"]
     requested = b"\0".join((request.caller.id.encode(), key.encode(), prefix))

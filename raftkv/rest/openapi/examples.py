@@ -24,8 +24,9 @@ from raftkv.rest.keyspace.batch_lines import LINE_BODIES
 from raftkv.rest.keyspace.leases import LeaseBody
 from raftkv.rest.keyspace.locks import LockBody
 from raftkv.rest.keyspace.multiplex import MultiplexBody
+from raftkv.rest.keyspace.queues import ClaimJobBody, FailJobBody, ReleaseJobBody
 from raftkv.rest.keyspace.transaction_body import TransactionBody
-from raftkv.rest.schemas import access, keys, leases, node, quotas, snapshots
+from raftkv.rest.schemas import access, keys, leases, node, queues, quotas, snapshots
 from raftkv.wire.problems import refusal
 
 
@@ -70,6 +71,9 @@ RESPONSES: Final[dict[str, Any]] = {
     **dict.fromkeys(("take_lock", "campaign"), leases.LockAcquired),
     **dict.fromkeys(("get_lock", "get_election"), leases.Lock),
     **dict.fromkeys(("release_lock", "resign"), leases.LockReleased),
+    "add_job": queues.JobAdded,
+    "claim_job": queues.JobClaim,
+    **dict.fromkeys(("complete_job", "fail_job", "release_job"), queues.JobFinished),
     "status": AllOf((NodeStatus, node.ServiceStatus)),
     "limits": node.LimitList,
     "cluster": node.Cluster,
@@ -195,6 +199,10 @@ REQUESTS: Final[dict[str, RequestBody]] = {
         name: RequestBody(LockBody, {"ttl": "10s", "wait": "30s", "value": "worker-7"})
         for name in ("take_lock", "campaign")
     },
+    "add_job": RequestBody(str, "a letter"),
+    "claim_job": RequestBody(ClaimJobBody, {"ttl": "10s", "wait": "30s"}),
+    "fail_job": RequestBody(FailJobBody, {"error": "no such address"}),
+    "release_job": RequestBody(ReleaseJobBody, {"error": ""}),
     "put_key": RequestBody(str, "world"),
     "change_key": RequestBody(str, "a line\n"),
     "transact": RequestBody(

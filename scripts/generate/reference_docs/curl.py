@@ -85,6 +85,9 @@ def _create_administrator(name: str) -> str:
 
 _PUT = (_curl("put_key", "hello"),)
 _GRANT_LEASE = (_save("LEASE", _curl("grant_lease")),)
+_ADD_JOB = (_curl("add_job", query="queue=mail"),)
+_CLAIM_QUERY = r"""| jq -r '.job | "lease=\(.lease)&token=\(.token)"'"""
+_CLAIM_JOB = (*_ADD_JOB, f"CLAIM=$({_curl('claim_job', query='queue=mail')} {_CLAIM_QUERY})")
 _CREATE_TOKEN = (_save("ID", _curl("create_token")),)
 _REVOKE_TOKEN = (_curl("revoke_token", "$ID"),)
 _DEMOTE = (_curl("demote_member", "n3"),)
@@ -125,6 +128,12 @@ _EXAMPLES = dict(
             "indexer",
             query="token=$FENCING_TOKEN",
             setup=(_save("FENCING_TOKEN", _curl("campaign", "indexer"), "token"),),
+        ),
+        _of("add_job", query="queue=mail"),
+        _of("claim_job", query="queue=mail", setup=_ADD_JOB),
+        *(
+            _of(f"{how}_job", query="queue=mail&$CLAIM", setup=_CLAIM_JOB)
+            for how in ("complete", "fail", "release")
         ),
         _of("watch", query="key=hello&initial=true", options="--no-buffer", note="Press Ctrl-C to stop."),
         _of("get_history", query="key=hello&limit=10"),

@@ -1,0 +1,213 @@
+"""The steps of requests to work queues. `kv/operations/queues.py` has the commands.
+
+A request for a job proposes a claim only once this node sees a ready job, so an idle worker writes nothing.
+If a claim through another node gets the job first, the request continues to wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from time import monotonic
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from raftkv.api.authorization import permit, permit_another
+from raftkv.api.reader import Reader
+from raftkv.api.request import Request
+from raftkv.api.writes import prepare, result_of, write
+from raftkv.errors import NoRoom, RaftkvError, StoreUnavailable
+from raftkv.kv.operations import Get
+from raftkv.kv.operations.queues import (
+    ClaimJob,
+    ClaimLost,
+    FailJob,
+    JobClaimed,
+    NoSpaceForClaim,
+    ReleaseJob,
+)
+from raftkv.levels import RELEASE_OF_LEVEL, WITH_QUEUES
+from raftkv.model import Applied, Result
+from raftkv.raft.requests.proposals import Done
+from raftkv.service.queue_waiters import Worker
+from raftkv.service.reads.barrier import LINEARIZABLE
+from raftkv.service.writes.dispatch import Outcome
+from raftkv.system.clock import Deadline, deadline_in
+from raftkv.system.futures import outcome_of
+from raftkv.wire.problems import NoSuchRoute
+
+SPACE_RETRY_S: Final = 1.0  # between two claims of one request, while other jobs use the whole allowance
+
+_ABANDONED: Final = b"the worker stopped before it had finished the job"
+
+_Command = TypeVar("_Command", bound=ClaimJob | FailJob | ReleaseJob)
+_Result = TypeVar("_Result")
+
+
+def has_queues(request: Request) -> bool:
+    return request.service.leadership.level >= WITH_QUEUES
+
+
+async def require_queues(request: Request) -> None:
+    """Raises NoSuchRoute while a member is too old. That member responds in the same way, so a client has
+    only one case to handle."""
+    if not has_queues(request):
+        await request.read_barrier(LINEARIZABLE)  # This node may only be behind.
+    if not has_queues(request):
+        release = RELEASE_OF_LEVEL[WITH_QUEUES]
+        error = NoSuchRoute(f"/v1/queues needs raftkv {release} on every member: upgrade all members first")
+        error.settled = True  # No other node can have accepted an earlier attempt either.
+        raise error
+
+
+async def finish(request: Request, command: FailJob | ReleaseJob) -> Result:
+    return await _despite_shortage(partial(write, request, size_bytes=command.size_bytes), command)
+
+
+async def _despite_shortage(send: Callable[[_Command], Awaitable[_Result]], command: _Command) -> _Result:
+    try:
+        return await send(command)
+    except NoRoom:
+        return await send(replace(command, is_out_of_space=True))
+
+
+class JobRequest:
+    """One request for a job, which waits for up to `wait_s`. A job that has already had `attempts_max`
+    attempts becomes a dead letter instead, where 0 means no limit."""
+
+    def __init__(self, request: Request, command: ClaimJob, *, wait_s: float, attempts_max: int) -> None:
+        self.dead_letters: list[JobClaimed] = []
+        self.waited_s = 0.0  # until the latest claim was proposed
+        self.waiters = 0
+        self._is_released = False
+        self._request = request
+        self._command = command
+        self._attempts_max = attempts_max
+        self._wait_ends = request.arrived_at + wait_s
+        self._queue = Reader(request).queue(command.queue)
+        permit(request, command)
+
+    async def claim(self) -> JobClaimed | None:
+        """Returns None if no job became ready in time. Raises ConnectionResetError if the client is gone."""
+        while True:
+            with self._queue.join(self._must_wake) as worker:
+                claimed = await self._claim_next(worker)
+                self.waiters = worker.others_waiting
+            if claimed is None:
+                return None
+            permit_another(self._request, Get(claimed.job.key))  # This names the job in the audit log.
+            if not 0 < self._attempts_max < claimed.attempt:
+                return await self._with_value(claimed)
+            await self._make_dead_letter(claimed)
+
+    async def _claim_next(self, worker: Worker) -> JobClaimed | None:
+        request = self._request
+        may_claim = not worker.others_waiting or not self._remaining_s
+        is_up_to_date = False
+        while True:
+            if request.body.abandoned():
+                raise ConnectionResetError("the client is gone")
+            if self._is_retry() or (may_claim and worker.sees_job()):
+                self.waited_s = monotonic() - request.arrived_at
+                applied = await _despite_shortage(self._propose, self._command)
+                is_full = isinstance(applied.result, NoSpaceForClaim)
+                if not is_full and isinstance(result := result_of(request, applied), JobClaimed):
+                    return result
+                if not self._remaining_s:
+                    return None
+                if is_full:
+                    await self._wait(asyncio.sleep(min(SPACE_RETRY_S, self._remaining_s)))
+            elif self._remaining_s:
+                await self._wait(worker.wait(self._remaining_s, request.body.hangup()))
+            elif is_up_to_date:
+                return None
+            else:  # An empty response is a read, so it must reflect every acknowledged write.
+                await request.read_barrier(LINEARIZABLE)
+                is_up_to_date = True
+            may_claim = True
+
+    @property
+    def _remaining_s(self) -> float:
+        return max(0.0, self._wait_ends - monotonic())
+
+    @property
+    def _step_deadline(self) -> Deadline:
+        return min(deadline_in(self._request.timeout_s), self._request.deadline)
+
+    def _is_retry(self) -> bool:
+        """Whether an earlier request, whose response was lost, has claimed a job under this lease."""
+        return self._queue.has_lease(self._command.lease)
+
+    def _must_wake(self) -> bool:
+        return self._is_retry() or self._request.body.abandoned()
+
+    async def _wait(self, event: Awaitable[None]) -> None:
+        request, began = self._request, monotonic()
+        try:
+            with request.pipeline.ledger.waiting(request.client):
+                await event
+        finally:
+            request.exclude_from_latency(monotonic() - began)
+
+    async def _propose(self, command: ClaimJob | ReleaseJob) -> Applied:
+        """Unlike `write`, this uses no idempotency key, and leaves an offloaded job in the store."""
+        request = self._request
+        applied: Applied
+        (applied,) = await outcome_of(
+            lambda done: request.service.writes.write_soon(
+                (prepare(request, command),),
+                partial(self._applied, done),
+                deadline=self._step_deadline,
+                owner=request.caller.id,
+                forward=request.may_forward,
+            )
+        )
+        if self._is_released:
+            raise ConnectionResetError("the client is gone")
+        return applied
+
+    def _applied(self, done: Done, outcome: Outcome) -> None:
+        """Releases a job whose client has left. As a callback, it also runs if the request was canceled."""
+        result = None if isinstance(outcome, RaftkvError) else outcome[0].result
+        if isinstance(result, JobClaimed) and self._request.body.abandoned():
+            asyncio.get_running_loop().call_soon(self._release, result)
+            self._is_released = True
+        done(outcome)
+
+    def _release(self, claimed: JobClaimed) -> None:
+        """Returns a job that can't be delivered. If this fails, the claim expires."""
+        command = replace(self._undoing(claimed), unless_repeated=True)
+        writes = self._request.service.writes
+
+        def ended(outcome: Outcome) -> None:
+            if isinstance(outcome, NoRoom):
+                writes.write_own(replace(command, is_out_of_space=True), lambda _: None)
+
+        writes.write_own(command, ended)
+
+    def _undoing(self, claimed: JobClaimed) -> ReleaseJob:
+        return ReleaseJob(
+            self._command.queue, claimed.token, claimed.previous_error, lease=self._command.lease
+        )
+
+    async def _with_value(self, claimed: JobClaimed) -> JobClaimed:
+        """An outage of the store costs the job no attempt. A lost value does, or it would block the queue."""
+        if claimed.job.reference is None:
+            return claimed
+        try:
+            claimed = await self._request.service.resolver.items(claimed, self._step_deadline)
+        except StoreUnavailable:
+            self._release(claimed)
+            raise
+        self._queue.recheck()
+        return claimed
+
+    async def _make_dead_letter(self, claimed: JobClaimed) -> None:
+        error = claimed.previous_error or _ABANDONED
+        command = replace(self._undoing(claimed), error=error, attempts_max=self._attempts_max)
+        applied = await _despite_shortage(self._propose, command)
+        if not isinstance(applied.result, ClaimLost):
+            result_of(self._request, applied)
+            self.dead_letters.append(claimed)

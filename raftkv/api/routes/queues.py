@@ -1,0 +1,70 @@
+"""The routes of work queues. PURE.
+
+The queue's name is in the query, where no proxy rewrites it. Fixed paths can also take the fast path.
+"""
+
+from __future__ import annotations
+
+from raftkv.api.routes import codes
+from raftkv.api.routes.route import Route, write_route
+from raftkv.kv.operations.parameter import Parameter
+from raftkv.wire.responses import JSON
+
+_QUEUE = Parameter("queue", "bytes", "Name of the queue. Required.")
+_CLAIM = (
+    _QUEUE,
+    Parameter("lease", "lease", "The `lease` of the claimed job. Required."),
+    Parameter("token", "integer", "The fencing `token` of the claimed job. Required."),
+)
+
+ROUTES: tuple[Route, ...] = (
+    write_route(
+        "add_job",
+        "POST /v1/queues/add",
+        "Add the request body to a queue as a job",
+        {201: "The ID of the new job."},
+        access="operations",
+        parameters=(_QUEUE,),
+        body="*/*",
+        problems=(*codes.WRITE, *codes.GROW, "over_quota", "value_too_large", "not_a_number"),
+    ),
+    write_route(
+        "claim_job",
+        "POST /v1/queues/claim",
+        "Claim the oldest ready job of a queue, optionally waiting for one",
+        {200: "The job, or null if none became ready. Keep its `lease` alive to retain the claim."},
+        access="operations",
+        parameters=(_QUEUE,),
+        body=JSON,
+        problems=(*codes.WRITE, *codes.COLD, "over_quota", "lease_exists", "too_many_leases", "not_a_number"),
+    ),
+    write_route(
+        "complete_job",
+        "POST /v1/queues/complete",
+        "Complete a claimed job, which deletes it",
+        {200: "The job is deleted."},
+        access="operations",
+        parameters=_CLAIM,
+        problems=(*codes.WRITE, "lock_lost"),
+    ),
+    write_route(
+        "fail_job",
+        "POST /v1/queues/fail",
+        "Record a failed attempt, which delays the job or makes it a dead letter",
+        {200: "The new state of the job."},
+        access="operations",
+        parameters=_CLAIM,
+        body=JSON,
+        problems=(*codes.WRITE, "lock_lost"),
+    ),
+    write_route(
+        "release_job",
+        "POST /v1/queues/release",
+        "Return a job that was not started, without counting the attempt",
+        {200: "The new state of the job."},
+        access="operations",
+        parameters=_CLAIM,
+        body=JSON,
+        problems=(*codes.WRITE, "lock_lost"),
+    ),
+)

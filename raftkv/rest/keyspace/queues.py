@@ -1,0 +1,216 @@
+"""`/v1/queues`. `api/queues.py` does the waiting."""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import Annotated, Any, Final, cast
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from raftkv.api.authorization import permit
+from raftkv.api.queues import JobRequest, finish, has_queues, require_queues
+from raftkv.api.request import (
+    Planned,
+    Request,
+    RequestPlan,
+    Streamed,
+    Write,
+    no_body,
+    read_body,
+    refuse_conditions,
+    refuse_encoding,
+)
+from raftkv.errors import BadRequest
+from raftkv.kv.operations.queues import AddJob, ClaimJob, CompleteJob, FailJob, JobClaimed, ReleaseJob
+from raftkv.kv.queues import JobKeys, number_of
+from raftkv.model import Result, key_fields
+from raftkv.rest.keyspace.locks import implicit_lease
+from raftkv.rest.schemas import queues as schemas
+from raftkv.wire.parsing import (
+    TTL_MS_MAX,
+    body_too_large,
+    check_key,
+    check_value,
+    lease_of,
+    parse_ttl_ms,
+    parse_wait_s,
+)
+from raftkv.wire.responses import Response, envelope, json_response
+
+ATTEMPTS_DEFAULT: Final = 10
+ERROR_CHARACTERS_MAX: Final = 1_000
+
+_Attempts = Annotated[int, msgspec.Meta(ge=1, le=(1 << 31) - 1)]
+_DelayMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
+
+
+class ClaimJobBody(msgspec.Struct, forbid_unknown_fields=True):
+    """`ttl` is the time to live of the claim's lease, and `wait` the longest time to wait for a job. A job
+    that has already had `attempts_max` attempts becomes a dead letter, and null means no limit. While the
+    claim lasts, a request with the same new `lease` ID or idempotency key returns the same job."""
+
+    ttl: str | int | float = "10s"
+    wait: str | int | float = 0
+    attempts_max: _Attempts | None = ATTEMPTS_DEFAULT
+    lease: str | UnsetType = UNSET
+
+
+class FailJobBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The first 1,000 characters of `error` are stored with the job. The delay starts at `backoff_ms` and
+    doubles with each attempt, up to `backoff_ms_max`. After `attempts_max` attempts, the job becomes a dead
+    letter, and null means no limit."""
+
+    error: str = ""
+    attempts_max: _Attempts | None = ATTEMPTS_DEFAULT
+    backoff_ms: _DelayMs = 1_000
+    backoff_ms_max: _DelayMs = 300_000
+
+
+class ReleaseJobBody(msgspec.Struct, forbid_unknown_fields=True):
+    """To keep the reason for an earlier failure, set `error` to the job's `previous_error`."""
+
+    error: str = ""
+
+
+async def _receive_job(request: Request) -> bytes:
+    permit(request, AddJob(_required(request, "queue"), b""))  # This fails before the client sends the body.
+    return await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
+
+
+def _decode_add(request: Request) -> RequestPlan:
+    queue, value, limits = _required(request, "queue"), request.whole_body, request.limits
+    refuse_encoding(request)
+    if len(value) > limits.body_bytes_max:
+        raise body_too_large(limits, len(value))
+    _check_name(request, queue + b"/jobs/" + number_of(0))
+    return _plan(request, AddJob(queue, check_value(value, "body", limits)), 201)
+
+
+async def _receive_nothing(request: Request) -> bytes:
+    await no_body(request)
+    return b""
+
+
+def _decode_complete(request: Request) -> RequestPlan:
+    if request.whole_body:
+        raise BadRequest("body: POST takes no body here; send an empty body")
+    queue, token, lease = _claim_of(request)
+    return _plan(request, CompleteJob(queue, token, lease=lease), 200)
+
+
+def _plan(request: Request, command: AddJob | CompleteJob, status: int) -> RequestPlan:
+    refuse_conditions(request)
+    plan = Write(command, partial(_encode, status), command.size_bytes, True)
+    return plan if has_queues(request) else partial(_execute_if_upgraded, request, plan)
+
+
+async def _execute_if_upgraded(request: Request, plan: Write) -> Response | Streamed:
+    await require_queues(request)
+    return await request.pipeline.execute(request, plan)
+
+
+def _encode(status: int, _request: Request, result: Result) -> Response:
+    return json_response(status, msgspec.structs.asdict(result))
+
+
+add_job: Final = Planned(_receive_job, _decode_add)
+complete_job: Final = Planned(_receive_nothing, _decode_complete)
+
+
+async def claim_job(request: Request) -> Response:
+    queue = _required(request, "queue")
+    body = await read_body(request, ClaimJobBody, '{"ttl": "10s", "wait": "30s", "attempts_max": 10}')
+    ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
+    wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
+    lease = _lease_for(request, body, queue)
+    _check_name(request, JobKeys(queue, number_of(0)).fence(lease))
+    command = ClaimJob(queue, ttl_ms, request.caller.id, lease=lease)
+    wanted = JobRequest(request, command, wait_s=wait_s, attempts_max=body.attempts_max or 0)
+    await require_queues(request)
+    request.extend_deadline(wait_s)
+    request.check_writable()
+    claimed = await wanted.claim()
+    response = schemas.JobClaim(
+        job=None if claimed is None else _described(command, claimed),
+        dead_letters=[
+            {"id": int(_number(each)), "attempts": each.attempt - 1} for each in wanted.dead_letters
+        ],
+        waited_ms=int(wanted.waited_s * 1000),
+        waiters=wanted.waiters,
+    )
+    return json_response(200, response)
+
+
+def _lease_for(request: Request, body: ClaimJobBody, queue: bytes) -> int:
+    if not isinstance(body.lease, UnsetType):
+        return lease_of(body.lease, "body.lease")
+    if (
+        "Idempotency-Key" not in request.headers
+    ):  # If the request is relayed, the leader needs the same lease.
+        request.head = request.head.under_key(secrets.token_hex(16))
+    return implicit_lease(request, JobKeys(queue).claim)
+
+
+def _described(command: ClaimJob, claimed: JobClaimed) -> schemas.Job:
+    number, item = _number(claimed), envelope(claimed.job)
+    job: dict[str, object] = {
+        "id": int(number),
+        **{name: item[name] for name in ("key", "key_base64", "value", "base64") if name in item},
+        "attempt": claimed.attempt,
+        "previous_error": claimed.previous_error.decode(errors="replace"),
+        **key_fields(JobKeys(command.queue, number).lock, "lock"),
+        "token": claimed.token,
+        "lease": f"{command.lease:x}",
+        "ttl_ms": claimed.ttl_ms,
+    }
+    return cast(schemas.Job, job)
+
+
+def _number(claimed: JobClaimed) -> bytes:
+    return claimed.job.key.rpartition(b"/")[2]
+
+
+async def fail_job(request: Request) -> Response:
+    queue, token, lease = _claim_of(request)
+    body = await read_body(request, FailJobBody, '{"error": "why", "attempts_max": 10, "backoff_ms": 1000}')
+    # A worker that may not write dead letters can still delay a job.
+    may_write_dead = request.caller.may_all("write", JobKeys(queue).dead)
+    attempts_max = (body.attempts_max or 0) if may_write_dead else 0
+    error = _stored_error(request, body.error)
+    return await _finish(
+        request, FailJob(queue, token, error, attempts_max, body.backoff_ms, body.backoff_ms_max, lease=lease)
+    )
+
+
+async def release_job(request: Request) -> Response:
+    queue, token, lease = _claim_of(request)
+    body = await read_body(request, ReleaseJobBody, "{}")
+    return await _finish(request, ReleaseJob(queue, token, _stored_error(request, body.error), lease=lease))
+
+
+async def _finish(request: Request, command: FailJob | ReleaseJob) -> Response:
+    await require_queues(request)
+    return _encode(200, request, await finish(request, command))
+
+
+def _stored_error(request: Request, text: str) -> bytes:
+    return text[:ERROR_CHARACTERS_MAX].encode()[: request.limits.etcd_value_bytes_max]
+
+
+def _claim_of(request: Request) -> tuple[bytes, int, int]:
+    return _required(request, "queue"), _required(request, "token"), _required(request, "lease")
+
+
+def _required(request: Request, name: str) -> Any:
+    if name not in request.query:
+        expected = (
+            "the name of the queue" if name == "queue" else f"the {name} that was returned with the job"
+        )
+        raise BadRequest(f"query parameter {name}: missing; expected {expected}")
+    return request.query[name]
+
+
+def _check_name(request: Request, longest_key: bytes) -> None:
+    check_key(longest_key, "query parameter queue, including the suffix of a job's keys", request.limits)

@@ -1,0 +1,190 @@
+"""The routes of work queues, and how workers wait."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from raftkv.errors import NoLeader
+from raftkv.kv.operations.queues import AddJob, ClaimJob
+from raftkv.levels import WITH_QUEUES
+from raftkv.service import queue_waiters
+from raftkv.service.capacity import Quota
+from raftkv.system.clock import deadline_in
+from tests.contract.conftest import Node
+from tests.contract.plain import Reply
+from tests.waiting import until
+
+
+async def add(node: Node, value: bytes = b"job") -> Reply:
+    return await node.http("POST", "/v1/queues/add?queue=q", value)
+
+
+async def claim(node: Node, headers: dict[str, str] | None = None, **body: object) -> Reply:
+    return await node.http(
+        "POST", "/v1/queues/claim?queue=q", json.dumps({"ttl": "1h", **body}).encode(), headers or {}
+    )
+
+
+async def finish(
+    node: Node, how: str, job: dict, headers: dict[str, str] | None = None, **body: object
+) -> Reply:
+    target = f"/v1/queues/{how}?queue=q&lease={job['lease']}&token={job['token']}"
+    return await node.http("POST", target, json.dumps(body).encode() if body else b"", headers or {})
+
+
+def waiting(node: Node) -> int:
+    return sum(len(queue.waiting) for queue in node.service.queue_waiters._queues.values())
+
+
+async def start_waiter(node: Node, **body: object) -> asyncio.Task[Reply]:
+    before, task = waiting(node), asyncio.create_task(claim(node, wait="60s", **body))
+    await until(lambda: waiting(node) > before)
+    return task
+
+
+async def send_claim(node: Node) -> asyncio.StreamWriter:
+    """Returns the connection of a worker that never reads its response."""
+    _, writer = await asyncio.open_connection("127.0.0.1", node.api.port)
+    body = b'{"ttl": "1h", "wait": "60s"}'
+    writer.write(
+        b"POST /v1/queues/claim?queue=q HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n%b"
+        % (len(body), body)
+    )
+    return writer
+
+
+async def test_a_job_costs_three_commands_and_wakes_the_longest_waiter(node: Node) -> None:
+    machine = node.service.machine
+    before = machine.applied_index
+    waiters = [await start_waiter(node) for _ in range(10)]
+    for id, waiter in enumerate(waiters, 1):
+        assert (await add(node, b"\xff")).json["id"] == id
+        reply = (await waiter).json
+        assert (reply["job"]["id"], reply["job"]["base64"], reply["waiters"]) == (id, "/w==", 10 - id)
+        assert (await finish(node, "complete", reply["job"])).json["state"] == "completed"
+    assert (await claim(node)).json["job"] is (await claim(node, wait="1ms")).json["job"] is None
+    assert machine.applied_index - before == 30
+    assert (machine.leases.count, node.service.watches.count, node.service.queue_waiters._queues) == (
+        0,
+        0,
+        {},
+    )
+
+
+async def test_jobs_that_become_ready_through_other_routes_wake_waiters(node: Node) -> None:
+    first, second, third = [await start_waiter(node) for _ in range(3)]
+    puts = [{"put": {"key": f"q/jobs/{id:012}", "value": ""}} for id in (1, 2)]
+    await node.http("POST", "/v1/txn", json.dumps({"success": puts}).encode())
+    assert (await second).json["job"]["id"] == 2
+    await node.http("DELETE", f"/v1/leases/{(await first).json['job']['lease']}")
+    assert ((await third).json["job"]["id"], (await third).json["job"]["attempt"]) == (1, 2)
+
+
+async def test_a_paused_waiter_holds_one_job_and_a_disconnected_one_none(node: Node) -> None:
+    gone, paused = await send_claim(node), await send_claim(node)
+    await until(lambda: waiting(node) == 2)
+    working = await start_waiter(node)
+    gone.close()
+    await until(lambda: waiting(node) == 2)
+    await add(node)
+    await add(node)
+    assert (await working).json["job"]["id"] == 2
+    paused.close()
+
+
+async def test_a_worker_that_leaves_during_its_claim_costs_the_job_no_attempt(
+    node: Node, monkeypatch
+) -> None:
+    await add(node)
+    await finish(node, "fail", (await claim(node)).json["job"], error="why", backoff_ms=0)
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.wire.body.Body.abandoned", lambda _: node.service.machine.leases.count > 0)
+        before, writer = node.service.machine.revision, await send_claim(node)
+        await until(lambda: node.service.machine.revision == before + 2)
+        writer.close()
+    job = (await claim(node)).json["job"]
+    assert (job["attempt"], job["previous_error"]) == (2, "why")
+
+
+async def test_a_retry_gets_the_job_that_its_first_attempt_claims_later(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(queue_waiters, "RECHECK_S", 0.01)
+    retry = await start_waiter(node, lease="a")
+    both = [AddJob(b"q", b""), ClaimJob(b"q", 3_600_000, lease=0xA)]
+    node.service.writes.write_soon(both, lambda _: None, deadline=deadline_in(60))
+    assert (await retry).json["job"]["attempt"] == 1
+
+
+@pytest.mark.parametrize(
+    ("how", "state"), [("complete", "completed"), ("fail", "delayed"), ("release", "ready")]
+)
+async def test_each_step_can_be_retried_under_its_idempotency_key(node: Node, how: str, state: str) -> None:
+    for key in "aab":
+        await node.http("POST", "/v1/queues/add?queue=q", b"", {"Idempotency-Key": key})
+    assert node.service.machine.get(b"q/last").value == b"2"
+    job, again = [(await claim(node, {"Idempotency-Key": "c"})).json["job"] for _ in range(2)]
+    assert job == again
+    assert (await node.http("PUT", f"/v1/kv/a?lock={job['lock']}&token={job['token']}", b"")).status == 201
+    assert [(await finish(node, how, job, {"Idempotency-Key": "d"})).json["state"] for _ in range(2)] == [
+        state
+    ] * 2
+    assert (await finish(node, how, job)).json["code"] == "lock_lost"
+
+
+async def test_a_claim_passes_over_a_job_that_has_no_attempt_left(node: Node) -> None:
+    await add(node)
+    await add(node)
+    await node.http("PUT", "/v1/kv/q/attempts/000000000001", b"10")
+    reply = (await claim(node)).json
+    assert (reply["job"]["id"], reply["dead_letters"]) == (2, [{"id": 1, "attempts": 10}])
+
+
+async def test_a_queue_drains_while_the_cluster_is_full(node: Node) -> None:
+    await add(node)
+    node.service.capacity.quota, node.service.capacity.bounded = Quota(1, has_margin=True), True
+    assert (await add(node)).json["code"] == "quota_exceeded"
+    await finish(node, "fail", (await claim(node)).json["job"], error="data", backoff_ms=0)
+    job = (await claim(node)).json["job"]
+    assert (job["attempt"], job["previous_error"]) == (2, "")
+    assert (await finish(node, "complete", job)).status == 200
+
+
+async def test_waiters_are_sent_elsewhere_if_the_node_is_cut_off_or_stops(node: Node) -> None:
+    waiter, watches = await start_waiter(node), node.service.watches
+    await until(lambda: not watches._due)
+    watches._unconfirmed_ticks = 100
+    watches._barrier_ended(NoLeader("cut off"))
+    assert (await waiter).json["code"] == "no_leader"
+    waiter = await start_waiter(node)
+    node.service.retire()
+    assert (await waiter).json["code"] == "draining"
+
+
+@pytest.mark.parametrize("level", [WITH_QUEUES - 1])
+async def test_no_command_is_logged_until_every_member_is_upgraded(node: Node) -> None:
+    before, job = node.service.machine.applied_index, {"lease": "1", "token": 1}
+    finished = [await finish(node, how, job) for how in ("complete", "fail", "release")]
+    for reply in (await add(node), await claim(node), *finished):
+        assert (reply.status, reply.json["settled"]) == (404, True)
+        assert "0.8.0 on every member" in reply.json["detail"]
+    assert node.service.machine.applied_index == before
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "cause"),
+    [
+        ("add", b"", "queue: missing"),
+        pytest.param("add?queue=" + "q" * 4_090, b"", "--key-bytes-max", id="long name"),
+        ("claim?queue=q", b'{"ttl": 0}', "body.ttl"),
+        ("claim?queue=q", b'{"attempts_max": 0}', "attempts_max"),
+        ("complete?queue=q&lease=1", b"", "token: missing"),
+        ("complete?queue=q&lease=1&token=1", b"{}", "no body"),
+        ("fail?queue=q&lease=1&token=1", b'{"backoff_ms": -1}', "backoff_ms"),
+    ],
+)
+async def test_a_bad_request_names_its_cause(node: Node, target: str, body: bytes, cause: str) -> None:
+    reply = await node.http("POST", f"/v1/queues/{target}", body)
+    assert reply.status in (400, 413, 414)
+    assert cause in reply.json["detail"]
