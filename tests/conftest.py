@@ -175,3 +175,9 @@ def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[N
         patch.setenv("LATENCY_FACTOR", "off")  # Otherwise k6 would judge the load of the other tests.
         patch.setenv(*single_ca_bundle(config))
         yield
+
+
+@pytest.fixture
+def patient_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After its timeout, `Queue.take` gives up on a node that is silent for 2 s, as on a busy machine."""
+    monkeypatch.setattr("raftkv.client.queues.CLAIM_S", 3_600)

@@ -17,7 +17,7 @@ error's `outcome` says whether the write may have been applied.
       mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
       registration.py    a key that is restored for as long as a service runs
-      queues.py          job queues; `queue_backlog.py` finds their free jobs, `queue_spare.py` keeps room
+      queues.py          work queues; `queue_protocol.py` and `queue_fallback.py` send their requests
       administration.py  nodes, members, tokens and snapshots
       quotas.py          who uses what, and quotas
       deprecated.py      methods of earlier releases

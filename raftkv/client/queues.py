@@ -1,62 +1,44 @@
-"""A job queue with retries and dead letters, made of keys, leases and transactions.
+"""Work queues with retries and dead letters. `kv/operations/queues.py` describes the states of a job.
 
-The cluster knows nothing about queues. A job moves through these states:
-
-    from      when                                       to
-    ready     a worker claims it                         running
-    running   the worker's block ends normally           deleted
-              the block raises an exception              delayed, or dead after the last attempt
-              the worker's lease ends                    ready
-    delayed   the backoff has passed                     ready
-    dead      somebody calls `retry`                     ready
-
-An attempt is counted when the job is claimed, not when it fails. So a job that kills its workers also becomes
-a dead letter: the next worker finds that it has no attempts left.
-
-These are the keys of a queue. The *number* in a key is the job's id, padded with zeros so that the keys sort
-oldest first.
-
-    NAME/last                     the number of the newest job
-    NAME/jobs/000000000057        the job
-    NAME/taken/000000000057       the claim: no worker takes the job while this key exists
-    NAME/fence/000000000057/ID    a lock on the same lease, which fences the worker's writes
-    NAME/attempts/000000000057    how often the job has been handed out
-    NAME/errors/000000000057      why its last attempt failed
-    NAME/dead/000000000057        the job, once it has used up its attempts
-    NAME/spare/                   room for one claim, while there is a backlog (`queue_spare.py`)
-
-A worker's claim is attached to its lease. After a failure the claim stays, with the backoff as its TTL. So
-the cluster measures the delay, and no worker's clock matters. Workers of older releases know fewer of
-the keys, but respect all claims.
+The cluster adds, claims and finishes jobs (`queue_protocol.py`). If it is too old for that, each call falls
+back to transactions (`queue_fallback.py`). Listing, retrying and deleting jobs use the queue's keys directly.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import logging
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from random import Random
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
 from raftkv.client.compat import Compat
-from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination, release_lease
+from raftkv.client.coordination import KEEPALIVES_PER_TTL, RETRY_S, Keepalive, release_lease
 from raftkv.client.durations import Duration, seconds
-from raftkv.client.encoding import Json, bytes_of, fields_of_key
+from raftkv.client.encoding import bytes_of, fields_of_key
 from raftkv.client.iterators import PagedIterator, Pages, take_ready
 from raftkv.client.pickles import loads_older_pickles
-from raftkv.client.queue_backlog import free_jobs
-from raftkv.client.queue_spare import LEASE_DIGITS, Spare, Spares
+from raftkv.client.queue_fallback import QueueTransactions
+from raftkv.client.queue_protocol import (
+    BACKING_OFF,
+    Claim,
+    JobKeys,
+    QueueClient,
+    QueueRequests,
+    RetryPolicy,
+    count_of,
+    is_absent,
+    is_unsupported,
+    put_job,
+)
 from raftkv.client.reads import Reads
 from raftkv.client.responses import (
     NO_STATUS,
-    BadRequest,
     ClientError,
-    Compacted,
     Item,
     LockLost,
     NotFound,
@@ -67,10 +49,10 @@ from raftkv.client.responses import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.room import Size, lacks_room
-from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, nested
-from raftkv.client.transport.requests import ANSWER_SECONDS, TIMEOUT_SECONDS_MIN, requests_of
-from raftkv.client.writes import Writes
+from raftkv.client.room import Size
+from raftkv.client.transactions import Compare, Delete
+from raftkv.client.transport.requests import ANSWER_SECONDS, requests_of
+from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.client")
 
@@ -80,28 +62,30 @@ PROBES_PER_CLAIM: Final = 4  # how many reads test for that silence within CLAIM
 ATTEMPTS_MAX: Final = 10
 BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
-ERROR_CHARACTERS_MAX: Final = 1000  # of the stored reason for a failed attempt
-FULL_PAUSE_S: Final = 1.0  # in a full queue: between two looks for room, and at most after a failed attempt
+ERROR_CHARACTERS_MAX: Final = 1000
 
-LARGE_JOB_BYTES: Final = 16 << 10  # From this size on, a claim is acknowledged while its job is running,
-ACKNOWLEDGE_S: Final = 0.1  # unless the job ends within this time.
-TRIED_JOBS_MAX: Final = 8  # in one transaction, which a node lets nest this deep
+# A worker notices a frozen node only when its long poll is overdue, but short polls by many workers are
+# expensive. So a poll has a random length, whose range grows with the number of workers that are waiting.
+POLL_S_MIN: Final = 5.0
+POLL_S_PER_WAITER: Final = 0.5
+POLL_S_MAX: Final = 45.0  # Proxies commonly cut off a silent request after 50 or 60 s.
 
 _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None means no limit
-_BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
-_NO_LEASE: Final = "0"  # the lease of a key that has none, or that doesn't exist
-_TTL_S_MIN: Final = 0.1  # the shortest that a node accepts
-_TTL_S_MAX: Final = 365 * 86_400
-_DOUBLINGS_MAX: Final = 64  # of the backoff; with endless attempts, it would overflow a float
-_JITTER_MIN: Final = 0.8  # A delay is shortened at random, so that jobs that failed together drift apart.
-_ABANDONED: Final = "the worker stopped before it had finished the job"
 
+_Protocol = QueueRequests | QueueTransactions
 JobState = Literal["ready", "running", "delayed", "dead"]
+
+
+class _WithLease:
+    """Gives a job an attribute that is not a field, and so is not pickled, compared or printed."""
+
+    __slots__ = ("_lease",)
+    _lease: _JobLease
 
 
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
-class Job:
+class Job(_WithLease):
     """A job that has been claimed by a worker. `attempt` is the attempt number, starting at 1.
 
     A job also acts as a lock, with a `name` and a fencing `token` that increases with each attempt. A write
@@ -122,6 +106,17 @@ class Job:
     def id(self) -> int:
         return int(self.key.rpartition("/")[2])
 
+    @property
+    def held(self) -> bool:
+        """Whether the worker still holds its claim, according to the local clock and the latest renewal.
+        Once it is False, stop working on the job, because another worker may receive it."""
+        return not self.cause
+
+    @property
+    def cause(self) -> str:
+        """The reason why the claim is no longer held, or an empty string while it is held."""
+        return self._lease.cause if hasattr(self, "_lease") else "this object was not returned by `take`"
+
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
@@ -135,7 +130,7 @@ class JobStatus:
     value: bytes
 
 
-class Queues(Spares, Writes, Coordination):
+class Queues(QueueClient):
     """The method of `Client` that returns a queue."""
 
     def queue(
@@ -186,51 +181,33 @@ class Queue:
     ) -> None:
         if attempts_max is _DEFAULT:
             attempts_max = default_attempts_max()
-        policy = _RetryPolicy(attempts_max, seconds(backoff_s), seconds(backoff_s_max))
+        policy = RetryPolicy(attempts_max, seconds(backoff_s), seconds(backoff_s_max))
         self._client = client
         self._requests = requests_of(client)
         self._name = name
         self._ttl_s = seconds(ttl_s)
-        self._spare = Spare(client, name)
-        self._outcomes = _Outcomes(client, name, policy, self._spare)
-        self._claimer = _Claimer(client, name, self._spare)
+        self._protocol = QueueRequests(client, name, self._ttl_s, policy)
+        self._fallback = QueueTransactions(client, name, self._ttl_s, policy)
 
     @property
     def races_lost(self) -> int:
-        """How often other workers had already claimed all the jobs that one transaction tried."""
-        return self._claimer.races_lost
+        """How often another worker had already claimed the job that this one tried. Workers compete in this
+        way only until all members run 0.8.0."""
+        return self._fallback.races_lost
 
     @races_lost.setter
     def races_lost(self, count: int) -> None:
-        self._claimer.races_lost = count
+        self._fallback.races_lost = count
 
     async def put(self, value: bytes | str) -> int:
         """Appends a job to the queue and returns its ID."""
         data = bytes_of(value)
-        deadline = self._requests.deadline()
-        number, spare = await self._next_number()
-        # Unlike a put, a transaction never stores a large value, which `take` could not return.
-        timeout_s = max(TIMEOUT_SECONDS_MIN, deadline - asyncio.get_running_loop().time())
-        await self._client.txn(success=[_put_job(self._keys(number).job, data), *spare], timeout_s=timeout_s)
-        return number
-
-    async def _next_number(self) -> tuple[int, Sequence[Operation | Json]]:
-        """Returns the id for a job, and the spare keys that must be written with it."""
-        last, spare = f"{self._name}/last", self._spare
-        if await spare.check_grants():
-            # The delete changes nothing, but shows that the token may write the spare keys.
-            missing: list[Operation | Json] = [Increment(last), spare.deletes()[0], spare.first_job()]
-            try:
-                result = await self._client.txn([spare.exists], [Increment(last)], missing)
-            except BadRequest as error:  # A producer's token may cover only `last` and the jobs.
-                spare.rules_out(error)
-            else:
-                number = result.responses[0]["value"]
-                if result.succeeded or result.responses[-1]["items"]:
-                    return number, [spare.unless(spare.exists)]
-                # The queue is empty, but other producers may be about to fill it.
-                return number, [spare.unless(Compare(last, "value", "==", str(number)))]
-        return (await self._client.incr(last)).value, []
+        try:
+            return await self._protocol.add(data)
+        except ClientError as error:
+            if not is_unsupported(error):
+                raise
+        return await self._fallback.add(data)
 
     @asynccontextmanager
     async def take(self, *, timeout_s: Duration | None = None) -> AsyncIterator[Job]:
@@ -244,28 +221,31 @@ class Queue:
         If the block raises an exception, the job is scheduled for a retry or moved to the dead-letter queue,
         and the exception propagates. If the block is canceled or interrupted, the attempt is counted, but the
         job is immediately available to other workers. Raises LockLost on exit if the claim has expired.
+        Losing the claim does not interrupt the block, so check `job.held` during long operations.
         """
         timeout_s = seconds(timeout_s)
         if timeout_s is not None and (timeout_s < 0 or math.isnan(timeout_s)):
             raise ValueError(f"timeout_s must be at least 0, or None, not {timeout_s}")
         until = math.inf if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        claim, lease = await self._claim(until)
-        is_large = len(claim.value) >= LARGE_JOB_BYTES and self._requests.idempotent
-        acknowledging = asyncio.create_task(self._acknowledge(claim)) if is_large else None
+        claim, protocol = await self._claim(until)
+        job = Job(claim.keys.job, claim.value, claim.attempt, claim.token)
+        lease = _JobLease(self._client, claim, self._ttl_s)
+        object.__setattr__(job, "_lease", lease)
         try:
-            async with self._outcomes.attempt(claim):
-                yield Job(claim.keys.job, claim.value, claim.attempt, claim.token)
+            yield job
+        except JobNotStarted:
+            with suppress(ClientError):
+                await lease.end_with(protocol.release(claim))
+            raise
+        except Exception as error:
+            reason = f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]
+            with suppress(ClientError):  # The block's own error matters more.
+                await lease.end_with(protocol.fail(claim, reason.encode(errors="backslashreplace").decode()))
+            raise
+        else:
+            await lease.end_with(protocol.complete(claim))
         finally:
-            if acknowledging is not None:
-                acknowledging.cancel()
-            await lease.release()
-
-    async def _acknowledge(self, claim: _Claim) -> None:
-        """The cluster stores the response to a claim, which contains the job, until the client's next write.
-        That would limit how many long jobs can run concurrently, so this deletes a key that never exists."""
-        await asyncio.sleep(ACKNOWLEDGE_S)
-        with suppress(ClientError):
-            await self._client.delete(claim.keys.fence_prefix)
+            await lease.close()
 
     def jobs(self, state: JobState | None = None) -> AsyncGenerator[JobStatus, None]:
         """Yields the jobs in queue order, followed by the dead letters. Use `state` to filter them. The
@@ -275,7 +255,7 @@ class Queue:
         async def pages() -> Pages[JobStatus]:
             list_of = partial(_list_folder, self._client, self._name)
             claims = {number: item async for number, item in list_of("taken")}
-            attempts = {number: int(item.value or 0) async for number, item in list_of("attempts")}
+            attempts = {number: count_of(item.value) async for number, item in list_of("attempts")}
             errors = {number: item.value async for number, item in list_of("errors")}
 
             def statuses(folder: str, items: Sequence[Item]) -> Iterator[JobStatus]:
@@ -296,97 +276,88 @@ class Queue:
     async def retry(self, id: int) -> None:
         """Moves a dead letter back to the queue and resets its attempt count. Raises NotFound if the dead
         letter does not exist."""
-        keys = self._keys(id)
-        dead = await self._client.get(keys.dead, default=None)
+        client, keys = self._client, JobKeys(self._name, id)
+        dead = await client.get(keys.dead, default=None)
         if dead is not None:
+            target, deleted = keys, [keys.dead, keys.attempts, keys.error]
+            while not await is_absent(client, target.job):  # After a revert, another job can have this ID.
+                target = JobKeys(self._name, (await client.incr(f"{self._name}/last")).value)
+                deleted = [keys.dead]
             unchanged = Compare(keys.dead, "mod_revision", "==", dead.revision)
-            moved: list[Operation | Json] = [
-                _put_job(keys.job, dead.value),
-                *map(Delete, (keys.dead, keys.attempts, keys.error)),
-            ]
-            result = await self._spare.along_with(
-                lambda *spare: self._client.txn([unchanged], [*moved, *spare]),
-                await self._spare.for_retry(),
-            )
-            if result.succeeded:
+            if (
+                await client.txn([unchanged], [put_job(target.job, dead.value), *map(Delete, deleted)])
+            ).succeeded:
                 return
         raise self._not_found(f"dead letter {id}")
 
     async def delete(self, id: int) -> None:
         """Deletes a job or a dead letter. A worker that is processing the job receives LockLost. Raises
         NotFound if the job does not exist."""
-        keys = self._keys(id)
+        keys = JobKeys(self._name, id)
         job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
         fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
-        upkeep: list[Json] = []
-        with suppress(BadRequest):  # The token may only write.
-            upkeep = await self._spare.upkeep(keys.job) if await self._spare.check_grants() else []
-        result = await self._spare.along_with(
-            lambda *spare: self._client.txn(success=[*map(Delete, job_keys), fences, *spare]), upkeep
-        )
+        result = await self._client.txn(success=[*map(Delete, job_keys), fences])
         job, dead, *_ = result.responses
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
 
-    async def _claim(self, until: float) -> tuple[_Claim, _RenewedLease]:
-        """Claims a job under a new lease, which the caller must release. Raises like `take`."""
-        while True:
-            try:
-                return await self._claim_with_room(until)
-            except ClientError as error:
-                if not lacks_room(error):
-                    raise
-            async with self._silence_timeout(until):
-                claim = await self._claim_without_room(until)
-            if claim is not None:
-                return claim, _RenewedLease(self._client, claim.lease, self._ttl_s)
-
-    async def _claim_without_room(self, until: float) -> _Claim | None:
-        """Borrows the spare keys. Returns None if the caller should try again, after a wait if necessary."""
-        revision = await self._client.revision(f"{self._name}/")
-        free, claims = await free_jobs(self._client, self._name)
+    async def _claim(self, until: float) -> tuple[Claim, _Protocol]:
+        """Returns a claim, and the protocol that must end it. Raises like `take`."""
+        # The client chooses the ID, so that it can find or revoke its claim if a response is lost.
+        lease = f"{secrets.randbits(62) + 1:x}"
         try:
-            claim = await self._claimer.borrow(free[0], self._ttl_s) if free else None
-        except ClientError as error:
-            if not lacks_room(error):
-                raise
-            # Each claim frees its room when it ends. If there has been none, waiting would not help.
-            if not claims and not await self._has_had_claims_since(revision):
-                raise self._spare.explain(error) from None
-            claim = None
-        if claim is None:
-            await self._wait_for_change(revision, min(FULL_PAUSE_S, self._remaining_s(until)))
-        elif self._outcomes.may_run(claim):
-            return claim
-        else:
-            await self._outcomes.give_up(claim)
-        return None
-
-    async def _has_had_claims_since(self, revision: int) -> bool:
-        change = await self._spare.last_change_of_claims()
-        return change is not None and change["revision"] > revision
-
-    def _remaining_s(self, until: float) -> float:
-        """Raises QueueEmpty if the time is up."""
-        remaining_s = until - asyncio.get_running_loop().time()
-        if remaining_s <= 0:
-            raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))
-        return remaining_s
-
-    async def _claim_with_room(self, until: float) -> tuple[_Claim, _RenewedLease]:
-        while True:
             async with self._silence_timeout(until):
-                lease_id = await self._client.grant_lease(self._ttl_s)
-            lease = _RenewedLease(self._client, lease_id, self._ttl_s)
+                claimed = await self._wait_for_job(lease, until)
+        except (OutcomeUnknown, Unavailable):
+            raise  # A revocation would only wait for the cluster again.
+        except BaseException:
+            await release_lease(self._client, lease, self._ttl_s)
+            raise
+        if claimed is None:
+            raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))
+        return claimed
+
+    async def _wait_for_job(self, lease: str, until: float) -> tuple[Claim, _Protocol] | None:
+        clock = asyncio.get_running_loop().time
+        while True:
+            longest_s = min(POLL_S_MIN + POLL_S_PER_WAITER * self._protocol.waiters, POLL_S_MAX)
+            wait_s = max(0.0, min(self._requests.random.uniform(POLL_S_MIN, longest_s), until - clock()))
             try:
-                async with self._silence_timeout(until):
-                    return await self._wait_for_job(lease_id, until), lease
-            except NotFound:  # this process was paused for so long that its lease expired
-                await lease.release()
-            except BaseException as error:
-                # If the cluster is not responding, the release must not wait for it again.
-                await lease.release(is_late=isinstance(error, OutcomeUnknown | Unavailable))
+                claim, protocol = await self._try_claim(lease, wait_s)
+            except (OutcomeUnknown, Unavailable):
+                if not wait_s:
+                    raise
+                # A request that does not wait is retried on all nodes, so it detects an outage.
+                await asyncio.sleep(RETRY_S)
+                claim, protocol = await self._try_claim(lease, 0)
+            if claim is not None and now_s() - claim.renewed_at > self._ttl_s / 2:
+                claim = await self._renewed(claim)
+                if claim is None:
+                    continue
+            if claim is not None:
+                return claim, protocol
+            if clock() >= until:
+                return None
+
+    async def _try_claim(self, lease: str, wait_s: float) -> tuple[Claim | None, _Protocol]:
+        try:
+            return await self._protocol.claim(lease, wait_s), self._protocol
+        except ClientError as error:
+            if not is_unsupported(error):
                 raise
+        return await self._fallback.claim(lease, wait_s), self._fallback
+
+    async def _renewed(self, claim: Claim) -> Claim | None:
+        """Renews a claim that has arrived late, after retries or a pause. Returns None if it has expired."""
+        sent_at = now_s()
+        try:
+            await self._client.keep_lease(claim.lease)
+        except NotFound:
+            log.warning(
+                "job_lost key=%r reason=%s", claim.keys.job, "its lease expired before the job arrived"
+            )
+            return None
+        return claim._replace(renewed_at=sent_at)
 
     @asynccontextmanager
     async def _silence_timeout(self, until: float) -> AsyncIterator[None]:
@@ -425,33 +396,6 @@ class Queue:
         finally:
             probe_task.cancel()
 
-    async def _wait_for_job(self, lease: str, until: float) -> _Claim:
-        """Claims the next job that has an attempt left. Raises QueueEmpty if there is none by `until`."""
-        # A wait must start from a revision before the listing, or it could miss a job. A busy queue never
-        # waits, so that revision is read only after an empty listing, which is then repeated.
-        revision = None
-        while True:
-            free, rivals = await free_jobs(self._client, self._name)
-            if not free:
-                remaining_s = self._remaining_s(until)
-                if revision is not None:
-                    await self._wait_for_change(revision, min(WAIT_S, remaining_s))
-                revision = await self._client.revision(f"{self._name}/")
-                continue
-            claim = await self._claimer.claim_oldest(free, rivals, lease)
-            if claim is None:
-                continue
-            if self._outcomes.may_run(claim):
-                return claim
-            await self._outcomes.give_up(claim)
-
-    async def _wait_for_change(self, revision: int, timeout_s: float) -> None:
-        with suppress(Compacted, Unavailable):  # If the cluster is down, the next request fails too.
-            await self._client.changed(f"{self._name}/", after=revision, timeout_s=timeout_s)
-
-    def _keys(self, id: int | str) -> _JobKeys:
-        return _JobKeys(self._name, id if isinstance(id, str) else f"{id:012}")
-
     def _not_found(self, subject: str) -> NotFound:
         detail = f"the queue {self._name} has no {subject}"
         return NotFound(Problem(404, "key_not_found", detail, "not_applied", retryable=False))
@@ -463,7 +407,7 @@ def default_attempts_max() -> int | None:
 
 def growths_of_retry(queue: str, job: JobStatus) -> list[tuple[str, Size]]:
     """Returns how moving a dead letter back changes its two keys, for `Room.refusal`."""
-    keys = _JobKeys(queue, f"{job.id:012}")
+    keys = JobKeys(queue, job.id)
     size = Size.of(keys.job, len(job.value))
     return [(keys.job, size), (keys.dead, Size() - size)]
 
@@ -472,43 +416,72 @@ class JobNotStarted(Exception):
     """Ends the block of a worker that can't run any job. It costs the job no attempt."""
 
 
-class _RenewedLease:
-    """A worker's lease, which a task renews until `release`. Unlike the loss of a lock, the loss of this
-    lease does not cancel the worker's block."""
+class _JobLease:
+    """Renews the lease of a claim until `close`, and logs its loss once."""
 
-    def __init__(self, client: Coordination, id: str, ttl_s: float) -> None:
+    def __init__(self, client: QueueClient, claim: Claim, ttl_s: float) -> None:
         self._client = client
-        self._id = id
+        self._claim = claim
         self._ttl_s = ttl_s
-        self._keepalive_task = asyncio.create_task(self._keep_alive())
+        self._final_cause = ""  # Once it is set, the claim is no longer held.
+        self._is_lost = False
+        self._needs_revoking = True
+        self._keepalive = Keepalive(
+            lambda timeout_s: client.keep_lease(claim.lease, timeout_s=timeout_s), ttl_s
+        )
+        self._keepalive.confirm(claim.renewed_at)
+        self._renewal_task = asyncio.create_task(self._renew())
 
-    async def release(self, *, is_late: bool = False) -> None:
-        self._keepalive_task.cancel()
-        await release_lease(self._client, self._id, self._ttl_s, is_late=is_late)
+    @property
+    def cause(self) -> str:
+        return self._final_cause or ("" if self._keepalive.held else self._keepalive.cause)
 
-    async def _keep_alive(self) -> None:
-        """Renews the lease until cancelled. The interval counts from when the last renewal was sent, because
-        a slow response has used up part of the TTL."""
-        clock = asyncio.get_running_loop().time
-        sent_at = clock()
+    async def end_with(self, request: Awaitable[None]) -> None:
+        """Awaits a request that ends the attempt, and with it the lease. Raises LockLost."""
+        self._leave_block()
+        try:
+            await request
+        except LockLost:
+            self._note_loss("its lease has expired or was revoked, or its claim was deleted")
+            detail = (
+                f"the job {self._claim.keys.job} was reassigned to another worker, or deleted: {self.cause}"
+            )
+            raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False)) from None
+        self._needs_revoking = False
+
+    async def close(self) -> None:
+        self._leave_block()
+        self._renewal_task.cancel()
+        if self._needs_revoking:
+            await release_lease(self._client, self._claim.lease, self._ttl_s)
+
+    def _leave_block(self) -> None:
+        self._check_held()
+        self._final_cause = self._final_cause or "the attempt has ended"
+
+    def _check_held(self) -> None:
+        """After the block, a renewal may find the lease gone only because the attempt has ended."""
+        if not self._final_cause and not self._keepalive.held:
+            self._note_loss(self._keepalive.cause)
+
+    def _note_loss(self, cause: str) -> None:
+        if not self._is_lost:
+            self._is_lost, self._final_cause = True, cause
+            log.warning("job_lost key=%r reason=%s", self._claim.keys.job, cause)
+
+    async def _renew(self) -> None:
+        await self._keepalive.until_lost()
+        self._check_held()
+        # The lease may have outlived an outage. While the block runs, no other worker should get the job.
         while True:
-            await asyncio.sleep(sent_at + self._ttl_s / KEEPALIVES_PER_TTL - clock())
-            sent_at = clock()
-            with suppress(ClientError):
-                await self._client.keep_lease(self._id)
-
-
-class _JobKeys:
-    """The keys of the job with this number. They need not exist."""
-
-    def __init__(self, queue: str, number: str) -> None:
-        self.number = number
-        self.job = f"{queue}/jobs/{number}"
-        self.claim = f"{queue}/taken/{number}"
-        self.fence_prefix = f"{queue}/fence/{number}/"
-        self.attempts = f"{queue}/attempts/{number}"
-        self.error = f"{queue}/errors/{number}"
-        self.dead = f"{queue}/dead/{number}"
+            next_at = now_s() + self._ttl_s / KEEPALIVES_PER_TTL
+            try:
+                await self._client.keep_lease(self._claim.lease)
+            except NotFound:
+                return
+            except ClientError as error:
+                log.debug("job_not_renewed key=%r reason=%s", self._claim.keys.job, error)
+            await asyncio.sleep(next_at - now_s())
 
 
 async def _list_folder(
@@ -532,293 +505,4 @@ def _state_of(claim: Item | None) -> JobState:
     would never expire, so it does not count."""
     if claim is None or not claim.lease:
         return "ready"
-    return "delayed" if claim.value == _BACKING_OFF else "running"
-
-
-def _put_job(key: str, value: bytes) -> Json:
-    """Returns the operation that stores a job. It uses base64, because JSON escapes could make a job six
-    times as large and exceed the request limit."""
-    return {"put": {"key": key, "base64": base64.b64encode(value).decode()}}
-
-
-class _Claim(NamedTuple):
-    """A job that belongs to a worker for as long as its `lease` lives."""
-
-    keys: _JobKeys
-    value: bytes
-    attempt: int  # counts from 1, and includes this one
-    token: int  # fences the writes of this attempt
-    lease: str
-    previous_error: bytes | None  # why the attempt before this one failed, if its worker reported that
-    # None, unless it has the room of the spare keys. Then this is the number that they held, and the attempt
-    # has not been counted.
-    borrowed: str | None = None
-
-
-class _Claimer:
-    """Claims the oldest free jobs, for all workers that share one `Queue` object.
-
-    Every worker wants the oldest job. If each tried only that one, all but one would lose, and would then
-    compete for the next. So one transaction tries several jobs in order, and claims the first that is free:
-
-        if job 57 is free: claim it
-        else: if job 58 is free: claim it
-              else: ...
-
-    A longer transaction costs more, so its length follows the number of *rivals*: the other workers.
-    """
-
-    def __init__(self, client: Queues, queue: str, spare: Spare) -> None:
-        self._client = client
-        self._spare = spare
-        self._queue = queue
-        # How many jobs the next transaction tries at least. It follows the recent races, because the number
-        # of claims misses the rivals that are between two jobs.
-        self._tried_jobs = 1
-        self._tried_jobs_max = TRIED_JOBS_MAX  # lowered for good if the cluster rejects a transaction's size
-        self.races_lost = 0  # the transactions that found none of their jobs free
-
-    async def claim_oldest(self, free: list[str], rivals: int, lease: str) -> _Claim | None:
-        """Claims the first of these jobs that is still free, and counts the attempt. Returns None if other
-        workers have claimed all of them. Raises NotFound if the lease has expired."""
-        count = max(rivals + 1, self._tried_jobs)
-        while free:
-            count = min(count, self._tried_jobs_max)
-            tried = [_JobKeys(self._queue, number) for number in free[:count]]
-            try:
-                result = await self._client.txn(*_claim_first_of(tried, lease))
-            except BadRequest as error:
-                if count == 1 or error.problem.code != "body_too_large":
-                    raise
-                self._tried_jobs_max = count // 2  # the cluster has a low --transaction-operations-max
-                continue
-            branch = _successful_branch(result.succeeded, result.responses)
-            if branch is not None:
-                position, responses = branch
-                self._adapt(tried=count, needed=position + 1)
-                return _claim_of(tried[position], lease, responses, result.revision)
-            self.races_lost += 1
-            free, count = free[count:], TRIED_JOBS_MAX
-        return None
-
-    async def borrow(self, oldest: str, ttl_s: float) -> _Claim | None:
-        """Claims a job in place of the spare keys, under a new lease. Returns None after losing a race."""
-        spare = self._spare
-        number, failed = await spare.next_job(oldest)
-        keys, lease = _JobKeys(self._queue, number), await spare.lease(ttl_s)
-        if lease is None:
-            return None
-        success = [
-            *map(Get, (keys.job, keys.attempts, keys.error)),
-            *spare.deletes(),
-            Put(keys.claim, "", lease=lease),
-            Put(keys.fence_prefix + lease, " " * (LEASE_DIGITS - len(lease)), lease=lease),
-        ]
-        with suppress(NotFound):  # The lease has ended.
-            result = await self._client.txn(_is_free(keys), success, spare.puts(failed))
-            if result.succeeded:
-                job, attempts, error = (item and item["value"] for item in result.responses[:3])
-                return _Claim(keys, job, int(attempts or 0) + 1, result.revision, lease, error, failed)
-        return None
-
-    def _adapt(self, *, tried: int, needed: int) -> None:
-        """After a race, the next transaction tries one job more than this one needed. Otherwise the number
-        shrinks by one, so a single win doesn't make a worker forget its rivals."""
-        had_rivals = needed > 1
-        self._tried_jobs = max(tried - 1, needed + 1 if had_rivals else 1)
-
-
-class _Transaction(NamedTuple):
-    compare: list[Compare]
-    success: list[Operation]
-    failure: list[Json]
-
-
-def _is_free(keys: _JobKeys) -> list[Compare]:
-    return [Compare(keys.claim, "lease", "==", _NO_LEASE), Compare(keys.job, "exists", "==", True)]
-
-
-def _claim_first_of(jobs: list[_JobKeys], lease: str) -> _Transaction:
-    keys, *others = jobs
-    return _Transaction(
-        compare=_is_free(keys),
-        success=[
-            Get(keys.job),
-            Increment(keys.attempts),
-            Delete(keys.error, previous=True),
-            Put(keys.claim, "", lease=lease),
-            Put(keys.fence_prefix + lease, "", lease=lease),
-        ],
-        failure=[nested(*_claim_first_of(others, lease))] if others else [],
-    )
-
-
-def _claim_of(keys: _JobKeys, lease: str, responses: Sequence[Json], revision: int) -> _Claim:
-    """Parses the responses to the `success` operations above. The revision has created the fence's key, so it
-    is the fencing token."""
-    stored, counted, deleted_error, *_ = responses
-    error = deleted_error.get("prev")
-    return _Claim(
-        keys=keys,
-        value=stored["value"],
-        attempt=counted["value"],
-        token=revision,
-        lease=lease,
-        previous_error=error["value"] if error else None,
-    )
-
-
-def _successful_branch(succeeded: bool, responses: Sequence[Json]) -> tuple[int, Sequence[Json]] | None:
-    """Descends into the result of `_claim_first_of`. Returns the position of the job that was claimed and the
-    responses of its branch, or None if no job was free."""
-    position = 0
-    while not succeeded and responses:
-        inner = responses[0]
-        succeeded, responses = inner["succeeded"], inner["responses"]
-        position += 1
-    return (position, responses) if succeeded else None
-
-
-@dataclass(frozen=True, slots=True)
-class _RetryPolicy:
-    """How often and how soon a job is retried. Attempts count from 1. Raises ValueError."""
-
-    attempts_max: int | None  # None means no limit
-    backoff_s: float
-    backoff_s_max: float
-
-    def __post_init__(self) -> None:
-        if self.attempts_max is not None and self.attempts_max < 1:
-            raise ValueError(f"attempts_max must be at least 1, or None, not {self.attempts_max}")
-        for parameter, delay_s in (("backoff_s", self.backoff_s), ("backoff_s_max", self.backoff_s_max)):
-            if not 0 <= delay_s <= _TTL_S_MAX:
-                raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {delay_s}")
-
-    def is_last(self, attempt: int) -> bool:
-        return self.attempts_max is not None and attempt >= self.attempts_max
-
-    def delay_s(self, attempt: int) -> float:
-        """Returns the delay after this attempt has failed, without jitter."""
-        return min(self.backoff_s * 2.0 ** min(attempt - 1, _DOUBLINGS_MAX), self.backoff_s_max)
-
-
-class _Outcomes:
-    """Ends the attempts at the jobs of the queue `name`: deletes a job, delays it, or makes it a dead letter.
-
-    Each of these is one transaction, which applies only while the job's claim key has the worker's lease. So
-    a worker whose lease has expired can't change a job that another worker has taken since.
-
-    An attempt ends even if there is no room. A failure then loses its reason, or else its whole record.
-    """
-
-    def __init__(self, client: Queues, name: str, policy: _RetryPolicy, spare: Spare) -> None:
-        self._spare = spare
-        self._client = client
-        self._name = name
-        self._policy = policy
-        self._random = Random()
-
-    @asynccontextmanager
-    async def attempt(self, claim: _Claim) -> AsyncIterator[None]:
-        """Records whether the block has succeeded. If the block is cancelled, this records nothing, and the
-        claim ends with its lease. Raises LockLost if the block succeeds after the claim has ended."""
-        try:
-            yield
-        except JobNotStarted:
-            with suppress(ClientError):
-                await self._give_back(claim)
-            raise
-        except Exception as error:
-            with suppress(ClientError):  # The block's own error matters more.
-                await self._fail(claim, f"{type(error).__name__}: {error}")
-            raise
-        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
-            if claim.borrowed is not None:
-                with suppress(ClientError, TimeoutError):
-                    await asyncio.wait_for(self._give_back(claim), CLAIM_S)
-            raise
-        await self._finish(claim)
-
-    def may_run(self, claim: _Claim) -> bool:
-        """Whether the job had an attempt left. It has none if a worker has died during the last one."""
-        return not self._policy.is_last(claim.attempt - 1)
-
-    async def give_up(self, claim: _Claim) -> None:
-        """Makes a dead letter of a job that may not run. This claim does not count as an attempt."""
-        reason = _ABANDONED if claim.previous_error is None else claim.previous_error
-        await self._make_dead_letter(claim, claim.attempt - 1, reason)
-
-    async def _finish(self, claim: _Claim) -> None:
-        """Deletes a job that is done. Raises LockLost."""
-        keys = claim.keys
-        if not await self._end_attempt(
-            claim, [*map(Delete, (keys.job, keys.claim, keys.attempts, keys.error))]
-        ):
-            detail = f"the job {keys.job} was reassigned to another worker, or deleted"
-            raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False))
-
-    async def _give_back(self, claim: _Claim) -> None:
-        """Undoes the claim, so that the job is as it was before."""
-        keys, attempts = claim.keys, claim.attempt - 1
-        operations: list[Operation | Json] = [
-            Put(keys.attempts, str(attempts)) if attempts else Delete(keys.attempts),
-            Delete(keys.claim),
-        ]
-        if claim.previous_error is not None:
-            await self._end_attempt(claim, [*operations, Put(keys.error, claim.previous_error)], operations)
-        else:
-            await self._end_attempt(claim, operations)
-
-    async def _fail(self, claim: _Claim, error: str) -> None:
-        """Delays a job whose attempt has failed, or makes it a dead letter."""
-        keys, attempt = claim.keys, claim.attempt
-        reason = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
-        if self._policy.is_last(attempt):
-            await self._make_dead_letter(claim, attempt, reason)
-            return
-        # A delayed job keeps its claim key, so that no worker takes it until that key expires.
-        delay_s = self._policy.delay_s(attempt) * self._random.uniform(_JITTER_MIN, 1.0)
-        release = (
-            Put(keys.claim, _BACKING_OFF, ttl_s=max(_TTL_S_MIN, delay_s)) if delay_s else Delete(keys.claim)
-        )
-        delayed: list[Operation] = [release]
-        if claim.borrowed is not None:
-            delayed += [Put(keys.attempts, str(attempt)), Delete(keys.error)]
-            claim = claim._replace(borrowed=keys.number)
-        await self._end_attempt(claim, [*delayed, Put(keys.error, reason)], delayed, [Delete(keys.claim)])
-        if claim.borrowed is not None:
-            await asyncio.sleep(min(delay_s, FULL_PAUSE_S))  # This may be all the delay that had room.
-
-    async def _make_dead_letter(self, claim: _Claim, attempts: int, reason: bytes | str) -> None:
-        keys = claim.keys
-        moved: list[Operation | Json] = [
-            _put_job(keys.dead, claim.value),
-            Delete(keys.job),
-            Delete(keys.claim),
-        ]
-        counted = [*moved, Put(keys.attempts, str(attempts))]
-        if await self._end_attempt(claim, [*counted, Put(keys.error, reason)], counted, moved):
-            # The reason is not logged, because it may quote the job.
-            log.warning("dead_letter queue=%r id=%d attempts=%d", self._name, int(keys.number), attempts)
-
-    async def _end_attempt(self, claim: _Claim, *choices: Sequence[Operation | Json]) -> bool:
-        """Runs the first choice of operations that has room, removes the fence, and returns what the claim
-        has borrowed. Returns False, and changes nothing, if the job is no longer this worker's."""
-        keys, spare = claim.keys, self._spare
-        is_ours = Compare(keys.claim, "lease", "==", claim.lease)
-        returned = [] if claim.borrowed is None else spare.puts(claim.borrowed)
-        probe = [spare.probe(keys.number)] if spare.is_allowed and Delete(keys.job) in choices[0] else []
-        operations = [*choices[0], Delete(keys.fence_prefix + claim.lease), *returned, *probe]
-        try:
-            result = await self._client.txn([is_ours], operations)
-        except ClientError as error:
-            if probe and spare.rules_out(error):
-                return await self._end_attempt(claim, *choices)
-            if not lacks_room(error) or (len(choices) == 1 and not returned):
-                raise
-            if len(choices) == 1:  # The claim is gone, or the disk takes nothing but deletes by now.
-                return await self._end_attempt(claim._replace(borrowed=None), *choices)
-            return await self._end_attempt(claim, *choices[1:])
-        if probe and result.responses:
-            await spare.adjust(keys.job, result.responses[-1])
-        return result.succeeded
+    return "delayed" if claim.value == BACKING_OFF else "running"

@@ -59,6 +59,11 @@ def awaits_upgrade(detail: str) -> bool:
     return detail.endswith("upgrade all members first")
 
 
+def lacks_queues(detail: str) -> bool:
+    """Whether a node is too old for `/v1/queues`. Then no member of its cluster accepts such a request."""
+    return re.match(_route("/v1/queues/"), detail) is not None
+
+
 def with_needed_release(detail: str) -> str:
     """Returns the detail of a node's error, preceded by the remedy if that node is too old."""
     for name, release, refusal in _FEATURES:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from raftkv.client.releases import with_needed_release
+from raftkv.client.releases import lacks_queues, with_needed_release
 from raftkv.errors import Outcome, reduce_error
 
 if TYPE_CHECKING:
@@ -295,7 +295,7 @@ def problem_of(response: Response, *, write: bool) -> Problem:
         detail=with_needed_release(detail) if code in ("bad_request", "no_such_route") else detail,
         outcome=outcome if outcome in ("not_applied", "unknown") else default,
         retryable=bool(document.get("retryable", is_server_error)),
-        settled=document.get("settled") is True,
+        settled=document.get("settled") is True or lacks_queues(detail),
         request_id=str(document.get("request_id", response.headers.get("request-id", ""))),
         fields=document,
     )

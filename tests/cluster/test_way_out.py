@@ -182,6 +182,7 @@ def undisturbed_neighbour(cluster: DeployedCluster) -> Iterator[None]:
     "seed", [pytest.param(seed, marks=[pytest.mark.soak] * bool(seed)) for seed in SEEDS]
 )
 @pytest.mark.parametrize("limit", ["keys", "bytes", "cluster"])
+@pytest.mark.usefixtures("patient_take")
 def test_a_team_gets_out_of_a_full_quota(cluster, team, tmp_path, limit: str, seed: int) -> None:
     rng = random.Random(f"{limit} {seed}")
     with cluster.client() as admin, cluster.client(team) as client, undisturbed_neighbour(cluster):
@@ -216,6 +217,7 @@ def test_watches_outlast_a_restart_while_another_node_has_room(cluster: Deployed
             wait_settled(cluster)
 
 
+@pytest.mark.usefixtures("patient_take")
 def test_work_that_frees_room_passes_on_a_low_disk(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(replica, "SEGMENT_ENTRIES_MAX", 2)
     with deployed(tmp_path, {"transaction_operations_max": 16}, nodes=1) as cluster:

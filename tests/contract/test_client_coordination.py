@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -26,19 +25,3 @@ def test_an_interrupt_does_not_leak_a_lock(client: SyncClient, monkeypatch: pyte
     with pytest.raises(KeyboardInterrupt), client.lock("jobs"):
         pass
     assert client.lock_holder("jobs")["token"] is None
-
-
-def test_a_worker_can_wait_for_a_job_beyond_its_lease_ttl(client: SyncClient) -> None:
-    """Its process may have been paused or partitioned."""
-
-    def take() -> bytes:
-        with client.queue("mail").take() as job:
-            return job.value
-
-    with ThreadPoolExecutor() as pool:
-        future = pool.submit(take)
-        while not (leases := client.leases()):
-            pass
-        client.end_lease(leases[0]["id"])
-        client.queue("mail").put("a letter")
-        assert future.result(timeout=30) == b"a letter"

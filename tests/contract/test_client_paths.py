@@ -13,13 +13,11 @@ import pytest
 from raftkv.client import (
     Change,
     Client,
-    Delete,
     Item,
     JobStatus,
     NotFound,
     Put,
     Value,
-    queue_backlog,
     reads,
     watching,
 )
@@ -139,30 +137,3 @@ async def test_jobs_keep_their_values_attempts_and_errors_in_every_state(client:
     for job in others:
         await strict.delete(job.id)
     assert [item.key async for item in client.list("q/")] == ["q/last"]
-
-
-async def test_a_long_backlog_follows_every_change_of_jobs_and_claims(client: Client, monkeypatch) -> None:
-    def job(number: int) -> str:
-        return f"q/jobs/{number:012}"
-
-    def claim(number: int) -> str:
-        return f"q/taken/{number:012}"
-
-    monkeypatch.setattr(queue_backlog, "LONG_CLAIMS_MIN", 1)
-    lease = await client.grant_lease(HOUR_S)
-    delayed = [
-        put for number in (1, 3, 4, 5) for put in (Put(job(number), ""), Put(claim(number), "", lease=lease))
-    ]
-    for writes, expected in (
-        ([delayed], []),
-        ([[Put(job(6), "")]], [6]),
-        ([[Delete(claim(4))]], [4, 6]),  # Its delay is over.
-        ([[Put(job(2), "")]], [2, 4, 6]),  # as for a dead letter that is retried
-        ([[Put(claim(3), "")]], [2, 3, 4, 6]),  # An import leaves a claim without a lease.
-        ([[Put(claim(2), "", lease=lease), Delete(job(6))]], [3, 4]),
-        ([[Delete(claim(5)), Delete(job(4))], [Put(claim(5), "", lease=lease), Put(job(4), "")]], [3, 4]),
-    ):
-        for operations in writes:
-            await client.txn(success=operations)
-        free, _ = await queue_backlog.free_jobs(client, "q")
-        assert list(map(int, free)) == expected

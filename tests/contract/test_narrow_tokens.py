@@ -30,7 +30,24 @@ async def test_a_producer_causes_no_denial(node: Node, reads: bytes, writes: byt
     async with client_with(node, ("read", reads), ("write", b"q/last"), ("write", writes)) as client:
         assert [await client.queue("q").put("job") for _ in range(3)] == [1, 2, 3]
     assert b'status="403"' not in (await with_new_token(node)("GET", "/metrics")).body
-    assert (node.service.machine.get(b"q/spare/claim") is not None) == (reads == writes)
+
+
+async def test_a_worker_needs_no_access_to_the_counter_or_the_dead_letters(node: Node) -> None:
+    await with_new_token(node)("POST", "/v1/queues/add?queue=q", b"job")
+    folders = (b"q/jobs/", b"q/taken/", b"q/attempts/", b"q/errors/")
+    grants = [("write", b"q/fence/"), *((role, each) for role in ("read", "write") for each in folders)]
+    for missing in {*grants} - {("write", b"q/jobs/")}:
+        async with client_with(node, *({*grants} - {missing})) as client:
+            with pytest.raises(BadRequest, match="forbidden"):
+                await client.queue("q").take().__aenter__()
+    async with client_with(node, *grants) as client:
+        queue = client.queue("q", ttl_s=600, backoff_s=0)
+        with pytest.raises(KeyError):
+            async with queue.take():
+                raise KeyError
+        assert node.service.machine.get(b"q/errors/000000000001") is not None
+        async with queue.take() as job:
+            assert job.attempt == 2
 
 
 async def test_a_lock_keeps_its_name_when_a_proxy_normalizes_the_path(node: Node) -> None:

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.client import Client, queues
+from raftkv.client import Client
 from raftkv.config.limits import Limits
 from raftkv.levels import WITH_ACKNOWLEDGEMENTS
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply
 from tests.contract.test_long_lived_keys import with_new_token
-from tests.waiting import HANG_S, until
+from tests.waiting import HANG_S
 
 VALUE = b"v" * 20_000
 BYTES_MAX = 10 * len(VALUE)
@@ -95,7 +95,7 @@ async def test_the_next_holder_can_use_the_key_of_a_fenced_write(
     assert (await http("GET", "/v1/kv/open?format=json")).json["version"] == 1
 
 
-async def test_a_queue_leaves_no_jobs_in_stored_responses(node: Node, http: Http, monkeypatch) -> None:
+async def test_a_queue_leaves_no_jobs_in_stored_responses(node: Node, http: Http) -> None:
     stored = node.service.machine.idempotency
     async with Client(
         f"http://127.0.0.1:{node.api.port}", headers=dict(http.headers), timeout_s=min(HANG_S, 100)
@@ -106,7 +106,6 @@ async def test_a_queue_leaves_no_jobs_in_stored_responses(node: Node, http: Http
             async with queue.take():
                 pass
             assert stored.memory_bytes < len(VALUE)
-        monkeypatch.setattr(queues, "ACKNOWLEDGE_S", 0)
         await queue.put(VALUE)
         async with queue.take():
-            await until(lambda: stored.memory_bytes < len(VALUE))
+            assert stored.memory_bytes < len(VALUE)

@@ -200,6 +200,7 @@ async def test_a_watch_from_another_history_fails_each_time(client, key: str, cu
             await anext(changes)
 
 
+@pytest.mark.usefixtures("patient_take")
 async def test_a_timedelta_means_the_same_as_its_seconds(client, key: str) -> None:
     await client.put(key + "put", "", ttl_s=MINUTE, timeout_s=MINUTE)
     await client.put(key + "lease", "", lease=await client.grant_lease(MINUTE))

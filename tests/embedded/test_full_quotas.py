@@ -11,17 +11,20 @@ from types import SimpleNamespace
 import pytest
 from pysyncobj.batteries import ReplDict
 
-from raftkv.client import Client, LockLost, OverQuota, Put, QueueEmpty, queues
+from raftkv.client import Client, LockLost, OverQuota, Put
 from raftkv.objects import CallFailed, Replica, replica
 from raftkv.objects.log import Log
 from raftkv.objects.replication import checkpointer
 from tests.cluster.commands import run_text
-from tests.embedded.test_queues import fail, keys, list_jobs, take_all
+from tests.embedded.test_queues import either_protocol, fail, keys, list_jobs, take_all
+
+__all__ = ["either_protocol"]
+
+pytestmark = pytest.mark.usefixtures("patient_take")
 
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.client.queues.FULL_PAUSE_S", 0.01)
     monkeypatch.setattr(replica, "DISPUTE_S", 0.01)
 
 
@@ -44,47 +47,10 @@ async def test_a_queue_drains_past_jobs_that_fail_or_are_interrupted(client: Cli
             raise asyncio.CancelledError
     await fail(queue)
     async with queue.take() as job:
-        assert job.id == 2
+        assert (job.id, job.attempt) == (1, 3)
         await client.delete("mail/fenced", lock=job)
-        with pytest.raises(QueueEmpty):
-            await queue.take(timeout_s=0).__aenter__()
-    assert await take_all(queue) == [3, 1]
+        assert await take_all(queue) == [2, 3]
     assert (await keys(client), await client.leases()) == (["mail/last"], ())
-
-
-async def test_a_producer_leaves_the_room_of_a_dead_worker_to_the_next(client: Client) -> None:
-    queue = client.queue("mail")
-    ids = [await queue.put("") for _ in range(2)]
-    await fill_exactly(client)
-    _, lease = await queue._claim(until=float("inf"))
-    await lease.release()
-    with pytest.raises(OverQuota):
-        await queue.put("")
-    assert await take_all(queue) == ids[::-1]  # Otherwise a job that kills its workers would block the rest.
-
-
-async def test_a_burst_into_an_empty_queue_leaves_room_for_a_claim(client: Client, monkeypatch) -> None:
-    queue, all_have_ids = client.queue("mail"), asyncio.Barrier(8)
-    next_number = queue._next_number
-
-    async def wait_for_the_others():
-        number = await next_number()
-        await all_have_ids.wait()
-        return number
-
-    monkeypatch.setattr(queue, "_next_number", wait_for_the_others)
-    await client.set_prefix_quota("", keys_max=6)
-    results = await asyncio.gather(*(queue.put("") for _ in range(8)), return_exceptions=True)
-    ids = sorted(each for each in results if not isinstance(each, OverQuota))
-    assert (await take_all(queue), len(ids)) == (ids, 3)
-
-
-async def test_a_worker_keeps_room_if_the_producer_does_not(client: Client) -> None:
-    await client.txn(success=[Put(f"mail/jobs/{id:012}", "") for id in (1, 2, 3)])
-    async with client.queue("mail").take():
-        pass
-    await freeze(client)
-    assert await take_all(client.queue("mail")) == [2, 3]
 
 
 async def test_deleting_a_running_job_returns_the_room_that_it_has_borrowed(client: Client) -> None:
@@ -98,22 +64,6 @@ async def test_deleting_a_running_job_returns_the_room_that_it_has_borrowed(clie
     assert await take_all(queue) == [2]
 
 
-async def test_a_worker_that_is_stopped_after_a_failure_returns_the_room(client: Client, monkeypatch) -> None:
-    async def stop_in_the_pause(delay_s: float, sleep=asyncio.sleep) -> None:
-        if asyncio.current_task() is worker and delay_s == queues.FULL_PAUSE_S:
-            worker.cancel()
-        await sleep(delay_s)
-
-    queue = client.queue("mail")
-    for _ in range(2):
-        await queue.put("")
-    await freeze(client)
-    worker = asyncio.create_task(fail(queue))
-    monkeypatch.setattr(asyncio, "sleep", stop_in_the_pause)
-    await asyncio.wait([worker])
-    assert (worker.cancelled(), await take_all(queue)) == (True, [2, 1])
-
-
 async def test_a_retried_dead_letter_can_be_taken_without_room(client: Client) -> None:
     queue = client.queue("mail", attempts_max=1)
     await queue.put("")
@@ -124,7 +74,7 @@ async def test_a_retried_dead_letter_can_be_taken_without_room(client: Client) -
 
 
 @pytest.mark.parametrize("raftkv_settings", [{"transaction_operations_max": 7}])
-async def test_the_spare_keys_need_no_larger_transactions(client: Client, raftkv_settings) -> None:
+async def test_a_queue_needs_no_large_transactions(client: Client, raftkv_settings) -> None:
     queue = client.queue("mail", attempts_max=1)
     for _ in range(3):
         await queue.put("")
@@ -134,26 +84,16 @@ async def test_the_spare_keys_need_no_larger_transactions(client: Client, raftkv
     assert await take_all(queue) == [1, 3]
 
 
-@pytest.mark.parametrize("limit", [freeze, fill_exactly])
-async def test_a_queue_with_nothing_but_jobs_drains_by_the_advice(client: Client, limit) -> None:
-    """Release 0.5.0 leaves such a queue, and so does a worker that is killed under a frozen prefix."""
-    await client.txn(success=[Put(f"mail/jobs/{id:012}", "a letter to a customer") for id in (1, 2, 3, 4)])
-    await limit(client)
-    with pytest.raises(OverQuota, match="raftkv queue delete"):
+@pytest.mark.parametrize("either_protocol", ["fallback"], indirect=True)
+async def test_a_full_queue_in_an_older_cluster_asks_for_the_upgrade(client: Client, either_protocol) -> None:
+    await client.queue("mail").put("")
+    await freeze(client)
+    with pytest.raises(OverQuota, match="upgrade every member"):
         await take_all(client.queue("mail"))
-    command = ("queue", "delete", "mail", "3", "4", "--endpoints", client.endpoints[0])
-    await asyncio.to_thread(run_text, *command)
-    assert await take_all(client.queue("mail")) == [1, 2]
+    assert await client.leases() == ()
 
 
-async def test_the_spare_keys_go_with_the_last_job(client: Client) -> None:
-    queue = client.queue("mail")
-    for id in [await queue.put("") for _ in range(2)]:
-        assert "mail/spare/claim" in await keys(client)
-        await queue.delete(id)
-    assert await keys(client) == ["mail/last"]
-
-
+@pytest.mark.usefixtures("either_protocol")
 async def test_a_dead_letter_needs_no_room_for_its_reason(client: Client) -> None:
     queue = client.queue("mail", attempts_max=1)
     await queue.put("poison")
@@ -162,16 +102,6 @@ async def test_a_dead_letter_needs_no_room_for_its_reason(client: Client) -> Non
     assert [(job.state, job.attempts, job.value) for job in await list_jobs(queue)] == [
         ("dead", 1, b"poison")
     ]
-
-
-async def test_a_full_queue_of_an_earlier_release_drains_by_the_advice(client: Client) -> None:
-    folders = ("jobs", "attempts", "errors")
-    await client.txn(success=[Put(f"mail/{folder}/{id:012}", "1") for id in (1, 2) for folder in folders])
-    await fill_exactly(client)
-    with pytest.raises(OverQuota, match="Deleting mail/errors/"):
-        await take_all(client.queue("mail"))
-    await client.delete_prefix("mail/errors/")
-    assert await take_all(client.queue("mail")) == [1, 2]
 
 
 async def test_dead_letters_are_retried_only_if_all_of_them_fit(client: Client) -> None:

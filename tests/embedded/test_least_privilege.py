@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -69,16 +68,12 @@ async def test_leases_locks_and_elections(client: Client) -> None:
     await client.end_lease(lease)
 
 
-async def test_a_worker_outlasts_an_empty_queue(client: Client, monkeypatch) -> None:
-    queue, changed = client.queue("team/mail"), client.changed
-
-    async def add_job_while_waiting(*prefix: str, **options: Any) -> bool:
-        await queue.put("a letter")
-        return await changed(*prefix, **options)
-
+@pytest.mark.usefixtures("patient_take")
+async def test_a_worker_outlasts_an_empty_queue(client: Client) -> None:
+    queue = client.queue("team/mail")
     with pytest.raises(QueueEmpty):
-        await queue.take(timeout_s=0).__aenter__()
-    monkeypatch.setattr(client, "changed", add_job_while_waiting)
+        await queue.take(timeout_s=0.01).__aenter__()
+    await queue.put("a letter")
     async with queue.take() as job:
         assert [status.id async for status in queue.jobs("running")] == [job.id]
 

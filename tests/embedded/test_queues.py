@@ -23,15 +23,23 @@ from raftkv.client import (
     Put,
     Queue,
     QueueEmpty,
-    reads,
 )
-from raftkv.client.queue_backlog import Backlog
+from raftkv.client.queue_protocol import QueueRequests
+from raftkv.client.responses import BadRequest, Problem
 from raftkv.client.transport.requests import Request, requests_of
 
-pytestmark = pytest.mark.team("mail/")
+pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("either_protocol", "patient_take")]
 
 HOUR_S = 3600
 CLAIM = "mail/taken/000000000001"
+
+
+@pytest.fixture(params=["requests", "fallback"])
+def either_protocol(request: pytest.FixtureRequest, monkeypatch) -> None:
+    if request.param == "fallback":
+        error = BadRequest(Problem(404, "no_such_route", "", "not_applied", retryable=False))
+        for method in ("add", "claim"):
+            monkeypatch.setattr(QueueRequests, method, Mock(side_effect=error))
 
 
 async def fail(queue: Queue, message: str = "no route") -> int:
@@ -66,12 +74,10 @@ async def test_competing_workers_get_the_oldest_jobs(client: Client, raftkv_sett
     async with AsyncExitStack() as stack:
         jobs = await asyncio.gather(*(stack.enter_async_context(queue.take()) for _ in range(8)))
     assert sorted(job.id for job in jobs) == list(range(1, 9))
-    assert raftkv_settings or queue.races_lost < 8, "a worker that has lost once tries eight jobs at a time"
 
 
 @pytest.mark.parametrize("timeout_s", [0, 0.05])
-async def test_take_gives_up_after_its_timeout(client: Client, monkeypatch, timeout_s: float) -> None:
-    monkeypatch.setattr("raftkv.client.queues.CLAIM_S", HOUR_S)
+async def test_take_gives_up_after_its_timeout(client: Client, timeout_s: float) -> None:
     queue = client.queue("mail")
     with pytest.raises(QueueEmpty, match="mail has no job"):
         await queue.take(timeout_s=timeout_s).__aenter__()
@@ -277,47 +283,12 @@ async def take_all(queue: Queue) -> list[int]:
     return ids
 
 
-@pytest.mark.slow
-@pytest.mark.team
-async def test_ten_times_the_delayed_jobs_cost_ten_times_as_much(client: Client, monkeypatch) -> None:
-    """The work is the number of keys and changes that the worker receives, while every job fails."""
-    monkeypatch.setattr("raftkv.client.queue_backlog.LONG_CLAIMS_MIN", 1)
-    monkeypatch.setattr("raftkv.client.queue_backlog.LISTED_JOBS_MAX", 2)
-    note, received = Backlog._note, []
-    monkeypatch.setattr(Backlog, "_note", lambda *given, **how: received.append(1) or note(*given, **how))
-
-    async def work(count: int) -> int:
-        received.clear()
-        await asyncio.gather(*(client.queue(f"q{count}").put("") for _ in range(count)))
-        for _ in range(count):
-            assert await fail(client.queue(f"q{count}", backoff_s=HOUR_S, backoff_s_max=HOUR_S)) == 1
-        return len(received)
-
-    assert await work(80) <= 12 * await work(8)
-
-
 async def first_take(client: Client) -> int | None:
     """Returns the job that a new process gets."""
-    client._idle_backlogs.clear()
     with suppress(QueueEmpty):
         async with client.queue("mail").take(timeout_s=0) as job:
             return job.id
     return None
-
-
-@pytest.mark.slow
-async def test_a_first_take_does_not_list_the_delayed_jobs(client: Client, monkeypatch) -> None:
-    queue = await delay_jobs(client, "mail", 1_000)
-    listed = Mock(wraps=reads.page_of)
-    monkeypatch.setattr(reads, "page_of", listed)
-    assert await first_take(client) is None
-    await queue.put("")
-    for number in (1_000, 513, 512, 1):
-        await client.delete(f"mail/taken/{number:012}")
-    for expected in (1, 512, 513, 1_000, 1_001):
-        listed.reset_mock()
-        assert await first_take(client) == expected
-        assert 0 < sum(call.args[0].count(b'"key"') for call in listed.call_args_list) < 200
 
 
 @pytest.mark.parametrize("raftkv_settings", [{}, {"transaction_operations_max": 16}])
@@ -344,10 +315,7 @@ async def test_a_first_take_gets_the_oldest_free_job(
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.team
 @pytest.mark.slow
-async def test_a_worker_notices_every_change_among_delayed_jobs(
-    client: Client, monkeypatch, is_compacted: bool
-) -> None:
-    monkeypatch.setattr("raftkv.client.queue_backlog.LONG_CLAIMS_MIN", 1)
+async def test_a_worker_notices_every_change_among_delayed_jobs(client: Client, is_compacted: bool) -> None:
     queue = await delay_jobs(client, "mail", 6)
     await queue.delete(2)
     for expected in (7, 8):
@@ -364,3 +332,27 @@ async def test_a_worker_notices_every_change_among_delayed_jobs(
             Request("DELETE", "/v1/history", {"before": await client.revision()}), None
         )
     assert await take_all(queue) == [2, 3, 5, 9]
+
+
+async def test_neither_put_nor_retry_overwrites_a_job_after_a_revert(client: Client) -> None:
+    restored = {"jobs/000000000001": "a", "jobs/000000000002": "b", "dead/000000000001": "d"}
+    await client.txn(success=[Put(f"mail/{key}", value) for key, value in restored.items()])
+    queue = client.queue("mail")
+    assert await queue.put("c") == 3
+    await queue.retry(1)
+    assert [job.value for job in await list_jobs(queue, "ready")] == [b"a", b"b", b"c", b"d"]
+
+
+async def test_a_queue_ignores_keys_that_are_not_its_jobs(client: Client) -> None:
+    outer, inner = client.queue("mail"), client.queue("mail/jobs")
+    await inner.put("inner")
+    await client.put("mail/attempts/README", "text")
+    assert (await list_jobs(outer), await take_all(outer), await take_all(inner)) == ([], [], [1])
+
+
+async def test_a_dead_letter_can_be_deleted_like_a_job(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("bad")
+    await fail(queue)
+    await queue.delete(1)
+    assert await keys(client) == ["mail/last"]

@@ -36,6 +36,7 @@ class Cluster:
             link.established = True
         await asyncio.sleep(self.read_s if method == "GET" else self.write_s)
         body = {"id": "1", "token": 1, "deleted": 0, "revision": 1, "items": [], "name": "n1"}
+        body |= {"job": None, "dead_letters": [], "waiters": 0}
         return Response(200, {}, json.dumps(body).encode())
 
 
@@ -88,7 +89,7 @@ def test_take_gives_a_silent_cluster_two_seconds(runner, cluster) -> None:
 
 
 def test_take_ends_although_reads_keep_succeeding(runner, cluster, monkeypatch) -> None:
-    monkeypatch.setattr(Client, "grant_lease", lambda *_: asyncio.sleep(NEVER_S))
+    monkeypatch.setattr("raftkv.client.queue_protocol.QueueRequests.claim", lambda *_: asyncio.sleep(NEVER_S))
     with pytest.raises(Unavailable):
         runner.run(take())
     assert runner.get_loop().time() == pytest.approx(TIMEOUT_S + 2)

@@ -1,83 +1,64 @@
-"""How a worker waits, claims and keeps its claim. `tests/embedded/test_queues.py` runs queues on a node."""
+"""How a worker waits and keeps its claim. `tests/embedded/test_queues.py` runs queues on a node."""
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import json
 import math
-from collections.abc import AsyncIterator
+import pickle
+from contextlib import suppress
+from random import Random
 
 import pytest
 
-from raftkv.client import BadRequest, Client, Item, JobStatus, NotFound, QueueEmpty, TransactionResult
-from raftkv.client.responses import Problem
+from raftkv.client import Client, LockLost, NotFound, QueueEmpty, Unavailable
+from raftkv.client.responses import Problem, Response, deadline_exceeded
+from raftkv.client.retry import Attempts, Fail
+from raftkv.client.transport.requests import Request
 from tests.unit.client.virtual import N1, in_virtual_time, now_s
 
-WON = "won"
-LOST = "lost"
-SECOND = "won the second job"
-
-
-def problem(code: str) -> Problem:
-    return Problem(400, code, "", "not_applied", retryable=False)
-
-
-TOO_LARGE = BadRequest(problem("body_too_large"))
+JOB = {"key": "q/jobs/000000000001", "value": "job", "attempt": 1, "token": 57, "previous_error": ""}
+GONE = NotFound(Problem(404, "lease_not_found", "", "not_applied", retryable=False))
+LOST = LockLost(Problem(409, "lock_lost", "", "not_applied", retryable=False))
 
 
 class Cluster(Client):
-    """A client with a scripted cluster. Each claim has the next of `outcomes`, and then wins."""
+    """A client with a scripted cluster, in which a job is ready from `ready_at` on."""
 
-    def __init__(self, *outcomes: str | Exception, jobs: int = 8, rivals: int = 0) -> None:
+    def __init__(self, ready_at: float = 0, **errors: list[Exception]) -> None:
         super().__init__(N1)
-        self.outcomes = [*outcomes]
-        self.keys = {f"q/jobs/{number}": b"job" for number in range(10, 10 + jobs)}
-        self.keys |= {f"q/taken/{number}": b"" for number in range(rivals)}
-        self.calls: list[tuple] = []
+        self.ready_at, self.errors = ready_at, errors
+        self.transit_s: list[float] = []
+        self.calls: list[tuple[str, float]] = []
+        self.claims: list[dict] = []
+        for method in ("poll", "send_to_leader", "write", "renew"):
+            setattr(self._requests, method, self._respond)
 
-    def called(self, name: str) -> list:
-        return [argument for call, argument in self.calls if call == name]
-
-    async def grant_lease(self, ttl_s: float) -> str:
-        self.calls.append(("grant", None))
-        return str(len(self.called("grant")))
-
-    async def keep_lease(self, lease: str) -> None:
-        self.calls.append(("keep", now_s()))
-
-    async def end_lease(self, lease: str, **_: object) -> None:
-        self.calls.append(("end", lease))
-
-    async def revision(self, *_: object) -> int:
-        return 57
-
-    async def changed(self, prefix: str, *, after: int, timeout_s: float) -> None:
-        self.calls.append(("changed", after))
-        await asyncio.sleep(timeout_s)
-
-    async def list(self, prefix: str, **_: object) -> AsyncIterator[Item]:
-        self.calls.append(("list", prefix))
-        assert len(self.calls) < 100, "the worker polls"
-        for key, value in self.keys.items():
-            if key.startswith(prefix):
-                yield Item(key, value, "", 1, 1, 1, lease="a")
-
-    async def txn(self, compare, success, failure=()) -> TransactionResult:
-        if len(compare) == 1:
-            self.calls.append(("outcome", None))
-            return TransactionResult(True, 1, ())
-        self.calls.append(("claim", 1 + str(failure).count("'txn'")))  # the number of jobs that it tries
-        outcome = self.outcomes.pop(0) if self.outcomes else WON
-        if isinstance(outcome, Exception):
-            raise outcome
-        claimed = ({"value": b"job"}, {"value": 1}, {})
-        responses = {WON: claimed, LOST: (), SECOND: ({"succeeded": True, "responses": claimed},)}
-        return TransactionResult(outcome == WON, 1, responses[outcome])
+    async def _respond(self, request: Request, *_: object, **__: object) -> Response:
+        step = "revoke" if request.method == "DELETE" else request.path.rpartition("/")[2]
+        self.calls.append((step, now_s()))
+        if step == "claim":
+            self.claims.append(json.loads(request.body))
+        if self.errors.get(step):
+            raise self.errors[step].pop(0)
+        waited_s = max(0, min(request.wait_s, self.ready_at - now_s()))
+        await asyncio.sleep(waited_s + (self.transit_s.pop() if self.transit_s else 0))
+        job = JOB if now_s() >= self.ready_at else None
+        body = {"job": job, "waiters": 0, "dead_letters": [], "waited_ms": int(1000 * waited_s), "deleted": 0}
+        return Response(200, {}, json.dumps(body).encode())
 
 
-async def work(queue, seconds: float = 0, **options) -> int:
+@pytest.fixture(autouse=True)
+def virtual_clock(monkeypatch) -> None:
+    for module in ("queues", "queue_protocol"):
+        monkeypatch.setattr(f"raftkv.client.{module}.now_s", now_s)
+
+
+async def work(queue, seconds: float = 0, **options) -> bool:
     async with queue.take(**options) as job:
         await asyncio.sleep(seconds)
-    return job.id
+        return job.held
 
 
 @pytest.mark.parametrize("timeout_s", [-1, math.nan])
@@ -87,90 +68,86 @@ async def test_a_wait_for_a_job_must_be_a_duration(timeout_s: float) -> None:
 
 
 @in_virtual_time
-async def test_an_idle_worker_waits_for_a_change_instead_of_polling() -> None:
-    cluster = Cluster(jobs=0)
-    queue = cluster.queue("q")
+async def test_an_idle_worker_sends_only_long_polls() -> None:
+    cluster = Cluster(ready_at=math.inf)
     with pytest.raises(QueueEmpty):
-        await work(queue, timeout_s=3)
-    assert (cluster.called("changed"), now_s(), queue.races_lost) == ([57, 57], 3, 0)
+        await work(cluster.queue("q"), timeout_s=8)
+    assert (cluster.calls, now_s()) == ([("claim", 0), ("claim", 5)], 8)
 
 
 @in_virtual_time
-async def test_a_claim_is_renewed_during_the_block_and_nothing_goes_on_after_it() -> None:
-    cluster = Cluster()
-    await work(cluster.queue("q", ttl_s=3), seconds=2.5, timeout_s=1)
-    calls = list(cluster.calls)
+async def test_a_claim_is_renewed_from_the_end_of_its_wait_until_the_end_of_its_block() -> None:
+    cluster = Cluster(ready_at=4)
+    assert await work(cluster.queue("q", ttl_s=3), seconds=2.5)
     await asyncio.sleep(10)
-    assert (cluster.called("keep"), cluster.called("end")) == ([1, 2], ["1"])
-    assert cluster.calls == calls
+    assert cluster.calls == [("claim", 0), ("keepalive", 5), ("keepalive", 6), ("complete", 6.5)]
 
 
 @in_virtual_time
-async def test_a_worker_whose_lease_has_expired_goes_on_with_a_new_one() -> None:
-    cluster = Cluster(NotFound(problem("lease_not_found")))
+async def test_a_failed_poll_is_repeated_with_the_same_lease_and_without_a_wait() -> None:
+    cluster = Cluster(claim=[deadline_exceeded()])
     await work(cluster.queue("q"))
-    assert cluster.called("end") == ["1", "2"]
+    first, second = cluster.claims
+    assert second == first | {"wait": 0}
+    with pytest.raises(Unavailable):
+        await work(Cluster(claim=[deadline_exceeded()] * 2).queue("q"))
+
+
+@pytest.mark.parametrize(("errors", "claims"), [([], 1), ([GONE], 2)])
+@in_virtual_time
+async def test_a_job_that_arrives_after_its_ttl_runs_only_if_its_lease_still_exists(
+    errors: list, claims: int
+) -> None:
+    cluster = Cluster(keepalive=[*errors])
+    cluster.transit_s = [4]
+    assert await work(cluster.queue("q", ttl_s=3))
+    assert len(cluster.claims) == claims
 
 
 @in_virtual_time
-async def test_a_worker_that_loses_every_race_lists_the_queue_again() -> None:
-    cluster = Cluster(LOST, LOST)
-    queue = cluster.queue("q")
-    assert await work(queue) == 10
-    assert (cluster.called("claim"), cluster.called("list").count("q/jobs/")) == ([1, 7, 1], 2)
-    assert queue.races_lost == 2
-    queue.races_lost = 0
-    assert queue.races_lost == 0
+async def test_a_lost_claim_is_reported_at_the_next_renewal_and_logged_once(caplog) -> None:
+    block = Cluster(keepalive=[GONE, GONE], complete=[LOST]).queue("q", ttl_s=3).take()
+    job = await block.__aenter__()
+    assert (job.held, job.cause) == (True, "")
+    await asyncio.sleep(1.01)
+    assert (job.held, "revoked" in job.cause) == (False, True)
+    assert caplog.messages == [f"job_lost key={job.key!r} reason={job.cause}"]
+    with pytest.raises(LockLost, match=job.cause):
+        await block.__aexit__(None, None, None)
+    assert len(caplog.messages) == 1
 
 
 @in_virtual_time
-async def test_a_worker_tries_more_jobs_after_a_race_and_fewer_after_each_win() -> None:
-    cluster = Cluster(SECOND, rivals=1)
-    queue = cluster.queue("q")
-    assert await work(queue) == 11
-    del cluster.keys["q/taken/0"]
-    for _ in range(3):
-        await work(queue)
-    assert cluster.called("claim") == [2, 3, 2, 1]
+async def test_a_job_whose_lease_outlives_an_outage_is_renewed_and_completed() -> None:
+    cluster = Cluster(keepalive=[deadline_exceeded()] * 1_000)
+    async with cluster.queue("q", ttl_s=3).take() as job:
+        await asyncio.sleep(3.01)
+        assert "not renewed" in job.cause
+        cluster.errors.clear()
+        cluster.calls.clear()
+        await asyncio.sleep(2.5)
+        assert not job.held
+    assert [step for step, _ in cluster.calls] == ["keepalive", "keepalive", "complete"]
 
 
 @in_virtual_time
-async def test_a_claim_that_is_too_large_is_halved_and_tries_the_same_jobs() -> None:
-    cluster = Cluster(TOO_LARGE, TOO_LARGE, rivals=7)
-    assert await work(cluster.queue("q")) == 10
-    assert cluster.called("claim") == [8, 4, 2]
-
-
-@pytest.mark.parametrize(("error", "rivals"), [(TOO_LARGE, 0), (BadRequest(problem("forbidden")), 7)])
-@in_virtual_time
-async def test_a_claim_that_halving_cannot_help_fails(error: BadRequest, rivals: int) -> None:
-    with pytest.raises(BadRequest):
-        await work(Cluster(error, rivals=rivals).queue("q"))
-
-
-@in_virtual_time
-async def test_a_dead_letter_is_not_also_delayed() -> None:
-    cluster = Cluster()
-    with pytest.raises(KeyError):
-        async with cluster.queue("q", attempts_max=1).take():
+async def test_a_job_is_still_a_plain_value() -> None:
+    with suppress(KeyError):
+        async with Cluster().queue("q").take() as job:
+            copy = pickle.loads(pickle.dumps(job))
+            assert (copy, copy.held, list(dataclasses.asdict(job))) == (
+                job,
+                False,
+                ["key", "value", "attempt", "token"],
+            )
             raise KeyError
-    assert len(cluster.called("outcome")) == 1
+    assert not job.held
 
 
-async def test_a_listing_has_only_the_jobs_in_that_state_and_skips_foreign_keys() -> None:
-    cluster = Cluster(jobs=2)
-    cluster.keys |= {"q/taken/10": b"", "q/jobs/README": b"", "q/jobs/11": None, "q/attempts/11": b""}
-    assert [job async for job in cluster.queue("q").jobs("ready")] == [JobStatus(11, "ready", 0, "", b"")]
-
-
-async def test_a_dead_letter_can_be_deleted_like_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def txn(success) -> TransactionResult:
-        return TransactionResult(True, 1, tuple({"deleted": n} for n in deleted))
-
-    queue = (cluster := Cluster()).queue("q")
-    monkeypatch.setattr(cluster, "txn", txn)
-    for deleted in ((1, 0), (0, 1)):  # noqa: B007  # the transaction reads it
-        await queue.delete(1)
-    deleted = (0, 0)
-    with pytest.raises(NotFound):
-        await queue.delete(1)
+@pytest.mark.parametrize(("path", "is_final"), [("/v1/queues/add", True), ("/v1/txn", False)])
+def test_an_old_node_proves_that_a_lost_request_has_added_no_job(path: str, is_final: bool) -> None:
+    body = {"code": "no_such_route", "detail": f"no route matches '{path}'; keys are at /v1/kv/KEY"}
+    response = Response(404, {"content-type": "application/problem+json"}, json.dumps(body).encode())
+    attempts = Attempts(write=True, keyed=True, random=Random())
+    attempts.lost("reset")
+    assert isinstance(attempts.responded(response), Fail) == is_final

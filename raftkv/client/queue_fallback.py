@@ -1,0 +1,173 @@
+"""Runs a queue with transactions, until every member of the cluster has been upgraded to 0.8.0.
+
+This is deliberately simple: each claim lists all other claims, and every change wakes every worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from typing import Final
+
+from raftkv.client.coordination import WAIT_S, release_lease
+from raftkv.client.encoding import Json
+from raftkv.client.queue_protocol import (
+    BACKING_OFF,
+    Claim,
+    JobKeys,
+    QueueClient,
+    RetryPolicy,
+    is_absent,
+    log_dead_letter,
+    put_job,
+)
+from raftkv.client.responses import (
+    NO_STATUS,
+    ClientError,
+    Compacted,
+    LockLost,
+    Problem,
+)
+from raftkv.client.room import lacks_room
+from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put
+from raftkv.client.transport.requests import requests_of
+from raftkv.system.clock import now_s
+
+TRIED_JOBS: Final = 32  # If other workers claim all of these first, the queue is listed again.
+
+_TTL_S_MIN: Final = 0.1
+_DOUBLINGS_MAX: Final = 64
+_JITTER_MIN: Final = 0.8
+_NEEDS_UPGRADE: Final = "to drain a full queue, upgrade every member to 0.8.0, or free some space"
+_ABANDONED: Final = "the worker stopped before it had finished the job"
+
+
+class QueueTransactions:
+    """Has the same methods as `QueueRequests`."""
+
+    def __init__(self, client: QueueClient, name: str, ttl_s: float, policy: RetryPolicy) -> None:
+        self.races_lost = 0
+        self._client = client
+        self._name = name
+        self._ttl_s = ttl_s
+        self._policy = policy
+
+    async def add(self, value: bytes) -> int:
+        client = self._client
+        while True:
+            id = (await client.incr(f"{self._name}/last")).value
+            key = JobKeys(self._name, id).job
+            if await is_absent(client, key):
+                # Unlike a put, a transaction never stores a large value, which a claim could not return.
+                await client.txn(success=[put_job(key, value)])
+                return id
+
+    async def claim(self, lease: str, wait_s: float) -> Claim | None:
+        client, prefix = self._client, f"{self._name}/"
+        revision = None
+        while True:
+            ready = await self._ready_jobs()
+            if ready and (claim := await self._claim_first(ready, lease)):
+                if not self._is_last(claim.attempt - 1):
+                    return claim
+                await self._make_dead_letter(claim, claim.attempt - 1, claim.previous_error or _ABANDONED)
+            elif not ready:
+                if not wait_s:
+                    return None
+                if revision is not None:
+                    with suppress(Compacted):
+                        await client.changed(prefix, after=revision, timeout_s=min(wait_s, WAIT_S))
+                    return None
+                revision = await client.revision(prefix)  # A wait must start from before the listing.
+
+    async def _ready_jobs(self) -> list[JobKeys]:
+        folders = JobKeys(self._name, "")
+        claimed = {item.key async for item in self._client.list(folders.claim, keys_only=True) if item.lease}
+        ready: list[JobKeys] = []
+        async with aclosing(self._client.list(folders.job, keys_only=True)) as items:
+            async for item in items:
+                keys = JobKeys(self._name, item.key.removeprefix(folders.job))
+                if keys.number.isdecimal() and keys.claim not in claimed:
+                    ready.append(keys)
+                if len(ready) == TRIED_JOBS:
+                    break
+        return ready
+
+    async def _claim_first(self, ready: list[JobKeys], lease: str) -> Claim | None:
+        client, sent_at = self._client, now_s()
+        try:
+            await client.grant_lease(self._ttl_s, lease=lease)
+            for keys in ready:
+                is_ready = [Compare(keys.claim, "lease", "==", "0"), Compare(keys.job, "exists", "==", True)]
+                claims = [Put(key, "", lease=lease) for key in (keys.claim, keys.fence_prefix + lease)]
+                result = await client.txn(
+                    is_ready,
+                    [Get(keys.job), Increment(keys.attempts), Delete(keys.error, previous=True), *claims],
+                )
+                if result.succeeded:
+                    job, attempts, deleted, *_ = result.responses
+                    reason = deleted["prev"]["value"].decode(errors="replace") if deleted.get("prev") else ""
+                    return Claim(
+                        keys, job["value"], attempts["value"], result.revision, lease, reason, sent_at
+                    )
+                self.races_lost += 1
+        except ClientError as error:
+            if lacks_room(error):
+                detail = f"{_NEEDS_UPGRADE}: {error.problem.detail}"
+                raise type(error)(replace(error.problem, detail=detail)) from None
+            # The lease has expired, or is left from an earlier call that failed.
+            if error.problem.code not in ("lease_not_found", "lease_exists"):
+                raise
+        await release_lease(client, lease, self._ttl_s)
+        return None
+
+    async def complete(self, claim: Claim) -> None:
+        keys = claim.keys
+        await self._finish(claim, [*map(Delete, (keys.job, keys.claim, keys.attempts, keys.error))])
+
+    async def fail(self, claim: Claim, error: str) -> None:
+        if self._is_last(claim.attempt):
+            await self._make_dead_letter(claim, claim.attempt, error)
+            return
+        key, policy = claim.keys.claim, self._policy
+        delay_s = min(policy.backoff_s * 2.0 ** min(claim.attempt - 1, _DOUBLINGS_MAX), policy.backoff_s_max)
+        delay_s *= requests_of(self._client).random.uniform(_JITTER_MIN, 1.0)
+        delay = Put(key, BACKING_OFF, ttl_s=max(_TTL_S_MIN, delay_s)) if delay_s else Delete(key)
+        await self._finish(claim, [delay], error)
+
+    async def release(self, claim: Claim) -> None:
+        keys, attempts = claim.keys, claim.attempt - 1
+        count = Put(keys.attempts, str(attempts)) if attempts else Delete(keys.attempts)
+        await self._finish(claim, [count, Delete(keys.claim)], claim.previous_error)
+
+    def _is_last(self, attempt: int) -> bool:
+        return self._policy.attempts_max is not None and attempt >= self._policy.attempts_max
+
+    async def _make_dead_letter(self, claim: Claim, attempts: int, error: str) -> None:
+        keys = claim.keys
+        others: list[Operation] = [Delete(keys.job), Delete(keys.claim), Put(keys.attempts, str(attempts))]
+        with suppress(LockLost):
+            await self._finish(claim, [put_job(keys.dead, claim.value), *others], error)
+            log_dead_letter(self._name, int(keys.number), attempts)
+
+    async def _finish(self, claim: Claim, operations: Sequence[Operation | Json], error: str = "") -> None:
+        """Ends the attempt, and stores the error if there is space for it."""
+        keys = claim.keys
+        steps = [
+            *operations,
+            Delete(keys.fence_prefix + claim.lease),
+            *([Put(keys.error, error)] if error else []),
+        ]
+        try:
+            result = await self._client.txn([Compare(keys.claim, "lease", "==", claim.lease)], steps)
+        except ClientError as rejection:
+            if not (error and lacks_room(rejection)):
+                raise
+            await self._finish(claim, operations)
+            return
+        await release_lease(self._client, claim.lease, self._ttl_s)
+        if not result.succeeded:
+            raise LockLost(
+                Problem(NO_STATUS, "lock_lost", "the claim has ended", "not_applied", retryable=False)
+            )

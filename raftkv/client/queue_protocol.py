@@ -1,0 +1,183 @@
+"""The requests that add, claim and finish jobs. `kv/queues.py` describes a queue's keys."""
+
+from __future__ import annotations
+
+import base64
+import logging
+import math
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from raftkv.client.coordination import Coordination
+from raftkv.client.durations import seconds_text
+from raftkv.client.encoding import Json, fields_of_key, key_of, value_of
+from raftkv.client.reads import Reads
+from raftkv.client.responses import ClientError, PreconditionFailed, integer_of
+from raftkv.client.transactions import Transactions
+from raftkv.client.transport.requests import (
+    ATTEMPT_SECONDS_FIRST,
+    TIMEOUT_SECONDS_MIN,
+    Query,
+    Request,
+    json_request,
+    requests_of,
+)
+from raftkv.client.watching import Watching
+from raftkv.client.writes import Writes
+from raftkv.system.clock import now_s
+
+log = logging.getLogger("raftkv.client")
+
+BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
+
+_DIGITS_MAX: Final = 19
+_TTL_S_MAX: Final = 365 * 86_400
+_ATTEMPTS_LIMIT: Final = (1 << 31) - 1  # the highest that a node accepts
+
+
+class QueueClient(Reads, Transactions, Watching, Writes, Coordination):
+    """The parts of `Client` that a queue uses."""
+
+
+class JobKeys:
+    """The keys of the job with this ID, or with this padded number. They need not exist."""
+
+    def __init__(self, queue: str, id: int | str) -> None:
+        self.number = number = id if isinstance(id, str) else f"{id:012}"
+        self.job = f"{queue}/jobs/{number}"
+        self.claim = f"{queue}/taken/{number}"
+        self.fence_prefix = f"{queue}/fence/{number}/"
+        self.attempts = f"{queue}/attempts/{number}"
+        self.error = f"{queue}/errors/{number}"
+        self.dead = f"{queue}/dead/{number}"
+
+
+class Claim(NamedTuple):
+    """A job that belongs to a worker for as long as its `lease` exists."""
+
+    keys: JobKeys
+    value: bytes
+    attempt: int
+    token: int
+    lease: str
+    previous_error: str
+    renewed_at: float  # The TTL started no earlier than this, by `now_s`.
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    """How often and how soon a job is retried. Raises ValueError."""
+
+    attempts_max: int | None  # None means no limit.
+    backoff_s: float
+    backoff_s_max: float
+
+    def __post_init__(self) -> None:
+        if self.attempts_max is not None and self.attempts_max < 1:
+            raise ValueError(f"attempts_max must be at least 1, or None, not {self.attempts_max}")
+        for parameter, delay_s in (("backoff_s", self.backoff_s), ("backoff_s_max", self.backoff_s_max)):
+            if not 0 <= delay_s <= _TTL_S_MAX:
+                raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {delay_s}")
+
+
+def is_unsupported(error: ClientError) -> bool:
+    """Whether a member is too old for `/v1/queues`, or a proxy allows only the routes of earlier releases."""
+    return error.problem.code in ("no_such_route", "http_403", "http_404", "http_405")
+
+
+class QueueRequests:
+    """Sends one request for each step of a job. The methods that end an attempt raise LockLost."""
+
+    def __init__(self, client: QueueClient, name: str, ttl_s: float, policy: RetryPolicy) -> None:
+        self.waiters = 0  # how many other workers were waiting at the latest claim
+        self._client = client
+        self._requests = requests_of(client)
+        self._name = name
+        self._query = fields_of_key(name, "queue")
+        self._ttl_s = ttl_s
+        self._policy = policy
+        self._attempts_max = policy.attempts_max and math.ceil(min(policy.attempts_max, _ATTEMPTS_LIMIT))
+
+    async def add(self, value: bytes) -> int:
+        headers = {"Content-Type": "application/octet-stream"}
+        response = await self._requests.write(Request("POST", "/v1/queues/add", self._query, value, headers))
+        return integer_of(response.json(), "id")
+
+    async def claim(self, lease: str, wait_s: float) -> Claim | None:
+        """Claims a job under this new lease. Repeating the call with the same lease returns the same job.
+
+        A request that waits is sent only once, because a retry would start the wait again."""
+        requests, sent_at = self._requests, now_s()
+        wait = seconds_text(max(wait_s, TIMEOUT_SECONDS_MIN)) if wait_s else 0
+        body = {
+            "ttl": seconds_text(self._ttl_s),
+            "wait": wait,
+            "attempts_max": self._attempts_max,
+            "lease": lease,
+        }
+        request = replace(json_request("POST", "/v1/queues/claim", body, self._query), wait_s=wait_s)
+        if wait_s:
+            response = await requests.poll(request, requests.deadline(wait_s + ATTEMPT_SECONDS_FIRST))
+        else:
+            response = await requests.send_to_leader(request, None)
+        document = response.json()
+        self.waiters = integer_of(document, "waiters")
+        for dead in document["dead_letters"]:
+            log_dead_letter(self._name, dead["id"], dead["attempts"])
+        if (job := document["job"]) is None:
+            return None
+        with requests.writing(None):  # The cache must not serve the keys from before the claim.
+            keys, value = JobKeys(self._name, key_of(job).rpartition("/")[2]), value_of(job)
+        if value is None:  # Somebody has uploaded a large value to the job's key.
+            value = (await self._client.get(keys.job)).value
+        renewed_at = sent_at + document["waited_ms"] / 1000
+        return Claim(keys, value, job["attempt"], job["token"], lease, job["previous_error"], renewed_at)
+
+    async def complete(self, claim: Claim) -> None:
+        await self._requests.write(Request("POST", "/v1/queues/complete", self._query_of(claim)))
+
+    async def fail(self, claim: Claim, error: str) -> None:
+        body: Json = {
+            "error": error,
+            "attempts_max": self._attempts_max,
+            "backoff_ms": math.ceil(self._policy.backoff_s * 1000),
+            "backoff_ms_max": math.ceil(self._policy.backoff_s_max * 1000),
+        }
+        response = await self._requests.write(
+            json_request("POST", "/v1/queues/fail", body, self._query_of(claim))
+        )
+        if response.json().get("state") == "dead":
+            log_dead_letter(self._name, int(claim.keys.number), claim.attempt)
+
+    async def release(self, claim: Claim) -> None:
+        body = {"error": claim.previous_error}
+        await self._requests.write(json_request("POST", "/v1/queues/release", body, self._query_of(claim)))
+
+    def _query_of(self, claim: Claim) -> Query:
+        return {**self._query, "lease": claim.lease, "token": claim.token}
+
+
+def log_dead_letter(queue: str, id: int, attempts: int) -> None:
+    """The error is not logged, because it may quote the job."""
+    log.warning("dead_letter queue=%r id=%d attempts=%d", queue, id, attempts)
+
+
+def count_of(value: bytes | None) -> int:
+    """Parses an attempt count. As in the cluster, anything but a number counts as 0."""
+    return int(value) if value and value.isdigit() and len(value) <= _DIGITS_MAX else 0
+
+
+def put_job(key: str, value: bytes) -> Json:
+    """Returns the operation that stores a job. It uses base64, because JSON escapes could make a job six
+    times as large and exceed the request limit."""
+    return {"put": {**fields_of_key(key), "base64": base64.b64encode(value).decode()}}
+
+
+async def is_absent(client: QueueClient, key: str) -> bool:
+    """Whether the key does not exist. A producer may only be allowed to write it, so this deletes the key on
+    the condition that it is absent, which changes nothing."""
+    try:
+        await client.delete(key, if_revision=0)
+    except PreconditionFailed:
+        return False
+    return True
