@@ -54,6 +54,7 @@ nav:
   - User guide:
       - http.md
       - coordination.md
+      - queues.md
       - recipes.md
       - client.md
       - client-production.md

@@ -23,7 +23,7 @@ from raftkv.config.limits import (
 from raftkv.etcd.transport import gateway, grpc
 from raftkv.http.app import OPS_CONNECTIONS_MAX
 from raftkv.http.http2 import FREE_CALLS_MAX
-from raftkv.kv import glob, idempotency, leases, long_lived, quotas, tokens
+from raftkv.kv import glob, idempotency, leases, long_lived, queue_allowance, quotas, tokens
 from raftkv.kv.history import summaries
 from raftkv.objects.replica import QUEUED_CALLS_MAX
 from raftkv.rest.admin.quotas import HELD_LEASES_MAX
@@ -101,19 +101,18 @@ SECTIONS = {
             ("Existing leases counted when a quota is first set on a token.", HELD_LEASES_MAX),
         ],
         "### Queues under a quota\n\n"
-        "Claiming a job requires a write. To let workers make progress when a [quota](teams.md#quotas) "
-        "is exhausted, a queue with two or more jobs reserves space in two small keys under "
-        "`NAME/spare/`. A worker replaces these keys with its claim. If there is no space to record a "
-        "failed attempt, the attempt is not counted, and the job is retried after the other jobs.\n\n"
-        "The spare keys can be missing, for example if a worker was killed. If there is no space to "
-        "recreate them, `take` fails. To recover, increase the quota. If that is not possible, free "
-        "space in the queue:\n\n"
-        "1. Stop the producers.\n"
-        "2. From the output of `raftkv queue list NAME -o json`, save two jobs of at least 13 bytes "
-        "each.\n"
-        "3. Delete those jobs with `raftkv queue delete`, which uses the freed space for new spare "
-        "keys.\n"
-        "4. After the workers have freed more space, add the saved jobs back to the queue.\n\n"
+        "Claiming a job writes up to three small keys. So that workers can drain a [queue](queues.md) when a "
+        "[quota](teams.md#quotas) is exhausted, or when disk space or memory is low, these keys can exceed "
+        f"the limit by an allowance of {queue_allowance.ALLOWANCE_KEYS} keys, or less than 40 KiB. A key "
+        f"counts once for every {queue_allowance.KEY_BYTES} bytes of its name, rounded up. A queue uses the "
+        "allowance of the innermost quota that contains it, and all queues without a quota share one.\n\n"
+        "The allowance cannot store data. It covers neither new jobs nor error messages, which are dropped, "
+        "and a transaction cannot exchange its keys for others. As it fills up, less is recorded:\n\n"
+        "| Keys in use | Effect |\n|---|---|\n"
+        f"| {queue_allowance.DEAD_LETTER_KEYS} | New dead letters lose their attempt count. |\n"
+        f"| {queue_allowance.RETRY_KEYS} | Further attempts are not counted. A job that fails is delayed by "
+        "at most one second, and is retried after the other jobs. |\n"
+        f"| {queue_allowance.ALLOWANCE_KEYS} | Workers wait until a running job ends. |\n\n"
         "### Replicated objects under a quota\n\n"
         "Replicated objects write a new checkpoint before they delete the previous one, so their quota "
         "should be slightly more than twice their size. If less space is available, they replace their "
