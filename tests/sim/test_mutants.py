@@ -6,11 +6,12 @@ import pytest
 
 from tests.sim import mutants
 from tests.sim.program import mutants as program_mutants
-from tests.sim.program import recovery_world, retry_world, sites_world
+from tests.sim.program import queue_world, recovery_world, retry_world, sites_world
 
 ALL = (
     *mutants.MUTANTS,
     *program_mutants.MUTANTS,
+    *queue_world.MUTANTS,
     *recovery_world.MUTANTS,
     *retry_world.MUTANTS,
     *sites_world.MUTANTS,

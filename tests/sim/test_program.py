@@ -148,6 +148,20 @@ def test_every_bug_can_be_planted(mutant) -> None:
         assert any(map(mutant.can_show, range(500)))
 
 
+def test_a_queue_loses_and_repeats_no_job_through_faults() -> None:
+    result = simulate("--program", "--queues", "--seeds", "1")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "idle worker" in result.stdout
+
+
+@pytest.mark.soak
+def test_the_planted_bugs_of_queues_are_found() -> None:
+    result = simulate("--program", "--queues", "--mutant", "all")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_long_lived_keys_apply_once_through_days_and_a_restore() -> None:
     result = simulate("--program", "--retries", "--seeds", "2")
 
