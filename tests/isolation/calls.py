@@ -191,7 +191,7 @@ class Generator:
         fields = {}
         for name, each in value.items():
             if (
-                name in ("key", "prefix", "start", "end")
+                name in ("key", "prefix", "start", "end", "queue")
                 and isinstance(each, bytes)
                 and (not each.isascii() or self._chance(0.3))
             ):
@@ -374,6 +374,38 @@ class Generator:
 
     end_lease = keep_lease = get_lease
     list_elections, campaign, get_election, resign = list_locks, take_lock, get_lock, release_lock
+
+    def _queue(self) -> bytes:
+        name = self._often_own(NAMES, b"/")
+        self._call.keys.add(name + b"/last")
+        self._call.prefixes |= {
+            b"%b/%b/" % (name, each) for each in b"jobs taken fence attempts errors dead".split()
+        }
+        return name
+
+    def _running_job(self) -> Fields:
+        queue = self._queue()
+        if fence := self._claim(queue + b"/fence"):
+            return {"queue": queue, "lease": f"{fence.lease:x}", "token": fence.create_revision}
+        return {"queue": queue, "lease": self._hex_lease(), "token": 1}
+
+    def add_job(self) -> None:
+        self._set({"queue": self._queue()}, {})
+
+    def claim_job(self) -> None:
+        self._call.headers = {"Idempotency-Key": str(self._serial)}
+        self._set(
+            {"queue": self._queue()}, {"ttl": TTL_S} | self._some(lease=self._hex_lease, attempts_max=1)
+        )
+
+    def complete_job(self) -> None:
+        self._set(self._running_job())
+
+    def fail_job(self) -> None:
+        self._set(self._running_job(), self._some(error="failed", attempts_max=1, backoff_ms=0))
+
+    def release_job(self) -> None:
+        self._set(self._running_job(), self._some(error="failed"))
 
     def list_quotas(self) -> None:
         self._set(self._some(room=1))

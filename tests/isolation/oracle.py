@@ -17,6 +17,7 @@ from tests.isolation.teams import FOREIGN_LEASES, Team, keys_shown
 VOLATILE = {"request_id", "request-id", "date", "expires_in_ms"}
 VOLATILE_BY_ROUTE = {
     "status": {"time"},
+    "claim_job": {"waited_ms"},
     "get_client_usage": {
         "requests",
         "busy_seconds",
@@ -94,6 +95,8 @@ async def _send_and_check(cluster: Cluster, team: Team, call: Call) -> Response:
         raise Leak(f"{text:.3000}")
     assert response.status == 403 if call.route in ADMINISTRATIVE else response.status < 500, response
     _check_audit(cluster, call, "writes", written, attached)
+    if call.route != "claim_job":  # The value of a dead letter still names the key that it had as a job.
+        shown = {key for key in shown if b"/jobs/" not in key}
     _check_audit(cluster, call, "reads", shown, attached)
     is_read = SERVED[call.route].effect == "read" and (call.keys or call.prefixes or call.locks)
     if is_read and response.status == 200 and len(cluster.audit) != 1:

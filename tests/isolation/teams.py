@@ -10,6 +10,7 @@ from random import Random
 
 from raftkv.api.turns import RANGE_KEYS_LONG
 from raftkv.kv.operations import Command, Delete, GrantLease, LeasedPut, Put, Transaction
+from raftkv.kv.queues import JobKeys, number_of
 from raftkv.kv.tokens import Permission
 from raftkv.service.kv_service import LONG_BYTES
 
@@ -80,11 +81,16 @@ def initial_writes(team: Team, seed: int, *, is_busy: bool) -> Iterator[Command]
         value = value_of(key, random.choice(sizes), b"." if team.may("read", key) else filler)
         if claimed := [lease for lease in leases if key.endswith(b"/%x" % lease)]:
             return LeasedPut(key, value, lease=claimed[0])
+        if b"/taken/" in key:
+            return LeasedPut(key, value, lease=leases[0])
         expiry = random.choice(({}, {}, {}, {"ttl_ms": TTL_MS}, {"lease": leases[1]}))
         return LeasedPut(key, value, **expiry) if expiry else Put(key, value)
 
     claims = [b"%b/%x" % (name, lease) for name in NAMES for lease in (OWN_LEASES[0], FOREIGN_LEASES[0])]
-    keys = [*KEYS, *claims] * 2
+    queued = [JobKeys(name, number_of(job)).job for name in NAMES for job in (1, 2, 3)]
+    for running in (JobKeys(name, number_of(1)) for name in NAMES):
+        queued += [running.claim, running.fence(OWN_LEASES[0]), running.fence(FOREIGN_LEASES[0])]
+    keys = [*KEYS, *claims, *queued] * 2
     for key in shared.sample(keys, len(keys)):
         if team.knows(key):
             if shared.random() < 0.6:
