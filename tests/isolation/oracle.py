@@ -110,7 +110,7 @@ def _check_audit(cluster: Cluster, call: Call, kind: str, used: set[bytes], atta
     ranges = tuple(logged & (call.prefixes | call.locks if kind == "reads" else call.prefixes))
     if missing := [key for key in used - logged if not key.startswith(ranges)]:
         raise WrongAudit(f"{kind} of {missing} are not in {cluster.audit}")
-    unnamed = logged - call.keys - call.prefixes - attached
+    unnamed = logged - used - call.keys - call.prefixes - attached
     if wrong := [name for name in unnamed if not name.startswith(tuple(call.locks))]:
         raise WrongAudit(f"the request has no {kind} of {wrong}")
 
