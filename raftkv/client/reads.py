@@ -52,7 +52,7 @@ Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a useful default
 
 PAGE_ITEMS: Final = 1000  # in one request of `list`, unless the node allows fewer
-KEYS_PER_REQUEST: Final = 128  # of `get_many`, unless the node allows fewer
+KEYS_PER_REQUEST: Final = 128  # `get_many` reads fewer if the node requires it.
 SILENCE_S: Final = 25.0  # the read timeout during an export
 
 

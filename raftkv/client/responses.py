@@ -30,7 +30,7 @@ NO_STATUS: Final = 0  # the `status` of a problem that the client has detected i
 
 _SETTLED_POSITION: Final = 5  # among the arguments of `Problem`, in their legacy order
 _T = TypeVar("_T")
-_QUOTED_BYTES_MAX: Final = 200  # of another server's response, in an error message
+_QUOTED_BYTES_MAX: Final = 200  # An error message quotes this much of another server's response.
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,9 +82,9 @@ class Attempts:
         self._random = random
         self.patient = patient
         self.has_open_attempt = False  # whether another attempt has been sent and still awaits its response
-        self._ambiguous_problem: Problem | None = None  # of the latest attempt that may have written
-        self._last: Problem | None = None  # of the latest attempt that failed
-        self._last_response: Problem | None = None  # of the latest attempt that a node rejected
+        self._ambiguous_problem: Problem | None = None  # from the latest attempt that may have written
+        self._last: Problem | None = None  # from the latest attempt that failed
+        self._last_response: Problem | None = None  # from the latest attempt that a node rejected
         self._retries = 0  # the exponent of the backoff
 
     def responded(self, response: Response) -> Step:

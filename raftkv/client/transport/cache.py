@@ -51,7 +51,7 @@ class Cache:
         self._clock = clock
         self._entries: OrderedDict[str, _CacheEntry] = OrderedDict()
         self._bytes = 0
-        self._revision_seen = 0  # of the newest write that a read has returned
+        self._revision_seen = 0  # the newest revision that a read has returned
         self._reads: set[PendingRead] = set()
         self._writing: Counter[str | None] = Counter()  # the writes in flight by key; None stands for any key
 

@@ -80,7 +80,7 @@ class Connections:
         self.is_instrumented = False  # whether a tracing library observes the requests
         self._connect_s: dict[str, float] = {}  # for the nodes whose latest connection has timed out
         self._sessions: dict[Pool, aiohttp.ClientSession] = {}
-        self._pid: int | None = None  # of the process that has opened the sessions, if any
+        self._pid: int | None = None  # the process that has opened the sessions, if any
         self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
         self._closed = False

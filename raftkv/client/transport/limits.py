@@ -1,7 +1,7 @@
 """Fits requests to nodes whose limits are lower than usual. PURE.
 
 Two amounts in a request are the client's own choice: the size of a page, and how long a node may wait. Less
-of either only means more requests. So when a node refuses a request that has one, the client reads that
+of either only means more requests. So when a node rejects a request that has one, the client reads that
 node's limits, and asks for less. A cluster that accepts the usual amounts is never asked for its limits.
 """
 

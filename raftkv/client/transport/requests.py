@@ -326,8 +326,8 @@ class Requests:
     ) -> Stream:
         """Starts a streaming GET on any node. `waits` marks a stream that has no end, as a watch's.
 
-        Without a `deadline`, it waits for ever for an outage to end. But a limit may never lift by itself, so
-        it raises Unavailable if limits still refuse it after the client's timeout.
+        Without a `deadline`, it waits forever for an outage to end. But a limit may never lift by itself, so
+        it raises Unavailable if limits still reject it after the client's timeout.
 
         A quota of watches is for each node, so it raises OverQuota only if no node accepts it. A watch that
         `resumes` first waits for the client's timeout, since its own node may be restarting.

@@ -123,7 +123,7 @@ async def upload(
 
 
 def _with_upload_headers(request: Request, size: int | None, idempotency_key: str | UUID | None) -> Request:
-    # With `Expect`, a node can refuse the request before a pipe has been consumed.
+    # With `Expect`, a node can reject the request before a pipe has been consumed.
     headers = {**request.headers, "Expect": "100-continue"}
     if size is not None:
         headers["Content-Length"] = str(size)
