@@ -191,7 +191,8 @@ class Connections:
                 headers=credentials.authorize(headers),
                 allow_redirects=False,
                 ssl=(credentials.tls or system_context()) if url.scheme == "https" else True,
-                timeout=_timeout(connect_s),
+                # A renewal is hedged, so abandoning a slow handshake could only cost it the lease.
+                timeout=_timeout(None if pool.purpose is Purpose.RENEWAL else connect_s),
             )
         except aiohttp.ServerTimeoutError:
             self._connect_s[url.raw_authority] = min(2 * connect_s, CONNECT_SECONDS_MAX)
@@ -201,7 +202,8 @@ class Connections:
             raise
         finally:
             current_link.set(None)
-        self._connect_s.pop(url.raw_authority, None)
+        if not link.is_reused:
+            self._connect_s.pop(url.raw_authority, None)
         if (named := response.headers.get(PREDECESSORS)) and named != self.predecessors:
             # A late response from an earlier cluster names fewer of them, so none is forgotten.
             ids = dict.fromkeys(_CLUSTER_ID.findall(f"{named} {self.predecessors}"))
@@ -319,7 +321,7 @@ def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:
 
 
 @cache
-def _timeout(connect_s: float) -> aiohttp.ClientTimeout:
+def _timeout(connect_s: float | None) -> aiohttp.ClientTimeout:
     return aiohttp.ClientTimeout(total=None, sock_connect=connect_s)
 
 

@@ -122,6 +122,7 @@ def is_instrumented(session: aiohttp.ClientSession) -> bool:
 class Link:
     """The progress of one HTTP request. Its times are on the event loop's clock."""
 
+    is_reused = False  # whether its connection came from the pool
     established = False  # Until it has a connection, no node can have received the request.
 
     def __init__(self, credentials: Credentials | None = None) -> None:
@@ -205,12 +206,12 @@ class _Connector(aiohttp.TCPConnector):
 
     async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*arguments, **options)
+        if (link := current_link.get()) is not None:
+            link.established, link.is_reused = True, connection.protocol in self._transports
         if connection.transport is not None:
             self._transports[connection.protocol] = connection.transport
             if hasattr(connection.transport, "max_size"):
                 connection.transport.max_size = READ_BYTES_MAX
-        if (link := current_link.get()) is not None:
-            link.established = True
         return connection
 
     async def _create_connection(self, *arguments: Any, **options: Any) -> Any:

@@ -85,6 +85,27 @@ async def test_a_slow_connection_extends_the_timeout_only_until_one_succeeds(mon
     assert send.mock_calls[0].kwargs["ssl"] == "the system's CAs"
 
 
+async def test_a_pooled_connection_says_nothing_about_the_time_to_connect(monkeypatch) -> None:
+    monkeypatch.setattr(connections, "_timeout", timeout := mock.Mock(wraps=connections._timeout))
+    nodes = Connections({}, None)
+    async with FakeNode(Reply()) as node:
+        await nodes.request("GET", url := URL(node.url), b"", {}, fresh=False)
+        nodes._connect_s[url.raw_authority] = 4
+        for fresh in (False, True, True):
+            await nodes.request("GET", url, b"", {}, fresh=fresh)
+        await nodes.close()
+    assert [call.args[0] for call in timeout.mock_calls] == [1, 4, 4, 1]
+
+
+async def test_renewals_have_their_own_connection_and_no_connect_timeout(monkeypatch) -> None:
+    monkeypatch.setattr(connections, "_timeout", timeout := mock.Mock(wraps=connections._timeout))
+    async with FakeNode(Reply()) as node, Client(node.url) as client:
+        await client.status()
+        await client.keep_lease("1")
+    assert node.requests[0].connection != node.requests[-1].connection
+    timeout.assert_called_with(None)
+
+
 async def test_a_lookup_asks_for_the_nodes_name_unless_the_client_is_closed(monkeypatch) -> None:
     monkeypatch.setattr(Resolver, "learn", learn := mock.AsyncMock())
     nodes = Connections({}, None)
