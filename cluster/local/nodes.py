@@ -29,7 +29,7 @@ from urllib.parse import urlsplit
 from cluster.local.layout import Layout
 from cluster.private_files import write_private
 from raftkv.access.secret import new_token
-from raftkv.net.tls.contexts import client_context
+from raftkv.client.credentials import CredentialSource, tls_context
 from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
@@ -304,7 +304,7 @@ class Credentials:
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._client_context: ssl.SSLContext | None = None  # loaded on first use
+        self._client: CredentialSource | None = None  # loaded on first use
 
     def create_missing(self, *, with_token: bool) -> None:
         with suppress(FileExistsError):
@@ -319,15 +319,13 @@ class Credentials:
         path = self._layout.token_path
         return strip_comments(read_text(path)) if path.exists() else None
 
-    def client_context(self) -> ssl.SSLContext:
-        """Creates the certificates if no node has started yet."""
-        if self._client_context is None:
+    def client_context(self) -> ssl.SSLContext | None:
+        """Creates the certificates if no node has started yet, and reloads them if they have changed."""
+        if self._client is None:
             self._create_missing_certificates()
-            files = self._layout.tls_dir
-            self._client_context = client_context(
-                files / "ca.pem", files / "client.pem", files / "client.key"
-            )
-        return self._client_context
+            files = (self._layout.tls_dir / name for name in ("ca.pem", "client.pem", "client.key"))
+            self._client = CredentialSource(None, tls_context(*files))
+        return self._client.current().tls
 
     def _create_missing_certificates(self) -> None:
         from cluster.certificate_authority import LOCAL_HOSTS, make_all  # slow to import, and rarely needed

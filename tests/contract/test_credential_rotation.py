@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.local import LocalCluster
 from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, credentials, tls_context
 from raftkv.client.credentials import CredentialSource
 from raftkv.client.transport import requests
@@ -231,6 +232,15 @@ def test_invalid_files_are_reported_once_and_replace_nothing(tmp_path: Path, dam
     for file, content in contents.items():
         file.write_bytes(content)
     assert source.reload().tls is tls, "the connections were discarded, although nothing has changed"
+
+
+def test_the_supervisor_of_a_local_cluster_trusts_a_new_ca(tmp_path: Path, clock) -> None:
+    with LocalCluster(tmp_path / "data", nodes=1, tls=True) as cluster:  # No node is started.
+        assert len(cluster.client_tls.get_ca_certs()) == 1
+        with (tmp_path / "data/tls/ca.pem").open("ab") as bundle:
+            bundle.write(issue(tmp_path / "new").ca.read_bytes())
+        clock[0] += 1
+        assert len(cluster.client_tls.get_ca_certs()) == 2
 
 
 def test_a_failed_reload_is_repeated(tmp_path: Path, clock, caplog) -> None:
