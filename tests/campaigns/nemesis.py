@@ -663,6 +663,9 @@ def run(
 @click.option("--nodes", default="3", show_default=True, type=click.Choice(["3", "5"]))
 @click.option("--elections", default=0, help="Only kill the leader, this many times.")
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. It is kept if given.")
+@click.option(
+    "--queues", is_flag=True, help="Run a work queue through an upgrade and faults, on three nodes."
+)
 @click.option("--membership", is_flag=True, help="Run membership changes instead of faults.")
 @click.option(
     "--deployed", "--secure", is_flag=True, help="Use the cluster of tests/deployed, and check its recovery."
@@ -674,6 +677,7 @@ def main(
     nodes: str,
     elections: int,
     data_dir: Path | None,
+    queues: bool,
     membership: bool,
     deployed: bool,
     turn_on_tls: bool,
@@ -685,7 +689,11 @@ def main(
         raise click.UsageError(f"{directory} is not empty")
     directory.mkdir(parents=True, exist_ok=True)
     click.echo(f"seed {seed}, data in {directory}")
-    if membership:
+    if queues:
+        from tests.campaigns.queues import run as run_queues
+
+        report = run_queues(directory, seed=seed, minutes=minutes, echo=click.echo)
+    elif membership:
         from tests.campaigns.churn import run as run_churn
 
         report = run_churn(directory, seed=seed, minutes=minutes, echo=click.echo)

@@ -79,11 +79,12 @@ SIMULATIONS = (
     ("--program", "--recovery"),
     ("--program", "--sites"),
     ("--program", "--retries"),
+    ("--program", "--queues"),
     ("--program", "--slow"),
     ("--program", "--slow", "--read-lease", "--nodes", "5"),
 )
 INTERPRETED_SIMULATIONS = (*SIMULATIONS, ("--large-state",))  # The last one patches a compiled module.
-NEMESES = (("--deployed",), ("--turn-on-tls",), ("--membership",), ("--nodes", "5"))
+NEMESES = (("--deployed",), ("--turn-on-tls",), ("--membership",), ("--queues",), ("--nodes", "5"))
 ETCD_TRAFFIC = ("etcd", "kubernetes", "kubernetes-create-delete")
 PLATFORMS = ("3.11", "3.12", "3.13", "3.14", "3.15", "trixie", "testing")
 FORMER_NAMES = {f"compiled-{name}": name for name in ("robustness", "kubernetes", "etcd-suite")}

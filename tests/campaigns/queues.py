@@ -1,0 +1,209 @@
+"""The nemesis for work queues: real nodes, producers and workers, of 0.7.0 and of today.
+
+The cluster starts on 0.7.0, whose clients run a queue with transactions, and is upgraded node by node. Then
+each round injects every fault once, in the seed's order. The oracles are in `tests/model/queue_history.py`.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+from raftkv.client import SyncClient
+from raftkv.levels import WITH_QUEUES
+from tests.model.history import Violation
+from tests.model.queue_clients import LARGE_BYTES, QUEUE, TTL_S, name_of, value_of
+from tests.model.queue_history import Event, check_drained, check_idle
+from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, checkout
+from tests.waiting import wait_until
+
+WAKE_S = 3.0  # This is shorter than a long poll, whose end would hide a missing wakeup.
+
+
+class Report(NamedTuple):
+    events: Counter[str]
+    violations: list[Violation]
+
+    def lines(self) -> list[str]:
+        counts = ", ".join(f"{kind} {count}" for kind, count in sorted(self.events.items()))
+        return [
+            counts,
+            f"violations {len(self.violations)}",
+            *(f"  {each.kind}: {each}" for each in self.violations),
+        ]
+
+
+class QueueCampaign:
+    def __init__(self, cluster: MixedCluster, admin: SyncClient, older: Build, seed: int) -> None:
+        self._cluster, self._admin, self._older = cluster, admin, older
+        self._directory = cluster.data_dir.parent
+        self._rng = Random(seed)
+        self._clients: dict[str, subprocess.Popen[bytes]] = {}
+        self._own_events: list[Event] = []
+        self._rolled_back = (0.0, 0.0)
+
+    def run(self, minutes: float, echo: Callable[[str], None]) -> Counter[str]:
+        """Returns the number of events of each kind. Raises Violation."""
+        ends = time.monotonic() + 60 * minutes
+        self._start("produce", self._older, TODAY)
+        self._start("work", self._older, TODAY, TODAY)
+        self._await_progress()
+        faults = [self._kill_leader, self._pause_leader, self._disturb_workers, self._fill_quota]
+        plan = [self._upgrade, *self._rng.sample([*faults, self._restore], len(faults) + 1)]
+        while plan or time.monotonic() < ends:
+            plan = plan or self._rng.sample(faults, len(faults))
+            fault = plan.pop(0)
+            echo(fault.__name__.strip("_"))
+            fault()
+            self._cluster.wait_ready()
+            self._await_progress()
+            self._check_wakeups()
+        self.kill("produce")
+        self._await_drained()
+        self.kill()
+        dead = [name_of(job.value) for job in self._admin.queue(QUEUE).jobs("dead")]
+        check_drained(self._events(), dead, self._rolled_back)
+        return Counter(event.kind for event in self._events()) + Counter(dead=len(dead))
+
+    def _upgrade(self) -> None:
+        for name in self._cluster.names:
+            self._cluster.stop(name)
+            self._cluster.builds[name] = TODAY
+            self._cluster.start(name)
+            self._cluster.wait_ready()
+            self._await_progress()
+        self._cluster.wait_level()
+
+    def _kill_leader(self) -> None:
+        self._cluster.kill(leader := self._cluster.wait_leader())
+        self._await_progress()
+        self._cluster.start(leader)
+
+    def _pause_leader(self) -> None:
+        """The responses of the paused node are lost, and it executes stale requests when it resumes."""
+        self._cluster.pause(leader := self._cluster.wait_leader())
+        self._await_progress()
+        self._cluster.resume(leader)
+
+    def _disturb_workers(self) -> None:
+        paused = self._clients[self._rng.choice(self._named("work"))]
+        paused.send_signal(signal.SIGSTOP)
+        time.sleep(2 * TTL_S)
+        paused.send_signal(signal.SIGCONT)
+        self._await_progress()
+        self.kill("work")
+        self._start("work", self._older, TODAY, TODAY)
+
+    def _fill_quota(self) -> None:
+        """The backlog is large enough to be offloaded."""
+        self.kill("work")
+        before = self._offloaded_bytes()
+        for _ in range(12):
+            job = f"backlog-{len(self._own_events)}-{LARGE_BYTES}"
+            self._admin.queue(QUEUE).put(value_of(job))
+            self._own_events.append(Event(time.monotonic(), "admin", "added", job))
+        wait_until(lambda: self._offloaded_bytes() > before, "offloaded jobs")
+        self._admin.set_prefix_quota("shop/", keys_max=0, bytes_max=0)
+        self._start("work", self._older, TODAY, TODAY)
+        self._await_drained()
+        self._admin.delete_prefix_quota("shop/")
+
+    def _offloaded_bytes(self) -> int:
+        return self._admin.status()["values"]["store_bytes"]
+
+    def _restore(self) -> None:
+        cluster, since = self._cluster, time.monotonic()
+        self._admin.create_snapshot()
+        for name in cluster.names:
+            cluster.kill(name)
+        shutil.move(cluster.data_dir, self._directory / "lost")
+        store = _store(self._directory)
+        location = (f"--data-dir={cluster.data_dir}", "--nodes=3", f"--base-port={cluster.base_port}")
+        TODAY.raftkv("restore", f"--from={store}", f"--snapshots={store}", *location)
+        self._rolled_back = (since, time.monotonic())
+        cluster.start_all()
+
+    def _check_wakeups(self) -> None:
+        def ready() -> set[tuple[int, int]]:
+            return {(job.id, job.attempts) for job in self._admin.queue(QUEUE).jobs("ready")}
+
+        before, since = ready(), time.monotonic()
+        if before:
+            time.sleep(WAKE_S)
+            check_idle(self._events(), self._named("work"), before & ready(), since)
+
+    def _await_progress(self) -> None:
+        """Waits until every producer has added a job, and every worker of today has completed one. An older
+        worker needs several requests for a claim, so it gets a job only while the others are busy."""
+        since = time.monotonic()
+
+        def has_progressed() -> bool:
+            done = {
+                each.client
+                for each in self._events()
+                if each.at > since and each.kind in ("added", "completed")
+            }
+            return done >= {*self._named("produce"), *self._named(f"work{TODAY.level}")}
+
+        wait_until(has_progressed, "progress of every client")
+
+    def _await_drained(self) -> None:
+        wait_until(
+            lambda: not list(self._admin.list(f"{QUEUE}/jobs/", keys_only=True, limit=1)), "an empty queue"
+        )
+
+    def _events(self) -> list[Event]:
+        files = self._directory.glob("*.events")
+        lines = [line.split() for file in files for line in file.read_text().split("\n")[:-1]]
+        return self._own_events + [Event(float(at), *words) for at, *words in lines]
+
+    def _start(self, role: str, *builds: Build) -> None:
+        for build in builds:
+            name = f"{role}{build.level}_{self._rng.randrange(10**9)}"
+            command = build.python("-m", "tests.model.queue_clients", role, name, *self._cluster.api_urls())
+            with (
+                (self._directory / f"{name}.events").open("w") as events,
+                (self._directory / f"{name}.log").open("w") as log,
+            ):
+                self._clients[name] = subprocess.Popen(command, stdout=events, stderr=log)
+
+    def _named(self, role: str) -> list[str]:
+        return [name for name in self._clients if name.startswith(role)]
+
+    def kill(self, role: str = "") -> None:
+        for process in map(self._clients.pop, self._named(role)):
+            process.kill()
+            process.wait()
+
+
+def _store(directory: Path) -> str:
+    return (directory / "store").absolute().as_uri()
+
+
+def run(directory: Path, *, seed: int, minutes: float, echo: Callable[[str], None] = print) -> Report:
+    older = checkout([each for each in RELEASES if each.level < WITH_QUEUES][-1])
+    (directory / "store").mkdir()
+    flags = [
+        f"--snapshots={_store(directory)}",
+        "--values-in-store",
+        "--quota-bytes=12MB",
+    ]
+    with MixedCluster(directory / "cluster", older) as cluster:
+        cluster.own_args = dict.fromkeys(cluster.names, flags)
+        cluster.start_all()
+        cluster.wait_ready()
+        with SyncClient(cluster.api_urls(), timeout_s=100) as admin:
+            campaign = QueueCampaign(cluster, admin, older, seed)
+            try:
+                return Report(campaign.run(minutes, echo), [])
+            except Violation as violation:
+                return Report(Counter(), [violation])
+            finally:
+                campaign.kill()
