@@ -97,6 +97,8 @@ async def _send_and_check(cluster: Cluster, team: Team, call: Call) -> Response:
     _check_audit(cluster, call, "writes", written, attached)
     if call.route != "claim_job":  # The value of a dead letter still names the key that it had as a job.
         shown = {key for key in shown if b"/jobs/" not in key}
+    elif job := response.body[0].get("job"):  # A producer can't know the key that its value should name.
+        shown.add(job["key"].encode())
     _check_audit(cluster, call, "reads", shown, attached)
     is_read = SERVED[call.route].effect == "read" and (call.keys or call.prefixes or call.locks)
     if is_read and response.status == 200 and len(cluster.audit) != 1:
