@@ -126,10 +126,8 @@ class Reader:
         entry = leases.get(lease)
         if entry is None or not entry.keys or leases.owner_of(lease) == caller.id:
             return entry
-        for start, end in caller.spans("read") | caller.spans("write"):
-            key = leases.first_key(lease, start)
-            if key is not None and (end is None or key < end):
-                return entry
+        if self._has_key_in(lease, caller.spans("read") | caller.spans("write")):
+            return entry
         raise Forbidden(
             f"token {caller.who} has no access to any key of lease {lease:x}, so it may not look it up"
         )
@@ -185,7 +183,7 @@ class Reader:
         return sorted(ids)
 
     def _is_listed(self, lease: Lease) -> bool:
-        """A lease is listed for those who may read its first key.
+        """A lease is listed for those who may read one of its keys.
 
         Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no
         longer renew it. So such a lease is listed only for callers that may read everything, and for the
@@ -194,10 +192,17 @@ class Reader:
         leases, caller = self._request.service.machine.leases, self._request.caller
         if caller.may_all("read", b""):
             return True
-        keys = leases.keys_of(lease.id, 1)
-        if not keys:
+        if not lease.keys:
             return leases.owner_of(lease.id) == caller.id
-        return caller.may("read", keys[0])
+        first = leases.keys_of(lease.id, 1)[0]  # It nearly always decides, however many grants there are.
+        return caller.may("read", first) or self._has_key_in(lease.id, caller.spans("read"))
+
+    def _has_key_in(self, lease: int, ranges: set[Range]) -> bool:
+        for start, end in ranges:
+            key = self._request.service.machine.leases.first_key(lease, start)
+            if key is not None and (end is None or key < end):
+                return True
+        return False
 
 
 class View:

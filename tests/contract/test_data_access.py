@@ -110,6 +110,7 @@ async def test_a_lease_lookup_needs_access_to_one_of_its_keys(node, admin, grant
     )
     assert native.status == etcd.status == (403 if shown is None else 200)
     assert native.json.get("keys") == shown
+    assert len((await other("GET", "/v1/leases")).json["leases"]) == bool(shown)
     assert (await post(other, "/v3/lease/timetolive", ID=7)).json["grantedTTL"] == "600"
     assert (await owner("GET", "/v1/leases/7")).json["keys_total"] == len(keys)
     assert [key for _, _, reads, _ in await stop_and_read_log(node) for key in reads] == 2 * (shown or [])
