@@ -38,6 +38,8 @@ RELEASE_ROOT = Path(os.environ["RELEASE_ROOT"])
 TODAY_ROOT = Path(raftkv.__file__).resolve().parents[1]
 TEST_HANG_S = float(os.environ["TEST_HANG_S"])
 NODES = ExitStack()  # those of the current test
+# Today's names for the top-level names that a release's tests import.
+RENAMED: dict[str, str] = {}
 
 settings.register_profile(
     "release",
@@ -100,6 +102,7 @@ def _find(module: str, name: str) -> Any:
         return importlib.import_module(homes[0]) if homes else Internal(path)
     if module in PUBLIC_MODULES or (module in new and hasattr(importlib.import_module(module), name)):
         return getattr(importlib.import_module(module), name)
+    name = RENAMED.get(name, name)
     for spelling in (name, f"_{name}"):
         homes = [each for each in new if spelling in new[each]]
         if homes := homes if len(homes) == 1 and spelling == name else _most_alike(module, homes):
