@@ -32,8 +32,10 @@ def flatten(tree: dict[str, Tree], parents: tuple[str, ...] = ()) -> Iterator[Re
         if _is_folder(child):
             yield from flatten(child, names)
         else:
-            value, content_type = encode(child, _slashes_within(names))
-            yield put(f"key {key!r}", key, value, content_type)._replace(type_is_inferred=True)
+            value, content_type = encode(
+                child, _slashes_within(names) if key.count("/") > len(parents) else []
+            )
+            yield put(f"key {key!r}", key, value, content_type, type_is_inferred=True)
 
 
 def _slashes_within(names: tuple[str, ...]) -> list[int]:

@@ -107,7 +107,14 @@ class Entry:
     copy_to: Callable[[BinaryIO], None] | None = None
 
 
-def put(location: str, key: str, value: str | bytes, content_type: str | None = None) -> Record:
+def put(
+    location: str,
+    key: str,
+    value: str | bytes,
+    content_type: str | None = None,
+    *,
+    type_is_inferred: bool = False,
+) -> Record:
     """Returns a record that sets the key. Raises FormatError."""
     try:
         key_bytes(key)
@@ -116,7 +123,7 @@ def put(location: str, key: str, value: str | bytes, content_type: str | None = 
         raise FormatError(f"{location} contains half of a surrogate pair") from None
     if content_type:
         operation["content_type"] = content_type
-    return Record(location, operation)
+    return Record(location, operation, type_is_inferred=type_is_inferred)
 
 
 def unique(records: Iterable[Record]) -> list[Record]:

@@ -61,6 +61,8 @@ def encode(tree: Tree, slashes: list[int]) -> tuple[str | bytes, str | None]:
 
     A content type of None stands for the default one.
     """
+    if type(tree) is str and not slashes:  # Most leaves are plain text.
+        return tree, None
     if Compat.UNTYPED_VALUES.enabled():
         if isinstance(tree, dict | list):
             return compact_json(tree), JSON

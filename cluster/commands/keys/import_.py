@@ -12,7 +12,6 @@ from typing import BinaryIO
 import click
 
 from cluster.commands.connection import client_settings, connection_options
-from cluster.commands.keys import import_etcd
 from cluster.commands.keys.import_file import FileImport, ImportOptions
 from cluster.commands.keys.import_prune import import_and_prune
 from cluster.commands.keys.reverting import Revert
@@ -134,6 +133,8 @@ def import_(
             raise click.UsageError(
                 "--format, --dialect, --document, --partial, --strict and --dry-run need a FILE"
             )
+        from cluster.commands.keys import import_etcd  # The import of a file doesn't need to load this.
+
         import_etcd.copy(
             from_etcd, prefix or "", endpoints, timeout_s=timeout_s, once=once, yes=yes, as_json=as_json
         )

@@ -7,10 +7,12 @@ whatever makes it ambiguous or incomplete is an error, even if a plain import wo
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
 import time
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain
 from typing import TYPE_CHECKING
 
@@ -47,13 +49,16 @@ def import_and_prune(
     on_commit: Callable[[int], None],
 ) -> int:
     """Prints the result, and returns the exit code. `name` identifies the file in messages."""
+    started_at = time.monotonic()
     try:
-        with exit_on_error():
+        with exit_on_error(), _without_garbage_collection():
             source = read(Warnings(Progress("import"), strict=options.strict, prunes=True).warn)
             if source.description:
                 click.echo(escaped(f"raftkv: reading {name} as {source.description}"), err=True)
             job = _Prune(request, options.prefix, source)
-            return job.dry_run(reports_drift=options.reports_drift) if request.dry_run else job.run(on_commit)
+            if request.dry_run:
+                return job.dry_run(reports_drift=options.reports_drift)
+            return job.run(on_commit, started_at)
     except FormatError as error:
         click.echo(
             escaped(f"raftkv: cannot import {name}: {readable(error.args[0])}. Nothing was written"), err=True
@@ -63,6 +68,16 @@ def import_and_prune(
         raise click.ClickException(f"cannot import {name}: {error}") from None
 
 
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """The records have no reference cycles, but the collector would scan all of them repeatedly."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
 class _Prune:
     """One import with `--prune`, and the `Values` of its plan. The constructor reads the whole input.
 
@@ -70,7 +85,6 @@ class _Prune:
     """
 
     def __init__(self, request: Revert, prefix: str, batches: Iterable[Iterable[Record]]) -> None:
-        self._started_at = time.monotonic()
         self._request = request
         self._prefix = prefix
         self._records: dict[str, Record] = {}  # These are indexed by key, including the prefix.
@@ -88,7 +102,7 @@ class _Prune:
                 "use `raftkv kv del --prefix`"
             )
 
-    def run(self, on_commit: Callable[[int], None]) -> int:
+    def run(self, on_commit: Callable[[int], None], started_at: float) -> int:
         """Prints the result, and returns the exit code. Raises ClientError."""
         plan, _, unchanged = self._plan()
         outcome = Outcome(on_commit, progress=Progress("import", "keys"))
@@ -105,7 +119,7 @@ class _Prune:
             left_alone=outcome.left_alone + plan.leased,
             refused=outcome.refused,
             atomic=outcome.is_atomic,
-            seconds=round(time.monotonic() - self._started_at, 3),
+            seconds=round(time.monotonic() - started_at, 3),
         )
         return outcome.exit_code
 
