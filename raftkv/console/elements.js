@@ -39,9 +39,7 @@ export function menu(label, buttons, signal) {
   // Closing before the click's own handler runs lets a dialog return the focus to the toggle.
   addEventListener('click', ({ target }) => target === toggle || setOpen(false), { signal, capture: true });
   addEventListener('keydown', ({ key }) => key === 'Escape' && setOpen(false), { signal });
-  addEventListener('focusin', ({ target }) => element.contains(target) || target.contains(element) || setOpen(false), {
-    signal,
-  });
+  addEventListener('keyup', ({ target }) => element.contains(target) || setOpen(false), { signal });
   return element;
 }
 

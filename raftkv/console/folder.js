@@ -101,7 +101,7 @@ class FolderPage extends Part {
       ? make('code', {}, visible(text.replace(/\s+/g, ' ').slice(0, PREVIEW_LENGTH)))
       : make('span', { class: 'quiet' }, text === '' ? 'empty' : item.content_type);
     const length = size(item.size ?? bytes.length);
-    const name = make('span', {}, this.link(addressOf(item.key), item.key), item.lease && ttlBadge());
+    const name = make('span', {}, item.lease && ttlBadge(), this.link(addressOf(item.key), item.key));
     return [item.key, name, value, length, `${item.mod_revision}`];
   }
 
