@@ -90,6 +90,7 @@ def test_a_directory_is_pruned_only_if_every_file_is_imported(client, tmp_path) 
         ('{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"count":2}', "--format=etcd", "1 of 2"),
         ("app/old: x", "", "--strip-prefix"),
         ("key,value\nold ,x\n", "", "stray spaces"),
+        ("key,value\n\x1b[32mold\u200b\x01,x\n", "", "invisible"),
         ("a: 1", "--prefix=app", "slash"),
         ("a: 1", "--partial", "--partial"),
         ("a: 1", "--exit-code", "--dry-run"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import secrets
 from random import Random
 
 import pytest
@@ -175,3 +176,25 @@ def test_the_advice_has_no_command_for_the_last_step_of_an_operation(client) -> 
     for keys in ("--prefix=b/", "new"):
         advice = run_text("kv", "revert", keys).stderr
         assert ("--undo FIRST-LAST" in advice, "  raftkv" in advice) == (True, False)
+
+
+@pytest.mark.slow
+def test_sync_and_undo_need_only_the_grants_for_their_keys(tmp_path, monkeypatch) -> None:
+    admin, file = f"rkv_{secrets.token_hex(8)}_{secrets.token_hex(32)}", tmp_path / "in.yaml"
+    file.write_text("a: {x: 1}\nb: {y: 2}\n")
+    with Node(data_dir=tmp_path / "node", auth="tokens", bootstrap_token=admin) as node:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", node.url)
+
+        def sign_in(*roles: str) -> None:
+            grants = [f"--{role}={prefix}" for role in roles for prefix in ("a/", "b/")]
+            made = run_text("token", "create", roles[-1], *grants, "-o", "json", env={"RAFTKV_TOKEN": admin})
+            monkeypatch.setenv("RAFTKV_TOKEN", json.loads(made.stdout)["token"])
+
+        sign_in("read")
+        sync = ("kv", "import", str(file), "--prefix=a/", "--prune")
+        assert (run_text(*sync).returncode, run_text(*sync, "--dry-run", "--exit-code").returncode) == (2, 4)
+        sign_in("read", "write")
+        undo = undo_of("import", str(file))
+        run_text("kv", "mv", "a/x", "b/x")
+        assert run_text(*undo_of("revert", "b/x")).stdout.startswith("written 2")
+        assert run_text(*undo).stdout.startswith("written 1  left_alone 1")

@@ -199,7 +199,8 @@ class _Prune:
 
 
 def _normalized(key: str) -> str:
-    visible = "".join(character for character in key if unicodedata.category(character) != "Cf")
+    uncolored = click.unstyle(key)
+    visible = "".join(each for each in uncolored if each.isprintable() or each.isspace())
     return "/".join(" ".join(name.split()) for name in unicodedata.normalize("NFC", visible).split("/"))
 
 
