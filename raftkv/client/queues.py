@@ -430,7 +430,10 @@ class _JobLease:
             lambda timeout_s: client.keep_lease(claim.lease, timeout_s=timeout_s), ttl_s
         )
         self._keepalive.confirm(claim.renewed_at)
-        self._renewal_task = asyncio.create_task(self._renew())
+        # Most jobs end before their first renewal, and a timer costs less than a task.
+        due_in_s = ttl_s / KEEPALIVES_PER_TTL - self._keepalive.age_s
+        self._renewal: asyncio.Handle | asyncio.Task[None]
+        self._renewal = asyncio.get_running_loop().call_later(due_in_s, self._start_renewing)
 
     @property
     def cause(self) -> str:
@@ -451,7 +454,7 @@ class _JobLease:
 
     async def close(self) -> None:
         self._leave_block()
-        self._renewal_task.cancel()
+        self._renewal.cancel()
         if self._needs_revoking:
             await release_lease(self._client, self._claim.lease, self._ttl_s)
 
@@ -468,6 +471,9 @@ class _JobLease:
         if not self._is_lost:
             self._is_lost, self._final_cause = True, cause
             log.warning("job_lost key=%r reason=%s", self._claim.keys.job, cause)
+
+    def _start_renewing(self) -> None:
+        self._renewal = asyncio.create_task(self._renew())
 
     async def _renew(self) -> None:
         await self._keepalive.until_lost()

@@ -21,6 +21,7 @@ source of truth, and any of them may be missing or hold any value.
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
@@ -152,9 +153,13 @@ class ReadyJobs:
 def _numbers(items: Table, queue: bytes, start: bytes) -> Iterator[bytes]:
     """Yields the names in the folder of jobs, in order. They may include some that are not numbers."""
     folder = queue + b"/jobs/"
-    for block in items.blocks(*numbered(folder, start)):
-        for key in sorted(block):
+    low, end = numbered(folder, start)
+    while low < end:
+        block_slice = items.first_slice(low, end)
+        keys = sorted(block_slice.block)  # Jobs are added in order, so this is cheaper than filtering first.
+        for key in keys[bisect_left(keys, low) : bisect_left(keys, end)]:
             yield key[len(folder) :]
+        low = block_slice.end or end
 
 
 def _is_unclaimed(items: Table, queue: bytes, number: bytes) -> bool:
