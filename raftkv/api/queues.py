@@ -39,6 +39,7 @@ from raftkv.system.futures import outcome_of
 from raftkv.wire.problems import NoSuchRoute
 
 SPACE_RETRY_S: Final = 1.0  # between two claims of one request, while other jobs use the whole allowance
+DEAD_LETTER_RETRY_MS: Final = 60_000
 
 _ABANDONED: Final = b"the worker stopped before it had finished the job"
 
@@ -151,7 +152,7 @@ class JobRequest:
         finally:
             request.exclude_from_latency(monotonic() - began)
 
-    async def _propose(self, command: ClaimJob | ReleaseJob) -> Applied:
+    async def _propose(self, command: ClaimJob | FailJob | ReleaseJob) -> Applied:
         """Unlike `write`, this uses no idempotency key, and leaves an offloaded job in the store."""
         request = self._request
         applied: Applied
@@ -208,6 +209,11 @@ class JobRequest:
         error = claimed.previous_error or _ABANDONED
         command = replace(self._undoing(claimed), error=error, attempts_max=self._attempts_max)
         applied = await _despite_shortage(self._propose, command)
-        if not isinstance(applied.result, ClaimLost):
-            result_of(self._request, applied)
+        if not applied.result.failed:
             self.dead_letters.append(claimed)
+        elif not isinstance(
+            applied.result, ClaimLost
+        ):  # The dead letters are full. Later jobs must go ahead.
+            delay_ms = DEAD_LETTER_RETRY_MS
+            delay = FailJob(command.queue, command.token, error, 0, delay_ms, delay_ms, lease=command.lease)
+            await _despite_shortage(self._propose, delay)

@@ -164,7 +164,7 @@ def log_dead_letter(queue: str, id: int, attempts: int) -> None:
 
 def count_of(value: bytes | None) -> int:
     """Parses an attempt count. As in the cluster, anything but a number counts as 0."""
-    return int(value) if value and value.isdigit() and len(value) <= _DIGITS_MAX else 0
+    return int(value) if value and value.strip().isdigit() and len(value) <= _DIGITS_MAX else 0
 
 
 def put_job(key: str, value: bytes) -> Json:

@@ -141,6 +141,15 @@ async def test_a_claim_passes_over_a_job_that_has_no_attempt_left(node: Node) ->
     assert (reply["job"]["id"], reply["dead_letters"]) == (2, [{"id": 1, "attempts": 10}])
 
 
+async def test_a_full_quota_on_the_dead_letters_blocks_no_later_job(node: Node) -> None:
+    await add(node)
+    await add(node)
+    await node.http("PUT", "/v1/quotas/prefix?prefix=q/dead/", b'{"keys_max": 0}')
+    await finish(node, "fail", (await claim(node)).json["job"], error="why", attempts_max=1, backoff_ms=0)
+    assert (await claim(node, attempts_max=1)).json["job"]["id"] == 2
+    assert node.service.machine.get(b"q/taken/000000000001").value == b"backoff"
+
+
 async def test_a_queue_drains_while_the_cluster_is_full(node: Node) -> None:
     await add(node)
     node.service.capacity.quota, node.service.capacity.bounded = Quota(1, has_margin=True), True

@@ -36,7 +36,7 @@ ROUTES: tuple[Route, ...] = (
         access="operations",
         parameters=(_QUEUE,),
         body=JSON,
-        problems=(*codes.WRITE, *codes.COLD, "over_quota", "lease_exists", "too_many_leases", "not_a_number"),
+        problems=(*codes.WRITE, *codes.COLD, "over_quota", "lease_exists", "too_many_leases"),
     ),
     write_route(
         "complete_job",

@@ -51,6 +51,7 @@ UNCOUNTED_DELAY_MS_MAX: Final = 1_000  # Such a backoff occupies the share of ru
 
 _BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
 _REPEATED: Final = b"repeated"  # marks a claim, in its lease's list of keys, that a retry has returned
+_NEWEST_KEYS: Final = 64  # The newest job is searched among this many keys, since some may not be jobs.
 _DOUBLINGS_MAX: Final = 64
 _KEY_SUFFIX_BYTES: Final = 48  # an upper bound on a small key and its value, without the queue's name
 
@@ -455,7 +456,7 @@ def _short_value(stored: Record | None, bytes_max: int) -> bytes:
 
 def _count(stored: Record | None) -> int:
     """Returns the value of a counter. Anything but a number counts as 0, so that the queue keeps working."""
-    text = _short_value(stored, DIGITS_MAX)
+    text = _short_value(stored, DIGITS_MAX).strip()
     return int(text) if text.isdigit() else 0
 
 
@@ -472,7 +473,7 @@ def _attempt(machine: Machine, keys: JobKeys, token: int) -> int:
 def _unused_id(machine: Machine, queue: bytes, last: int) -> int | None:
     """Returns an ID above `last` and above the newest job that has no keys, or None if there is none."""
     folder = queue + b"/jobs/"
-    for key in machine.items.read_backward(*numbered(folder, number_of(last + 1)), 1)[0]:
+    for key in machine.items.read_backward(*numbered(folder, number_of(last + 1)), _NEWEST_KEYS)[0]:
         number = key[len(folder) :]
         if len(number) == NUMBER_DIGITS and number.isdigit():
             last = max(last, int(number))

@@ -87,7 +87,7 @@ class Queue(Log):
 @pytest.mark.parametrize("last", [None, b"1", b"-3", b"x", b"", b"9" * 5000], ids=range(6))
 def test_a_new_job_comes_after_the_waiting_ones_whatever_the_counter_says(last: bytes | None) -> None:
     queue = Queue(10)
-    queue(op.Delete(key("jobs", 2)))
+    queue(txn(op.Delete(key("jobs", 2)), op.Put(b"q/jobs/1-note", b"")))
     queue(op.Delete(b"q/last") if last is None else op.Put(b"q/last", last))
     assert [queue(AddJob(b"q", b"new")).id for _ in range(2)] == [11, 12]
 
@@ -97,6 +97,12 @@ def test_a_new_job_inherits_no_key_of_another(folder: str) -> None:
     queue = Queue()
     queue(txn(*(op.Put(key(folder, id), b"9") for id in range(1, 11))))
     assert queue(AddJob(b"q", b"")).id > 10
+
+
+def test_a_counter_may_end_with_a_newline() -> None:
+    queue = Queue()
+    queue(op.Put(b"q/last", b"500\n"))
+    assert queue(AddJob(b"q", b"")).id == 501
 
 
 def test_the_ids_end_at_64_bits() -> None:
