@@ -76,9 +76,18 @@ async def _despite_shortage(send: Callable[[_Command], Awaitable[_Result]], comm
 
 class JobRequest:
     """One request for a job, which waits for up to `wait_s`. A job that has already had `attempts_max`
-    attempts becomes a dead letter instead, where 0 means no limit."""
+    attempts becomes a dead letter instead, where 0 means no limit. With `protects_last_attempt`, a request
+    that has waited ends early instead of claiming a job's last attempt: see `service/queue_waiters.py`."""
 
-    def __init__(self, request: Request, command: ClaimJob, *, wait_s: float, attempts_max: int) -> None:
+    def __init__(
+        self,
+        request: Request,
+        command: ClaimJob,
+        *,
+        wait_s: float,
+        attempts_max: int,
+        protects_last_attempt: bool,
+    ) -> None:
         self.dead_letters: list[JobClaimed] = []
         self.waited_s = 0.0  # until the latest claim was proposed
         self.waiters = 0
@@ -86,6 +95,7 @@ class JobRequest:
         self._request = request
         self._command = command
         self._attempts_max = attempts_max
+        self._protects_last_attempt = protects_last_attempt
         self._wait_ends = request.arrived_at + wait_s
         self._queue = Reader(request).queue(command.queue)
         permit(request, command)
@@ -105,7 +115,7 @@ class JobRequest:
 
     async def _claim_next(self, worker: Worker) -> JobClaimed | None:
         request = self._request
-        may_claim = not worker.others_waiting or not self._remaining_s
+        may_claim = worker.has_priority or not self._remaining_s
         is_up_to_date = False
         while True:
             if request.body.abandoned():
@@ -122,6 +132,13 @@ class JobRequest:
                     await self._wait(asyncio.sleep(min(SPACE_RETRY_S, self._remaining_s)))
             elif self._remaining_s:
                 await self._wait(worker.wait(self._remaining_s, request.body.hangup()))
+                if (
+                    self._protects_last_attempt
+                    and not self._must_wake()
+                    and worker.may_get_attempt(self._attempts_max)
+                ):
+                    worker.is_invited = True
+                    return None
             elif is_up_to_date:
                 return None
             else:  # An empty response is a read, so it must reflect every acknowledged write.

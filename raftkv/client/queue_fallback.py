@@ -5,6 +5,7 @@ This is deliberately simple: each claim lists all other claims, and every change
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -112,8 +113,12 @@ class QueueTransactions:
                         keys, job["value"], attempts["value"], result.revision, lease, reason, sent_at
                     )
                 self.races_lost += 1
+        except asyncio.CancelledError:
+            await release_lease(client, lease, self._ttl_s)
+            raise
         except ClientError as error:
             if lacks_room(error):
+                await release_lease(client, lease, self._ttl_s)
                 detail = f"{_NEEDS_UPGRADE}: {error.problem.detail}"
                 raise type(error)(replace(error.problem, detail=detail)) from None
             # The lease has expired, or is left from an earlier call that failed.

@@ -5,10 +5,11 @@ from __future__ import annotations
 import base64
 import logging
 import math
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from raftkv.client.coordination import Coordination
+from raftkv.client.coordination import CANCELLED_S, Coordination
 from raftkv.client.durations import seconds_text
 from raftkv.client.encoding import Json, fields_of_key, key_of, value_of
 from raftkv.client.reads import Reads
@@ -114,6 +115,7 @@ class QueueRequests:
             "wait": wait,
             "attempts_max": self._attempts_max,
             "lease": lease,
+            "protect_last_attempt": True,
         }
         request = replace(json_request("POST", "/v1/queues/claim", body, self._query), wait_s=wait_s)
         if wait_s:
@@ -152,6 +154,12 @@ class QueueRequests:
     async def release(self, claim: Claim) -> None:
         body = {"error": claim.previous_error}
         await self._requests.write(json_request("POST", "/v1/queues/release", body, self._query_of(claim)))
+
+    async def cancel(self, lease: str) -> None:
+        """Releases the job that an interrupted `claim` may have claimed. Otherwise that claim expires."""
+        request = json_request("POST", "/v1/queues/release", {}, {**self._query, "lease": lease})
+        with suppress(Exception):  # The client may even be closed by now.
+            await self._requests.send_to_leader(request, CANCELLED_S)
 
     def _query_of(self, claim: Claim) -> Query:
         return {**self._query, "lease": claim.lease, "token": claim.token}

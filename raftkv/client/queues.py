@@ -303,15 +303,13 @@ class Queue:
 
     async def _claim(self, until: float) -> tuple[Claim, _Protocol]:
         """Returns a claim, and the protocol that must end it. Raises like `take`."""
-        # The client chooses the ID, so that it can find or revoke its claim if a response is lost.
+        # The client chooses the ID, so that it can find or release its claim if a response is lost.
         lease = f"{secrets.randbits(62) + 1:x}"
         try:
             async with self._silence_timeout(until):
                 claimed = await self._wait_for_job(lease, until)
-        except (OutcomeUnknown, Unavailable):
-            raise  # A revocation would only wait for the cluster again.
-        except BaseException:
-            await release_lease(self._client, lease, self._ttl_s)
+        except asyncio.CancelledError:
+            await self._protocol.cancel(lease)
             raise
         if claimed is None:
             raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))

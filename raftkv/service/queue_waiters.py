@@ -6,6 +6,10 @@ many workers wait.
 
 Nothing is reserved for a worker that is woken: the log decides who gets which job. The node only counts the
 claims that it has in flight, and wakes a further worker whenever more jobs than that are ready.
+
+A waiting worker may be paused, and the attempt that it gets is then wasted. So a worker can be *invited*
+instead: its request ends without a job, and it proves that it is running by sending another. Until then, or
+for at most `INVITATION_S`, it still counts as a claim in flight.
 """
 
 from __future__ import annotations
@@ -19,12 +23,14 @@ from typing import Final
 
 from raftkv.errors import Draining, RaftkvError
 from raftkv.kv.machine import Machine
+from raftkv.kv.operations.queues import next_attempt
 from raftkv.kv.queues import JobKeys, numbered
 from raftkv.service.watch_feeds import Feed
 from raftkv.service.watchers import Taken
 from raftkv.service.watches import WAIT_S_MIN, AnyChange, Watches
 
 RECHECK_S: Final = 1.0
+INVITATION_S: Final = 0.5
 
 
 class QueueWaiters:
@@ -43,25 +49,42 @@ class QueueWaiters:
         if queue is None:
             queue = self._queues[name] = _Queue(name, self._machine, self._watches)
         worker = Worker(queue, must_wake)
-        queue.active += 1
+        if queue.invitations:
+            queue.invitations.popitem()[1].cancel()
+        else:
+            queue.active += 1
         try:
             yield worker
         finally:
-            queue.active -= 1
-            queue.dispatch()
-            if not queue.active and not queue.waiting:
-                del self._queues[name]
-                queue.close()
+            if worker.is_invited:
+                loop, invitation = asyncio.get_running_loop(), object()
+                queue.invitations[invitation] = loop.call_later(INVITATION_S, self._expire, name, invitation)
+            else:
+                self._leave(name)
+
+    def _expire(self, name: bytes, invitation: object) -> None:
+        del self._queues[name].invitations[invitation]
+        self._leave(name)
+
+    def _leave(self, name: bytes) -> None:
+        queue = self._queues[name]
+        queue.active -= 1
+        queue.dispatch()
+        if not queue.active and not queue.waiting:
+            del self._queues[name]
+            queue.close()
 
 
 class Worker:
     """One request for a job. Unless it is in `wait`, it counts as a claim in flight."""
 
-    __slots__ = ("_queue", "must_wake")
+    __slots__ = ("_queue", "has_priority", "is_invited", "must_wake")
 
     def __init__(self, queue: _Queue, must_wake: Callable[[], bool]) -> None:
         self._queue = queue
         self.must_wake = must_wake
+        self.has_priority = bool(queue.invitations) or not queue.waiting  # It need not wait behind others.
+        self.is_invited = False  # The request sets this before it leaves.
 
     @property
     def others_waiting(self) -> int:
@@ -70,6 +93,10 @@ class Worker:
     def sees_job(self) -> bool:
         """Whether any job is ready in this node's state."""
         return self._queue.count_ready(1) > 0
+
+    def may_get_attempt(self, attempt: int) -> bool:
+        """Whether a claim may now begin this attempt of a job."""
+        return attempt in self._queue.next_attempts()
 
     async def wait(self, seconds: float, hangup: asyncio.Future[None]) -> None:
         """Returns when a job is ready for this worker, when the time is up, or when `hangup` completes.
@@ -97,6 +124,7 @@ class _Queue:
     def __init__(self, name: bytes, machine: Callable[[], Machine], watches: Watches) -> None:
         self.active = 0  # the workers that are not waiting
         self.waiting: OrderedDict[Worker, asyncio.Future[RaftkvError | None]] = OrderedDict()
+        self.invitations: dict[object, asyncio.TimerHandle] = {}  # They count as `active`.
         self.position = 0
         self._name = name
         self._machine = machine
@@ -108,6 +136,12 @@ class _Queue:
     def count_ready(self, count_max: int) -> int:
         machine = self._machine()
         return len(machine.ready_jobs.find(machine.items, self._name, count_max))
+
+    def next_attempts(self) -> list[int]:
+        """Returns the attempt numbers that the claims in flight will get."""
+        machine = self._machine()
+        numbers = machine.ready_jobs.find(machine.items, self._name, self.active)
+        return [next_attempt(machine, JobKeys(self._name, number)) for number in numbers]
 
     def add(self, worker: Worker, woken: asyncio.Future[RaftkvError | None]) -> None:
         self.active -= 1

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+from unittest.mock import Mock
 
 import pytest
 
+from raftkv.client import Client, queue_protocol
 from raftkv.errors import NoLeader
 from raftkv.kv.operations.queues import AddJob, ClaimJob
 from raftkv.levels import WITH_QUEUES
@@ -107,6 +109,39 @@ async def test_a_worker_that_leaves_during_its_claim_costs_the_job_no_attempt(
         writer.close()
     job = (await claim(node)).json["job"]
     assert (job["attempt"], job["previous_error"]) == (2, "why")
+
+
+async def test_a_last_attempt_goes_only_to_a_worker_that_asks_again(node: Node, monkeypatch) -> None:
+    options = {"attempts_max": 2, "protect_last_attempt": True}
+    first, paused, running, other = [await start_waiter(node, **options) for _ in range(4)]
+    await add(node)
+    job = (await first).json["job"]
+    monkeypatch.setattr(queue_waiters, "INVITATION_S", 0)
+    expire = queue_waiters.QueueWaiters._expire
+
+    def expire_only_once(*arguments: object) -> None:
+        monkeypatch.setattr(queue_waiters, "INVITATION_S", 3_600)
+        expire(*arguments)
+
+    monkeypatch.setattr(queue_waiters.QueueWaiters, "_expire", expire_only_once)
+    await finish(node, "fail", job, backoff_ms=0)
+    assert (await paused).json["job"] is (await running).json["job"] is None
+    assert (await claim(node, wait="60s", **options)).json["job"]["attempt"] == 2
+    await add(node)
+    assert (await other).json["job"]["id"] == 2
+    assert node.service.queue_waiters._queues == {}
+
+
+async def test_a_take_that_is_canceled_before_its_job_arrives_costs_no_attempt(
+    node: Node, monkeypatch
+) -> None:
+    await add(node)
+    monkeypatch.setattr(queue_protocol, "CANCELLED_S", 100)
+    monkeypatch.setattr(queue_protocol, "Claim", Mock(side_effect=asyncio.CancelledError))
+    async with Client(f"http://127.0.0.1:{node.api.port}", timeout_s=100) as client:
+        with pytest.raises(asyncio.CancelledError):
+            await client.queue("q", ttl_s=3_600).take().__aenter__()
+    assert (await claim(node)).json["job"]["attempt"] == 1
 
 
 async def test_a_retry_gets_the_job_that_its_first_attempt_claims_later(node: Node, monkeypatch) -> None:

@@ -14,7 +14,7 @@ _QUEUE = Parameter("queue", "bytes", "Name of the queue. Required.")
 _CLAIM = (
     _QUEUE,
     Parameter("lease", "lease", "The `lease` of the claimed job. Required."),
-    Parameter("token", "integer", "The fencing `token` of the claimed job. Required."),
+    Parameter("token", "integer", "The fencing `token` of the claimed job. Optional only for a release."),
 )
 
 ROUTES: tuple[Route, ...] = (

@@ -253,7 +253,7 @@ class ClaimJob(WorkerOperation, frozen=True, tag="J>"):
     ) -> JobClaimed | None:
         """Returns None if there is no space."""
         keys = JobKeys(self.queue, number)
-        job, attempt = machine.get(keys.job), _count(machine.lookup(keys.attempts)) + 1
+        job, attempt = machine.get(keys.job), next_attempt(machine, keys)
         assert job is not None
         error = _short_value(machine.lookup(keys.error), ERROR_BYTES_MAX)
         small = _put(machine, revision, keys.claim, b"", self.lease)
@@ -419,6 +419,13 @@ class ReleaseJob(_KeepJob, frozen=True, tag="J<"):
 
     unless_repeated: bool = False
 
+    def apply(self, machine: Machine, revision: int) -> JobFinished | Refused:
+        """A worker that has not received its job knows only the lease, and passes the token 0."""
+        claimed = None if self.token else self._claimed(machine)
+        return _FinishJob.apply(
+            self if claimed is None else replace(self, token=claimed[1]), machine, revision
+        )
+
     def _finish(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records, job: Record
     ) -> JobFinished | Refused:
@@ -436,6 +443,10 @@ class ReleaseJob(_KeepJob, frozen=True, tag="J<"):
 
 
 QueueCommands = AddJob | ClaimJob | CompleteJob | FailJob | ReleaseJob
+
+
+def next_attempt(machine: Machine, keys: JobKeys) -> int:
+    return _count(machine.lookup(keys.attempts)) + 1
 
 
 def _put(machine: Machine, revision: int, key: Key, value: bytes, lease: int = NO_LEASE) -> _Records:

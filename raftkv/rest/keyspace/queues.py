@@ -49,12 +49,15 @@ _DelayMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
 class ClaimJobBody(msgspec.Struct, forbid_unknown_fields=True):
     """`ttl` is the time to live of the claim's lease, and `wait` the longest time to wait for a job. A job
     that has already had `attempts_max` attempts becomes a dead letter, and null means no limit. While the
-    claim lasts, a request with the same new `lease` ID or idempotency key returns the same job."""
+    claim lasts, a request with the same new `lease` ID or idempotency key returns the same job. With
+    `protect_last_attempt`, the wait ends without a job if a last attempt becomes ready, and the next request
+    claims it. A worker that was paused while it waited then cannot use up that attempt."""
 
     ttl: str | int | float = "10s"
     wait: str | int | float = 0
     attempts_max: _Attempts | None = ATTEMPTS_DEFAULT
     lease: str | UnsetType = UNSET
+    protect_last_attempt: bool = False
 
 
 class FailJobBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -127,7 +130,13 @@ async def claim_job(request: Request) -> Response:
     lease = _lease_for(request, body, queue)
     _check_name(request, JobKeys(queue, number_of(0)).fence(lease))
     command = ClaimJob(queue, ttl_ms, request.caller.id, lease=lease)
-    wanted = JobRequest(request, command, wait_s=wait_s, attempts_max=body.attempts_max or 0)
+    wanted = JobRequest(
+        request,
+        command,
+        wait_s=wait_s,
+        attempts_max=body.attempts_max or 0,
+        protects_last_attempt=body.protect_last_attempt,
+    )
     await require_queues(request)
     request.extend_deadline(wait_s)
     request.check_writable()
@@ -185,7 +194,8 @@ async def fail_job(request: Request) -> Response:
 
 
 async def release_job(request: Request) -> Response:
-    queue, token, lease = _claim_of(request)
+    queue, lease = _required(request, "queue"), _required(request, "lease")
+    token = request.query.get("token", 0)
     body = await read_body(request, ReleaseJobBody, "{}")
     return await _finish(request, ReleaseJob(queue, token, _stored_error(request, body.error), lease=lease))
 
