@@ -89,7 +89,7 @@ class QueueTransactions:
         async with aclosing(self._client.list(folders.job, keys_only=True)) as items:
             async for item in items:
                 keys = JobKeys(self._name, item.key.removeprefix(folders.job))
-                if keys.number.isdecimal() and keys.claim not in claimed:
+                if keys.claim not in claimed:
                     ready.append(keys)
                 if len(ready) == TRIED_JOBS:
                     break
@@ -154,7 +154,7 @@ class QueueTransactions:
         others: list[Operation] = [Delete(keys.job), Delete(keys.claim), Put(keys.attempts, str(attempts))]
         with suppress(LockLost):
             await self._finish(claim, [put_job(keys.dead, claim.value), *others], error)
-            log_dead_letter(self._name, int(keys.number), attempts)
+            log_dead_letter(self._name, keys.id, attempts)
 
     async def _finish(self, claim: Claim, operations: Sequence[Operation | Json], error: str = "") -> None:
         """Ends the attempt, and stores the error if there is space for it."""

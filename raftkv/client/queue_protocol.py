@@ -52,6 +52,10 @@ class JobKeys:
         self.error = f"{queue}/errors/{number}"
         self.dead = f"{queue}/dead/{number}"
 
+    @property
+    def id(self) -> int | None:
+        return int(self.number) if self.number.isdecimal() else None
+
 
 class Claim(NamedTuple):
     """A job that belongs to a worker for as long as its `lease` exists."""
@@ -129,7 +133,7 @@ class QueueRequests:
         if (job := document["job"]) is None:
             return None
         with requests.writing(None):  # The cache must not serve the keys from before the claim.
-            keys, value = JobKeys(self._name, key_of(job).rpartition("/")[2]), value_of(job)
+            keys, value = JobKeys(self._name, key_of(job).removeprefix(f"{self._name}/jobs/")), value_of(job)
         if value is None:  # Somebody has uploaded a large value to the job's key.
             value = (await self._client.get(keys.job)).value
         renewed_at = sent_at + document["waited_ms"] / 1000
@@ -149,7 +153,7 @@ class QueueRequests:
             json_request("POST", "/v1/queues/fail", body, self._query_of(claim))
         )
         if response.json().get("state") == "dead":
-            log_dead_letter(self._name, int(claim.keys.number), claim.attempt)
+            log_dead_letter(self._name, claim.keys.id, claim.attempt)
 
     async def release(self, claim: Claim) -> None:
         body = {"error": claim.previous_error}
@@ -165,14 +169,14 @@ class QueueRequests:
         return {**self._query, "lease": claim.lease, "token": claim.token}
 
 
-def log_dead_letter(queue: str, id: int, attempts: int) -> None:
+def log_dead_letter(queue: str, id: int | None, attempts: int) -> None:
     """The error is not logged, because it may quote the job."""
-    log.warning("dead_letter queue=%r id=%d attempts=%d", queue, id, attempts)
+    log.warning("dead_letter queue=%r id=%s attempts=%d", queue, id, attempts)
 
 
 def count_of(value: bytes | None) -> int:
     """Parses an attempt count. As in the cluster, anything but a number counts as 0."""
-    return int(value) if value and value.strip().isdigit() and len(value) <= _DIGITS_MAX else 0
+    return int(value) if value and value.isdigit() and len(value) <= _DIGITS_MAX else 0
 
 
 def put_job(key: str, value: bytes) -> Json:

@@ -15,7 +15,8 @@ A job is *ready* unless it has a claim with a lease. (An import can leave a clai
 never expire.) After a failure the claim stays, with the backoff as its TTL.
 
 Clients up to 0.7.0 write these keys with transactions, and users can edit them. So the keys are the only
-source of truth, and any of them may be missing or hold any value.
+source of truth, and any of them may be missing or hold any value. A job that was written by hand can have
+any name in place of its number.
 """
 
 from __future__ import annotations
@@ -34,12 +35,16 @@ DIGITS_MAX: Final = 19  # Every such number fits into 64 bits.
 SKIPPED_KEYS_MIN: Final = 16  # A search that skips fewer keys is cheaper than maintaining an index.
 INDEXES_MAX: Final = 4_096
 
-_INDEXED_KEY: Final = re.compile(rb"(.*)/(?:jobs|taken)/([0-9]+)", re.DOTALL)
+_INDEXED_FOLDER: Final = re.compile(rb"/(?:jobs|taken)(?=/)")
+# The keys of a queue such as `shop/jobs` are not jobs of the queue `shop`.
+_NESTED_KEY: Final = re.compile(
+    rb"(?:\A|/)(?:last\Z|spare/|(?:jobs|taken|fence|attempts|errors|dead)/[0-9]{12})"
+)
 _PRESENT: Final = b"1"  # The values of a table must not be empty.
 
 
-def is_number(text: bytes) -> bool:
-    return text.isdigit() and len(text) <= DIGITS_MAX
+def id_of(number: bytes) -> int | None:
+    return int(number) if number.isdigit() and len(number) <= DIGITS_MAX else None
 
 
 def number_of(job_id: int) -> bytes:
@@ -64,9 +69,9 @@ class JobKeys:
         return b"%b/%x" % (self.lock, lease)
 
 
-def numbered(folder: Key, start: bytes = b"0") -> tuple[Key, Key]:
-    """Returns the range of the folder's keys that begin with a digit, from `start` on."""
-    return folder + start, folder + b":"
+def range_of(folder: Key, start: bytes = b"") -> tuple[Key, Key]:
+    """Returns the range of the folder's keys from `start` on."""
+    return folder + start, folder[:-1] + b"0"
 
 
 class _Index:
@@ -96,10 +101,10 @@ class ReadyJobs:
 
     def find(self, items: Table, queue: bytes, count: int = 1, after: bytes = b"") -> list[bytes]:
         """Returns the numbers of the first `count` ready jobs that sort above `after`."""
-        start = after + b"\0" if after else b"0"
+        start = after + b"\0" if after else b""
         index = self.indexes.pop(queue, None)
         found: list[bytes] = []
-        unscanned = b"0"
+        unscanned = b""
         if index is not None:
             self.indexes[queue], unscanned = index, index.unscanned
             if index.ready.count:
@@ -126,17 +131,15 @@ class ReadyJobs:
 
     def key_changed(self, items: Table, key: Key) -> None:
         """Call this after any key was written or deleted."""
-        match = _INDEXED_KEY.fullmatch(key)
-        if match is None:
-            return
-        queue, number = match.groups()
-        index = self.indexes.get(queue)
-        if index is None or number >= index.unscanned:
-            return
-        if items.get(queue + b"/jobs/" + number) is not None and _is_unclaimed(items, queue, number):
-            index.ready.set(number, _PRESENT)
-        else:
-            index.ready.delete(number)
+        for folder in _INDEXED_FOLDER.finditer(key):
+            queue, number = key[: folder.start()], key[folder.end() + 1 :]
+            index = self.indexes.get(queue)
+            if index is None or number >= index.unscanned:
+                continue
+            if items.get(queue + b"/jobs/" + number) is not None and _is_unclaimed(items, queue, number):
+                index.ready.set(number, _PRESENT)
+            else:
+                index.ready.delete(number)
 
     def range_deleted(self, start: Key, end: Key | None) -> None:
         """Drops the indexes that may be affected, because the range can have millions of keys."""
@@ -151,9 +154,9 @@ class ReadyJobs:
 
 
 def _numbers(items: Table, queue: bytes, start: bytes) -> Iterator[bytes]:
-    """Yields the names in the folder of jobs, in order. They may include some that are not numbers."""
+    """Yields the names in the folder of jobs, in order."""
     folder = queue + b"/jobs/"
-    low, end = numbered(folder, start)
+    low, end = range_of(folder, start)
     while low < end:
         block_slice = items.first_slice(low, end)
         keys = sorted(block_slice.block)  # Jobs are added in order, so this is cheaper than filtering first.
@@ -163,6 +166,6 @@ def _numbers(items: Table, queue: bytes, start: bytes) -> Iterator[bytes]:
 
 
 def _is_unclaimed(items: Table, queue: bytes, number: bytes) -> bool:
-    """Also returns False for a key that is not a job, such as one of a queue that is nested in this one."""
+    """Also returns False for a key of a queue that is nested in this one."""
     claim = items.get(queue + b"/taken/" + number)
-    return (claim is None or not record.lease(claim)) and is_number(number)
+    return (claim is None or not record.lease(claim)) and (number.isdigit() or not _NESTED_KEY.search(number))

@@ -24,7 +24,7 @@ from typing import Final
 from raftkv.errors import Draining, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.queues import next_attempt
-from raftkv.kv.queues import JobKeys, numbered
+from raftkv.kv.queues import JobKeys, range_of
 from raftkv.service.watch_feeds import Feed
 from raftkv.service.watchers import Taken
 from raftkv.service.watches import WAIT_S_MIN, AnyChange, Watches
@@ -150,7 +150,7 @@ class _Queue:
         if self._feed is None:
             folders = JobKeys(self._name)
             self._feed = self._watches.follow(
-                self, (numbered(folders.job), numbered(folders.claim)), AnyChange()
+                self, (range_of(folders.job), range_of(folders.claim)), AnyChange()
             )
             self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._recheck)
 

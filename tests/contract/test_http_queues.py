@@ -34,7 +34,7 @@ async def finish(
     node: Node, how: str, job: dict, headers: dict[str, str] | None = None, **body: object
 ) -> Reply:
     target = f"/v1/queues/{how}?queue=q&lease={job['lease']}&token={job['token']}"
-    return await node.http("POST", target, json.dumps(body).encode() if body else b"", headers or {})
+    return await node.http("POST", target, json.dumps(body).encode(), headers or {})
 
 
 def waiting(node: Node) -> int:
@@ -224,7 +224,7 @@ async def test_no_command_is_logged_until_every_member_is_upgraded(node: Node) -
         ("claim?queue=q", b'{"ttl": 0}', "body.ttl"),
         ("claim?queue=q", b'{"attempts_max": 0}', "attempts_max"),
         ("complete?queue=q&lease=1", b"", "token: missing"),
-        ("complete?queue=q&lease=1&token=1", b"{}", "no body"),
+        ("complete?queue=q&lease=1&token=1", b"[]", "no body"),
         ("fail?queue=q&lease=1&token=1", b'{"backoff_ms": -1}', "backoff_ms"),
     ],
 )

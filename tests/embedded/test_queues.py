@@ -343,11 +343,18 @@ async def test_neither_put_nor_retry_overwrites_a_job_after_a_revert(client: Cli
     assert [job.value for job in await list_jobs(queue, "ready")] == [b"a", b"b", b"c", b"d"]
 
 
-async def test_a_queue_ignores_keys_that_are_not_its_jobs(client: Client) -> None:
-    outer, inner = client.queue("mail"), client.queue("mail/jobs")
-    await inner.put("inner")
+async def test_jobs_that_were_written_by_hand_are_delivered_in_key_order(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("numbered")
+    await client.txn(success=[Put(f"mail/jobs/{name}", name) for name in ("0-urgent", "a/b", "failing")])
     await client.put("mail/attempts/README", "text")
-    assert (await list_jobs(outer), await take_all(outer), await take_all(inner)) == ([], [], [1])
+    assert [job.id for job in await list_jobs(queue)] == [1]
+    for expected in (b"0-urgent", b"numbered", b"a/b"):
+        async with queue.take() as job:
+            assert job.value == expected
+            await client.delete("mail/attempts/README", lock=job)
+    await fail(queue)
+    assert (await client.get("mail/dead/failing")).value == b"failing"
 
 
 async def test_a_dead_letter_can_be_deleted_like_a_job(client: Client) -> None:

@@ -39,7 +39,7 @@ from raftkv.kv.queue_allowance import (
     Allowance,
     size_in_keys,
 )
-from raftkv.kv.queues import DIGITS_MAX, NUMBER_DIGITS, JobKeys, is_number, number_of, numbered
+from raftkv.kv.queues import DIGITS_MAX, NUMBER_DIGITS, JobKeys, id_of, number_of
 from raftkv.kv.quotas import growth_of
 from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_QUEUES
@@ -51,7 +51,8 @@ UNCOUNTED_DELAY_MS_MAX: Final = 1_000  # Such a backoff occupies the share of ru
 
 _BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
 _REPEATED: Final = b"repeated"  # marks a claim, in its lease's list of keys, that a retry has returned
-_NEWEST_KEYS: Final = 64  # The newest job is searched among this many keys, since some may not be jobs.
+_NEWEST_KEYS: Final = 64  # The newest job is searched among this many keys, since some have no ID.
+_COUNTER_BYTES_MAX: Final = 33  # the longest number that `incr` accepts
 _DOUBLINGS_MAX: Final = 64
 _KEY_SUFFIX_BYTES: Final = 48  # an upper bound on a small key and its value, without the queue's name
 
@@ -104,7 +105,10 @@ class AddJob(QueueOperation, frozen=True, tag="J+"):
 
     def apply(self, machine: Machine, revision: int) -> JobAdded | Refused:
         last_key = self.queue + b"/last"
-        job_id = _unused_id(machine, self.queue, _count(machine.lookup(last_key)))
+        stored = machine.lookup(last_key)
+        last = b"0" if stored is None else _short_value(stored, _COUNTER_BYTES_MAX)
+        is_number = last.removeprefix(b"-").isdigit()
+        job_id = _unused_id(machine, self.queue, max(0, int(last))) if is_number else None
         if job_id is None:
             return _no_more_ids()
         job_key = self.queue + b"/jobs/" + number_of(job_id)
@@ -160,7 +164,7 @@ class WorkerOperation(QueueOperation, frozen=True, kw_only=True):
         """Returns the keys of the job that the lease holds, and the claim's fencing token."""
         folder = self.queue + b"/taken/"
         key = machine.leases.first_key(self.lease, folder) if is_id(self.lease) else None
-        if key is None or not key.startswith(folder) or not is_number(key[len(folder) :]):
+        if key is None or not key.startswith(folder):
             return None
         keys = JobKeys(self.queue, key[len(folder) :])
         fence = machine.lookup(keys.fence(self.lease))
@@ -361,7 +365,7 @@ class _KeepJob(_FinishJob, frozen=True):
         """An offloaded job is moved by its reference, so this works while the store is unavailable."""
         moved = {keys.job: DELETED, keys.attempts: DELETED, keys.error: DELETED} | released
         if machine.lookup(keys.dead) is not None:  # A revert has brought back another job with this ID.
-            last = max(int(keys.number), _count(machine.lookup(self.queue + b"/last")))
+            last = max(id_of(keys.number) or 0, _count(machine.lookup(self.queue + b"/last")))
             if (job_id := _unused_id(machine, self.queue, last)) is None:
                 return _no_more_ids()
             keys = JobKeys(self.queue, number_of(job_id))
@@ -467,8 +471,8 @@ def _short_value(stored: Record | None, bytes_max: int) -> bytes:
 
 def _count(stored: Record | None) -> int:
     """Returns the value of a counter. Anything but a number counts as 0, so that the queue keeps working."""
-    text = _short_value(stored, DIGITS_MAX).strip()
-    return int(text) if text.isdigit() else 0
+    text = _short_value(stored, DIGITS_MAX)
+    return id_of(text) or 0
 
 
 def _is_counted(attempts: Record | None, token: int) -> bool:
@@ -484,7 +488,7 @@ def _attempt(machine: Machine, keys: JobKeys, token: int) -> int:
 def _unused_id(machine: Machine, queue: bytes, last: int) -> int | None:
     """Returns an ID above `last` and above the newest job that has no keys, or None if there is none."""
     folder = queue + b"/jobs/"
-    for key in machine.items.read_backward(*numbered(folder, number_of(last + 1)), _NEWEST_KEYS)[0]:
+    for key in machine.items.read_backward(folder + number_of(last + 1), folder + b":", _NEWEST_KEYS)[0]:
         number = key[len(folder) :]
         if len(number) == NUMBER_DIGITS and number.isdigit():
             last = max(last, int(number))
@@ -498,4 +502,6 @@ def _unused_id(machine: Machine, queue: bytes, last: int) -> int | None:
 
 
 def _no_more_ids() -> NotANumber:
-    return NotANumber("the next job ID does not fit into 64 bits: delete the queue's key `last` to reset it")
+    return NotANumber(
+        "the queue's key `last` is not a decimal integer, or is too large: correct or delete it"
+    )

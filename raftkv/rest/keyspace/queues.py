@@ -17,14 +17,13 @@ from raftkv.api.request import (
     RequestPlan,
     Streamed,
     Write,
-    no_body,
     read_body,
     refuse_conditions,
     refuse_encoding,
 )
 from raftkv.errors import BadRequest
 from raftkv.kv.operations.queues import AddJob, ClaimJob, CompleteJob, FailJob, JobClaimed, ReleaseJob
-from raftkv.kv.queues import JobKeys, number_of
+from raftkv.kv.queues import JobKeys, id_of, number_of
 from raftkv.model import Result, key_fields
 from raftkv.rest.keyspace.locks import implicit_lease
 from raftkv.rest.schemas import queues as schemas
@@ -79,7 +78,7 @@ class ReleaseJobBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def _receive_job(request: Request) -> bytes:
     permit(request, AddJob(_required(request, "queue"), b""))  # This fails before the client sends the body.
-    return await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
+    return await _receive(request)
 
 
 def _decode_add(request: Request) -> RequestPlan:
@@ -91,14 +90,13 @@ def _decode_add(request: Request) -> RequestPlan:
     return _plan(request, AddJob(queue, check_value(value, "body", limits)), 201)
 
 
-async def _receive_nothing(request: Request) -> bytes:
-    await no_body(request)
-    return b""
+async def _receive(request: Request) -> bytes:
+    return await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
 
 
 def _decode_complete(request: Request) -> RequestPlan:
-    if request.whole_body:
-        raise BadRequest("body: POST takes no body here; send an empty body")
+    if request.whole_body.strip() not in (b"", b"{}"):
+        raise BadRequest("body: POST takes no body here; send an empty body, or {}")
     queue, token, lease = _claim_of(request)
     return _plan(request, CompleteJob(queue, token, lease=lease), 200)
 
@@ -119,7 +117,7 @@ def _encode(status: int, _request: Request, result: Result) -> Response:
 
 
 add_job: Final = Planned(_receive_job, _decode_add)
-complete_job: Final = Planned(_receive_nothing, _decode_complete)
+complete_job: Final = Planned(_receive, _decode_complete)
 
 
 async def claim_job(request: Request) -> Response:
@@ -144,7 +142,7 @@ async def claim_job(request: Request) -> Response:
     response = schemas.JobClaim(
         job=None if claimed is None else _described(command, claimed),
         dead_letters=[
-            {"id": int(_number(each)), "attempts": each.attempt - 1} for each in wanted.dead_letters
+            {"id": id_of(_number(queue, each)), "attempts": each.attempt - 1} for each in wanted.dead_letters
         ],
         waited_ms=int(wanted.waited_s * 1000),
         waiters=wanted.waiters,
@@ -163,9 +161,9 @@ def _lease_for(request: Request, body: ClaimJobBody, queue: bytes) -> int:
 
 
 def _described(command: ClaimJob, claimed: JobClaimed) -> schemas.Job:
-    number, item = _number(claimed), envelope(claimed.job)
+    number, item = _number(command.queue, claimed), envelope(claimed.job)
     job: dict[str, object] = {
-        "id": int(number),
+        "id": id_of(number),
         **{name: item[name] for name in ("key", "key_base64", "value", "base64") if name in item},
         "attempt": claimed.attempt,
         "previous_error": claimed.previous_error.decode(errors="replace"),
@@ -177,8 +175,8 @@ def _described(command: ClaimJob, claimed: JobClaimed) -> schemas.Job:
     return cast(schemas.Job, job)
 
 
-def _number(claimed: JobClaimed) -> bytes:
-    return claimed.job.key.rpartition(b"/")[2]
+def _number(queue: bytes, claimed: JobClaimed) -> bytes:
+    return claimed.job.key.removeprefix(queue + b"/jobs/")
 
 
 async def fail_job(request: Request) -> Response:

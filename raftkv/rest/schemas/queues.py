@@ -5,11 +5,11 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 from raftkv.rest.schemas.fields import AtRevision, Base64, Count, doc, example
 from raftkv.rest.schemas.leases import LeaseId, TtlMs
 
-JobId = Annotated[Count, example(7)]
+JobId = Annotated[Count | None, doc("Null for a job whose key was written by hand, without a number.", 7)]
 
 
 class JobAdded(AtRevision):
-    id: JobId
+    id: Annotated[Count, example(7)]
 
 
 class Job(TypedDict):

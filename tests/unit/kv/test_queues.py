@@ -84,7 +84,7 @@ class Queue(Log):
         return {item.key: item.value for item in self.machine.scan(b"", None, ALL_KEYS)}
 
 
-@pytest.mark.parametrize("last", [None, b"1", b"-3", b"x", b"", b"9" * 5000], ids=range(6))
+@pytest.mark.parametrize("last", [None, b"1", b"-3"])
 def test_a_new_job_comes_after_the_waiting_ones_whatever_the_counter_says(last: bytes | None) -> None:
     queue = Queue(10)
     queue(txn(op.Delete(key("jobs", 2)), op.Put(b"q/jobs/1-note", b"")))
@@ -99,10 +99,19 @@ def test_a_new_job_inherits_no_key_of_another(folder: str) -> None:
     assert queue(AddJob(b"q", b"")).id > 10
 
 
-def test_a_counter_may_end_with_a_newline() -> None:
+@pytest.mark.parametrize("last", [b"500\n", b"", b"9" * 33, b"9" * 5_000], ids=len)
+def test_a_counter_that_is_not_a_number_is_reported(last: bytes) -> None:
     queue = Queue()
-    queue(op.Put(b"q/last", b"500\n"))
-    assert queue(AddJob(b"q", b"")).id == 501
+    queue(op.Put(b"q/last", last))
+    assert isinstance(queue(AddJob(b"q", b"")), NotANumber)
+
+
+def test_the_keys_of_a_nested_queue_are_not_jobs_of_the_outer_one() -> None:
+    queue = Queue(2, b"q/jobs")
+    queue.claim()
+    queue.finish(FailJob, error=b"why", attempts_max=1)
+    assert queue.claim() == 2
+    assert queue(ClaimJob(b"q", HOUR_MS, lease=99)) == NoJobReady()
 
 
 def test_the_ids_end_at_64_bits() -> None:
@@ -287,7 +296,7 @@ def ready_jobs(log: Log, name: bytes) -> list[bytes]:
     return [
         each
         for each in numbers
-        if each.isdigit() and len(each) < 20 and name + b"/taken/" + each not in leased
+        if not queues._NESTED_KEY.search(each) and name + b"/taken/" + each not in leased
     ]
 
 
@@ -329,7 +338,7 @@ def test_results_depend_on_neither_indexes_nor_restarts_whatever_the_keys_contai
         if isinstance(result, JobClaimed):
             claims[lease] = name, result.token
         machine, after, wanted = busy.machine, rng.choice((b"", rng.choice(NUMBERS))), rng.randint(1, 4)
-        expected = [number for number in ready_jobs(busy, name) if number > after][:wanted]
+        expected = [number for number in ready_jobs(busy, name) if number > after or not after][:wanted]
         assert machine.ready_jobs.find(machine.items, name, wanted, after) == expected
         if step % 25 == 0:
             offloaded = [item.key for item in machine.scan(b"q/", None, 9)]
