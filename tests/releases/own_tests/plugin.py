@@ -185,6 +185,12 @@ def _is_about_a_missing_internal(error: Exception) -> bool:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _with_removed_constants() -> None:
+    """Every test of a file patches this constant, so without it even the unrelated ones would be skipped."""
+    vars(importlib.import_module("raftkv.client.queues")).setdefault("FULL_PAUSE_S", 1.0)
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _without_the_users_contexts(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
 
