@@ -117,7 +117,9 @@ def test_after_a_signal_the_claim_outlasts_every_child(holder, command, script, 
         assert job.id == 1
 
 
-@pytest.mark.parametrize(("command", "terminal", "code"), [("lock", False, 6), ("elect", True, 6)])
+@pytest.mark.parametrize(
+    ("command", "terminal", "code"), [("lock", False, 6), ("elect", True, 6), (WORK, False, 0)]
+)
 def test_a_lost_claim_kills_even_a_detached_child_that_does_not_exit(holder, command, terminal, code) -> None:
     holder.start(command, "(setsid sh child.sh &); sleep 600; touch after", terminal=terminal, grace_s=0.2)
     holder.revoke()

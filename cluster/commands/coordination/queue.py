@@ -158,14 +158,14 @@ def _run(supervisor: Supervisor, job: Job) -> None:
     variables = {"RAFTKV_JOB_ID": str(job.id), "RAFTKV_JOB_ATTEMPT": str(job.attempt)}
     variables |= {"RAFTKV_JOB_LOCK": job.name, "RAFTKV_JOB_TOKEN": str(job.token)}
     try:
-        code = supervisor.run(lambda: True, variables, job.value)
+        code = supervisor.run(lambda: job.held, variables, job.value)
     except CommandNotStarted as error:
         raise JobNotStarted(error.message) from None
     if code == 0:
         return
     _exit_if_signaled(supervisor)  # Inside the block, this returns the job without a backoff.
     if code is None:
-        raise CommandFailed("the job was lost")
+        raise CommandFailed(f"the job was lost: {job.cause}")
     raise CommandFailed(f"exit code {code}" if code > 0 else f"killed by signal {-code}")
 
 
