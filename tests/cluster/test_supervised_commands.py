@@ -31,11 +31,12 @@ coordination.KEEPALIVES_PER_TTL = 3000
 supervisor.KILL_AFTER_S = float(sys.argv.pop(1))
 cli.main()
 """
-# Acts as a script on the terminal in argv[1]. It shares its process group with raftkv, and must survive.
+# Runs a script on the terminal in argv[1]. It shares its process group with raftkv, and must survive.
 ON_TERMINAL = """
 import os, sys
 os.login_tty(int(sys.argv[1]))
-os.execvp("sh", ["sh", "-c", '"$@"; exit $?', *sys.argv[1:]])
+script = ["sh", "-c", '"$@"; exit $?', *sys.argv[1:]]
+os.execvp("sh", ["sh", "-mc", '"$@"; exit $?', "shell", *script])
 """
 # After SIGTERM, this child cleans up until the test lets it finish.
 CHILD = """
@@ -148,6 +149,35 @@ def test_a_failed_job_does_not_stop_the_server_of_an_earlier_one(holder: Holder)
     holder.client.queue("name").put("")
     holder.start("queue work --count 2", f"[ -e child ] && exit 1; sh child.sh & {AWAIT_CHILD}", grace_s=0)
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("terminal", "number", "code"), [(False, signal.SIGTERM, 143), (True, signal.SIGINT, 0)]
+)
+def test_a_signal_ends_a_worker_whose_command_does_not_react(holder, terminal, number, code) -> None:
+    holder.start("queue work", "trap 'exit 0' TERM; timeout 600 sh child.sh", terminal=terminal, grace_s=0)
+    holder.signal(number)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (code, False)
+    assert len(list(holder.client.queue("name").jobs())) == 1
+
+
+def test_job_control_and_group_signals_reach_the_command_of_a_worker(holder: Holder) -> None:
+    holder.start("queue work", "sh child.sh")
+    assert os.getpgid(int(holder.read("child"))) == holder.process.pid
+
+
+def test_a_reload_signal_does_not_cost_a_command_its_daemon(holder: Holder) -> None:
+    holder.start("lock", "trap 'exit 0' USR1; setsid sh child.sh & wait", grace_s=0)
+    holder.signal(signal.SIGUSR1)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, True)
+
+
+def test_a_restarted_command_gets_the_terminal_back_from_a_killed_shell(holder: Holder) -> None:
+    script = "[ -e child ] && exec head -1 > typed; set -m; sh child.sh; true"
+    holder.start("lock --retry-forever", script, terminal=True, grace_s=0)
+    holder.revoke()
+    os.write(holder.keyboard, b"yes\n")
+    assert (holder.process.wait(HANG_S), holder.read("typed")) == (0, "yes\n")
 
 
 def test_a_job_that_finishes_after_a_signal_is_complete(holder: Holder) -> None:

@@ -11,7 +11,7 @@ import click
 
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import with_client
-from cluster.commands.coordination.supervisor import POLL_INTERVAL_S, Supervisor
+from cluster.commands.coordination.supervisor import POLL_INTERVAL_S, STOP_SIGNALS, Supervisor
 from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_code_for_signal,
@@ -24,8 +24,6 @@ from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND, EXIT_UN
 from cluster.commands.output import escaped, print_text
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import Lock, LockLost, SyncClient
-
-_STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGQUIT}  # Others may only ask for a reload.
 
 _wait_option = click.option(
     "--wait",
@@ -142,7 +140,7 @@ def _hold(
                         code = _run(supervisor, acquired) if command else _wait_for_interrupt(acquired)
                 except LockLost as error:
                     # A command that failed may have noticed the loss first, through a fenced write.
-                    if retries.forever and code != 0 and _STOP_SIGNALS.isdisjoint(supervisor.signals):
+                    if retries.forever and code != 0 and STOP_SIGNALS.isdisjoint(supervisor.signals):
                         raise
                     click.echo(escaped(f"raftkv: {error.problem.detail}"), err=True)
                     return EXIT_UNKNOWN

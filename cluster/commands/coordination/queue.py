@@ -108,8 +108,9 @@ def work(
     The environment of COMMAND includes RAFTKV_JOB_ID and RAFTKV_JOB_ATTEMPT. The worker holds a lock while it
     processes the job, and passes the lock name in RAFTKV_JOB_LOCK and the fencing token in RAFTKV_JOB_TOKEN.
 
-    COMMAND is supervised in the same way as with `raftkv lock`. After a signal, the worker waits for COMMAND
-    and then exits. Unless COMMAND exits with code 0, the job is immediately available to other workers.
+    If the job is lost, COMMAND is stopped in the same way as with `raftkv lock`. A signal is forwarded to
+    COMMAND, which then has 5 seconds to exit before it is stopped and the worker exits. An interrupted
+    attempt counts toward --attempts, but causes no retry delay.
     """
     if not command:
         raise click.UsageError("specify a COMMAND after --")
@@ -122,7 +123,8 @@ def work(
         backoff_s=backoff_s,
         backoff_s_max=max(backoff_s, BACKOFF_S_MAX),
     )
-    supervisor, retries = Supervisor(command, stop_children=stop_children), Retries(forever=retry_forever)
+    supervisor = Supervisor(command, stop_children=stop_children, is_worker=True)
+    retries = Retries(forever=retry_forever)
     started = 0
     with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), suppress(KeyboardInterrupt):
         while started != count:

@@ -4,7 +4,7 @@ The command must not outlive the claim, so this process polls the claim and stop
 In turn, the claim must outlive the command, so a signal to this process is forwarded instead of ending it.
 
     how the command ends                 which of its remaining processes are stopped
-    the claim is lost, or a signal came  all
+    a lost claim or a signal ends it     all
     it fails                             all except daemons, which have their own session
     it succeeds                          the same with `stop_children`, and otherwise none
 
@@ -15,6 +15,7 @@ If this process gets SIGKILL or SIGSTOP, nothing stops the command. Only fencing
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -34,6 +35,7 @@ from cluster.commands.coordination.user_command import handling_signals, origina
 POLL_INTERVAL_S = 0.1  # A lost claim or a signal is noticed within this time.
 KILL_AFTER_S = 5.0  # This is the grace period between SIGTERM and SIGKILL.
 KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
+STOP_SIGNALS = frozenset({signal.SIGTERM, *KEYBOARD_SIGNALS})  # Others may only ask for a reload.
 # Each of these would otherwise end this process and leave the command running.
 FORWARDED_SIGNALS = (
     *KEYBOARD_SIGNALS,
@@ -47,9 +49,15 @@ class CommandNotStarted(click.UsageError):
 
 
 class Supervisor:
-    """Runs a command, once for each claim. `signals` lists those that arrived during the latest run."""
+    """Runs a command, once for each claim. `signals` lists those that arrived during the latest run.
 
-    def __init__(self, command: tuple[str, ...], *, stop_children: bool) -> None:
+    Under a lock, the command is the service. It decides what a signal means and how long its shutdown takes.
+    With `is_worker`, this process is the service, and the command is a part of it. The command then stays in
+    our process group, and is stopped if it still runs KILL_AFTER_S after any signal.
+    """
+
+    def __init__(self, command: tuple[str, ...], *, stop_children: bool, is_worker: bool = False) -> None:
+        self._is_worker = is_worker
         self._command = command
         self._stop_children = stop_children
         self.signals: list[int] = []
@@ -57,7 +65,7 @@ class Supervisor:
     def run(
         self, is_held: Callable[[], bool], variables: Mapping[str, str], stdin: bytes | None = None
     ) -> int | None:
-        """Returns the `returncode` of the command, or None if it was stopped because the claim was lost."""
+        """Returns the `returncode` of the command, or None if it had to be stopped."""
         self.signals = []
         pending: deque[int] = deque()
 
@@ -68,14 +76,19 @@ class Supervisor:
         with ProcessTree() as tree, handling_signals(on_signal, *FORWARDED_SIGNALS):
             if not is_held():
                 return None
-            child = _Child(self._command, variables, stdin, tree)
-            code = None
+            child = _Child(self._command, variables, stdin, tree, shares_group=self._is_worker)
+            code, stop_at = None, math.inf
             try:
                 while (code := child.wait(POLL_INTERVAL_S)) is None and is_held():
                     while pending:
                         child.forward(pending.popleft())
+                        if self._is_worker:
+                            stop_at = min(stop_at, time.monotonic() + KILL_AFTER_S)
+                    if time.monotonic() >= stop_at:
+                        break
             finally:
-                if code is None or self.signals or not is_held():
+                is_interrupted = any(code != 0 or number in STOP_SIGNALS for number in self.signals)
+                if code is None or is_interrupted or not is_held():
                     child.stop(include_daemons=True)
                 elif code != 0 or self._stop_children:
                     child.stop(include_daemons=False)
@@ -90,9 +103,16 @@ class _Child:
     """A running command and its descendants."""
 
     def __init__(
-        self, command: tuple[str, ...], variables: Mapping[str, str], stdin: bytes | None, tree: ProcessTree
+        self,
+        command: tuple[str, ...],
+        variables: Mapping[str, str],
+        stdin: bytes | None,
+        tree: ProcessTree,
+        *,
+        shares_group: bool,
     ) -> None:
-        shares_group = _is_in_foreground()  # Only the foreground process group can read the terminal.
+        self._had_terminal = _is_in_foreground()
+        shares_group |= self._had_terminal  # Only the foreground process group can read the terminal.
         try:
             self._process = subprocess.Popen(
                 command,
@@ -142,6 +162,8 @@ class _Child:
             time.sleep(POLL_INTERVAL_S)
             self.wait(0)
             remaining = self.processes(include_daemons=include_daemons)
+        if self._had_terminal:
+            _reclaim_terminal()
 
     def _send(self, number: int, processes: Iterable[Process]) -> None:
         """Signals whole groups, which includes processes that were forked a moment ago. The exception is our
@@ -150,8 +172,21 @@ class _Child:
         for target in dict.fromkeys(targets):
             with suppress(OSError):  # It has exited, or belongs to another user and can only be waited for.
                 os.kill(target, number)
-                if number == signal.SIGTERM:
+                if number in STOP_SIGNALS or number == signal.SIGHUP:
                     os.kill(target, signal.SIGCONT)  # A stopped process would not handle it.
+
+
+def _reclaim_terminal() -> None:
+    """An interactive shell that is killed leaves its own, empty process group in the foreground."""
+    with suppress(OSError), Path("/dev/tty").open() as terminal:
+        try:
+            os.killpg(os.tcgetpgrp(terminal.fileno()), 0)  # Signal 0 only checks that the group exists.
+        except ProcessLookupError:
+            before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+            try:
+                os.tcsetpgrp(terminal.fileno(), os.getpgrp())
+            finally:
+                signal.signal(signal.SIGTTOU, before)
 
 
 def _is_in_foreground() -> bool:
