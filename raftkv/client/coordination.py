@@ -513,7 +513,7 @@ class Lock:
     def _describe_late_grant(self, took_s: float) -> str:
         return (
             f"acquiring the lock takes {took_s:.1f} s, which exceeds its TTL of {self._ttl_s:g} s: choose a "
-            f"TTL of at least {KEEPALIVES_PER_TTL} times the write latency"
+            f"TTL of at least {KEEPALIVES_PER_TTL} times the write latency, unless an outage caused the delay"
         )
 
     async def _try_acquire(self, wait_s: float, *, is_long_poll: bool = False) -> Json:

@@ -77,6 +77,10 @@ class Registration:
     ) -> None:
         if not isinstance(key, str):
             raise TypeError(f"a key must be str, not {type(key).__name__}")
+        if not key:
+            raise ValueError("key must not be empty")
+        if not isinstance(seconds(ttl_s), int | float):
+            raise TypeError(f"ttl_s must be a number or a timedelta, not {type(ttl_s).__name__}")
         if not 0 < seconds(ttl_s) < math.inf:
             raise ValueError(f"ttl_s must be positive and finite, not {ttl_s}")
         self.key = key

@@ -134,8 +134,12 @@ async def test_invalid_arguments_leave_no_lease_behind(client: Client) -> None:
         client.register(KEY, "", ttl_s=0, wait=False)
     with pytest.raises(TypeError, match="bytes or str"):
         client.register(KEY, 80, wait=False)
+    with pytest.raises(TypeError, match="ttl_s"):
+        client.register(KEY, "", ttl_s="10s")
+    with pytest.raises(ValueError, match="empty"):
+        client.register("", "", wait=False)
     with pytest.raises(BadRequest):
-        await client.register("", "here", ttl_s=TTL_S).__aenter__()
+        await client.register("k" * 5000, "here", ttl_s=TTL_S).__aenter__()
     assert not await client.leases()
 
 
