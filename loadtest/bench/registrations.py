@@ -34,7 +34,7 @@ async def measure(cluster: LocalCluster, instance_count: int, mirror_count: int,
         enter = stack.enter_async_context
 
         async def new_client() -> Client:
-            return await enter(Client(cluster.api_urls()))
+            return await enter(Client(cluster.api_urls(), tls=cluster.client_tls))
 
         admin = await new_client()
         instances = [
@@ -85,13 +85,14 @@ def main() -> int:
     parser.add_argument("--instances", type=int, default=1000)
     parser.add_argument("--mirrors", type=int, default=20)
     parser.add_argument("--outage-seconds", type=float, default=60)
+    parser.add_argument("--tls", action="store_true")
     arguments = parser.parse_args()
     logging.getLogger("raftkv.client").setLevel(logging.ERROR)  # Every instance warns of the outage.
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with (
         tempfile.TemporaryDirectory(prefix="raftkv-") as directory,
-        LocalCluster(Path(directory), base_port=find_base_port()) as cluster,
+        LocalCluster(Path(directory), base_port=find_base_port(), tls=arguments.tls) as cluster,
     ):
         cluster.start_all()
         cluster.wait_ready()
