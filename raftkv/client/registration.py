@@ -83,7 +83,7 @@ class Registration:
             raise TypeError(f"ttl_s must be a number or a timedelta, not {type(ttl_s).__name__}")
         if not 0 < seconds(ttl_s) < math.inf:
             raise ValueError(f"ttl_s must be positive and finite, not {ttl_s}")
-        self.key = key
+        self._key = key
         self._client = client
         self._requests = requests_of(client)
         self._value = bytes_of(value)
@@ -103,6 +103,11 @@ class Registration:
         self._pid: int | None = None  # It is set only during the block.
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
+
+    @property
+    def key(self) -> str:
+        """The registered key."""
+        return self._key
 
     @property
     def ready(self) -> bool:
