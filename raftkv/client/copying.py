@@ -383,6 +383,10 @@ class _Copy:
                     await drain(in_flight_max - 1)
                     in_flight.append(asyncio.create_task(self._write(step.pairs)))
             await drain(0)
+        except Exception:
+            # Cancelling a step would not prevent its write, but would hide it from `on_commit`.
+            await asyncio.gather(*in_flight, return_exceptions=True)
+            raise
         finally:
             for task in in_flight:
                 task.cancel()

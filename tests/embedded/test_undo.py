@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import secrets
+import signal
+import threading
 from random import Random
 
 import pytest
 
+from cluster.commands.keys import interrupts
 from raftkv.embedded import Node
 from tests.cluster.commands import run_text
 from tests.embedded.test_revert import compact, suggestion
 from tests.seeds import seeds
 from tests.unit.cluster.commands.test_wording import on_terminal
+from tests.waiting import TEST_HANG_S
 
 KEYS = [f"{folder}/{name}" for folder in "ab" for name in ("0", "1", "2", "3", "4/x", "it's\n", "\udcff")]
 LARGE = b"x" * 5000
@@ -198,3 +203,36 @@ def test_sync_and_undo_need_only_the_grants_for_their_keys(tmp_path, monkeypatch
         run_text("kv", "mv", "a/x", "b/x")
         assert run_text(*undo_of("revert", "b/x")).stdout.startswith("written 2")
         assert run_text(*undo).stdout.startswith("written 1  left_alone 1")
+
+
+@pytest.mark.parametrize(
+    ("module", "checks", "command"),
+    [
+        ("copy", 13, "mv --prefix a/ b/"),
+        ("kv", 2, "del --prefix a/ --yes"),
+        ("writing", 5, "revert --prefix a/ --to-revision {revision} --yes"),
+        ("import_file", 5, "import {file}"),
+    ],
+)
+def test_the_undo_after_ctrl_c_includes_the_writes_in_flight(
+    client, monkeypatch, tmp_path, module, checks, command
+) -> None:
+    revision, calls, file = client.put("other", "").revision, itertools.count(), tmp_path / "in.json"
+    file.write_text(json.dumps(dict.fromkeys("abcdefghij", "x")))
+    before = fill(client, 12)
+
+    def check() -> None:
+        if next(calls) == checks:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            assert interrupts._interrupted.wait(TEST_HANG_S)
+        interrupts.check_interrupt()
+
+    monkeypatch.setattr(f"cluster.commands.keys.{module}.check_interrupt", check)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore the signal.
+    try:
+        done = on_terminal(run_text, "kv", *command.format(file=file, revision=revision).split())
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert (done.returncode, state(client) == before) == (1, False)
+    run_text(*suggestion(done.stderr.removesuffix("Aborted!\n")))
+    assert state(client) == before

@@ -15,6 +15,7 @@ from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_PRECONDITION
 from cluster.commands.failures import describe
 from cluster.commands.keys.copy_names import confirmed_destination, into_folder
+from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import suggesting_undo
@@ -137,11 +138,11 @@ def _run(
     names = [name for pair in pairs for name in (pair if verb == "move" else pair[1:])]
     selections = [Keys(prefix=name) if prefix else Keys(name) for name in names]
     report, results = _Report(verb, lists_keys=dry_run), list[Copied]()
-    with suggesting_undo(client.endpoints, selections) as on_commit:
+    with suggesting_undo(client.endpoints, selections) as on_commit, deferring_interrupt():
         with _explaining_errors(verb, existing, prefix=prefix), report:
             if len(pairs) > 1 and not dry_run:
                 for old, new in pairs:
-                    method(old, new, dry_run=True)
+                    method(old, new, dry_run=True, on_check=lambda *_: check_interrupt())
             for old, new in pairs:
                 results.append(
                     method(
@@ -229,7 +230,9 @@ class _Report:
                 progress.report(
                     f"raftkv: the sources up to {self.completed[-1]!r} are done. Run it again with the others"
                 )
-            elif self._is_writing and isinstance(error, ClientError | OSError | KeyboardInterrupt):
+            elif self._is_writing and isinstance(
+                error, ClientError | OSError | KeyboardInterrupt | click.Abort
+            ):
                 progress.report(f"raftkv: the {self._verb} is incomplete. Run it again to finish")
             if self._lists_keys and error is None:
                 if self._checked > LISTED_KEYS_MAX:
@@ -238,6 +241,7 @@ class _Report:
                 progress.report(f"dry run: {new} to create, {self._overwritten} to overwrite")
 
     def checked(self, source: str, destination: str, overwrites: bool) -> None:
+        check_interrupt()
         self._checked += 1
         self._overwritten += overwrites
         if self._lists_keys and self._checked <= LISTED_KEYS_MAX:
@@ -245,6 +249,7 @@ class _Report:
         self._progress.show(self._checked)
 
     def written(self, done: int, total: int) -> None:
+        check_interrupt()
         if not self._is_writing:
             self._is_writing = True
             self._progress.report(

@@ -29,6 +29,7 @@ from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_UNKN
 from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.import_room import RoomCheck, size_after
+from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.writing import UNREACHABLE_REVISION, put_file, read_limits
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
@@ -156,7 +157,7 @@ class FileImport:
             ) from error
         except ClientError as error:
             raise ImportFailed(describe(error), exit_code_of(error)) from error
-        except KeyboardInterrupt:
+        except (KeyboardInterrupt, click.Abort):
             raise ImportFailed("interrupted", EXIT_OTHER) from None
 
     async def _compare(self, source: Source) -> DryRun:
@@ -300,6 +301,7 @@ class FileImport:
     async def _write_as_batch(self, client: Client, source: Source, selects: Callable[[str], bool]) -> None:
         async def lines() -> AsyncIterator[tuple[Record, _Line]]:
             async for record in self._without_claims(source, selects):
+                check_interrupt()
                 if record.file is not None:
                     await self._upload(
                         client, record, record.file, is_partial=self._options.is_partial(source)
@@ -318,7 +320,8 @@ class FileImport:
             self._counts.unanswered -= 1  # Not for a line that fails the import: that one may be written.
             self._progress.show(result.number)
 
-        await _send_batch(client, lines(), on_result)
+        with deferring_interrupt():
+            await _send_batch(client, lines(), on_result)
 
     async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
         """Streams a file that is too long for a line. Such files precede all lines of the batch."""

@@ -29,6 +29,7 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_PRECONDITION
 from cluster.commands.group import Group
+from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.keys.retry_options import Retry, retry_options
 from cluster.commands.output import (
@@ -434,7 +435,10 @@ def delete(
     from cluster.commands.keys.selection import Keys
     from cluster.commands.keys.undo_command import suggesting_undo
 
-    with suggesting_undo(client.endpoints, [Keys(prefix=prefix or "")], only_deletes=True) as on_commit:
+    with (
+        suggesting_undo(client.endpoints, [Keys(prefix=prefix or "")], only_deletes=True) as on_commit,
+        deferring_interrupt(),
+    ):
         _delete_prefix(client, prefix or "", lock, retry, output, on_commit)
 
 
@@ -453,8 +457,9 @@ def _delete_prefix(
             # Each request has a key of its own, which a repeated command finds again.
             retry["idempotency_key"] = f"{hashlib.sha256(key.encode()).hexdigest()}-{count}"
         try:
+            check_interrupt()
             done = client.delete_prefix(prefix, all=prefix == "", lock=lock, **retry)
-        except (ClientError, KeyboardInterrupt):
+        except (ClientError, KeyboardInterrupt, click.Abort):
             if count:
                 report(
                     phrase("raftkv: ", counted(count, "key was", "keys were"), " deleted before that"),

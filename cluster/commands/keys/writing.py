@@ -23,6 +23,7 @@ import click
 from cluster.backups.comparison import RevertPlan, Write, batch_line, put_fields
 from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
 from cluster.commands.failures import describe
+from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.output import escaped
 from cluster.commands.progress import Progress, upload_progress
 from cluster.commands.wording import report
@@ -124,7 +125,7 @@ async def write_plan(
     connect: Callable[[], Client], plan: RevertPlan, values: Values, outcome: Outcome
 ) -> None:
     """Records the results in `outcome`. Raises ClientError."""
-    with outcome.progress:
+    with outcome.progress, deferring_interrupt():
         async with connect() as client:
             fits = await _fits_transaction(client, plan, values)
             if fits and await _write_transaction(client, plan, values, outcome):
@@ -146,7 +147,7 @@ async def write_plan(
                         outcome.progress.report("raftkv: deletions were skipped, because a key was rejected")
                     else:
                         await _write_phase(client, writes, values, outcome)
-            except (ClientError, RaftkvError, OSError, asyncio.CancelledError):  # Ctrl-C cancels the task.
+            except (ClientError, RaftkvError, OSError, click.Abort, asyncio.CancelledError):
                 keys = counted(outcome.written, "key was", "keys were")
                 report(phrase(keys, " written. Run this again for the remaining keys"), err=True)
                 raise
@@ -251,6 +252,7 @@ async def _write_phase(client: Client, writes: list[Write], values: Values, outc
     large = {write: item for write in writes if (item := values.get(write.key)) and _is_large(item)}
     await _send_batch(client, [write for write in writes if write not in large], values, outcome.record)
     for write, item in large.items():
+        check_interrupt()
         outcome.record(write, await _upload(client, item, write.revision, values))
 
 
@@ -261,6 +263,7 @@ async def _send_batch(
 
     def lines() -> Iterator[Mapping[str, Any]]:
         for write in writes:
+            check_interrupt()
             try:
                 line = _line(write, values)
             except ValueLost as error:
