@@ -36,7 +36,7 @@ class Doubt(str):
 
 
 class Unread(str):
-    """A warning that a part of the input was not read. `--prune` makes it an error."""
+    """A warning that a part of the input is missing or unusable. `--prune` makes it an error."""
 
     __slots__ = ()
 

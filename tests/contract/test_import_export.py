@@ -282,6 +282,7 @@ def test_an_env_file_is_kept_if_the_export_would_be_unsafe_to_source(kv, client,
     assert all(repr(key) in result.stderr for key in data)
     explicit = kv("export", "--file", path, "--format", "ndjson")
     assert (explicit.exit_code, "Do not source" in explicit.stderr) == (0, True)
+    assert "Do not source" in kv("export", "--file", tmp_path / ".envrc").stderr
 
 
 def test_a_default_export_imports_without_a_warning_unless_it_is_strict(kv, client):

@@ -78,6 +78,8 @@ def test_a_directory_is_pruned_only_if_every_file_is_imported(client, tmp_path) 
     [
         ("", "", "no keys"),
         ("{}", "", "no keys"),
+        ('{".gitkeep": ""}', "", "no keys"),
+        ("<<<<<<< HEAD\na=1\n", "--format=properties", "merge conflict"),
         ("key,value\n", "", "no keys"),
         ('{"key":"a","value":"1"}\n{"key":', "", "truncated"),
         ('{"key":"a","op":"incr"}', "", "not a plain key"),

@@ -236,3 +236,12 @@ def test_the_undo_after_ctrl_c_includes_the_writes_in_flight(
     assert (done.returncode, state(client) == before) == (1, False)
     run_text(*suggestion(done.stderr.removesuffix("Aborted!\n")))
     assert state(client) == before
+
+
+def test_an_undo_warns_before_it_deletes_the_only_copy_of_a_moved_value(client) -> None:
+    fill(client, 1)
+    words = ("kv", "revert", "--dry-run", "--undo", str(client.move("a/0", "b/0").revision), "b/0")
+    assert "such as a/0" in run_text(*words).stderr
+    assert "warning" not in run_text(*words, "a/0").stderr
+    client.put("a/0", "theirs")
+    assert "source of a move" in run_text(*words, "a/0").stderr

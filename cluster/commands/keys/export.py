@@ -236,9 +236,13 @@ def _output(path: Path | None) -> Iterator[Callable[[bytes], object]]:
 
 def save_ndjson(lines: Iterable[bytes], path: Path | None, *, with_end: bool = False) -> None:
     """Writes the lines of an NDJSON export to `path`, completely or not at all, or to stdout."""
-    if path is not None and format_of_name(path.name) == "env":
+    if path is not None and (format_of_name(path.name) == "env" or path.name.endswith((".envrc", ".sh"))):
         click.echo(
-            escaped(f"raftkv: warning: {path} will contain NDJSON. Do not source it in a shell"), err=True
+            escaped(
+                f"raftkv: warning: {path} will contain NDJSON. Do not source it in a shell; "
+                "for that, use `kv export --format env`"
+            ),
+            err=True,
         )
     count = 0
     with Progress("export") as progress, _output(path) as write:

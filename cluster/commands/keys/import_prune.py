@@ -96,7 +96,7 @@ class _Prune:
                     "operations, conditions, TTLs or unknown fields"
                 )
             self._records[prefix + record.key] = record
-        if all(record.lease for record in self._records.values()):
+        if all(record.lease or _is_placeholder(key) for key, record in self._records.items()):
             raise FormatError(
                 "it has no keys to import, so --prune would delete the whole prefix. If that is intended, "
                 "use `raftkv kv del --prefix`"
@@ -196,6 +196,11 @@ class _Prune:
                 f"{key!a} would replace {old!a}, because {cause}, or import the file once without --prune "
                 "if this is intended"
             )
+
+
+def _is_placeholder(key: str) -> bool:
+    """Git can't store an empty directory, so people keep one of these files in it."""
+    return key.endswith(("/.gitkeep", "/.keep", "/.gitignore", "/.gitattributes"))
 
 
 def _normalized(key: str) -> str:

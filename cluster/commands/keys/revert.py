@@ -12,6 +12,7 @@ import sys
 import tempfile
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import BinaryIO
@@ -24,14 +25,14 @@ from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.revert_advice import advice
+from cluster.commands.keys.revert_advice import advice, warn_of_partial_rename
 from cluster.commands.keys.reverting import Revert, revert_options
 from cluster.commands.keys.selection import Keys, readable_parts
 from cluster.commands.keys.undo import plan_undo
 from cluster.commands.keys.undo_command import Revisions, backup_advice, revert_command
 from cluster.commands.output import output_option
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
-from raftkv.client import Compacted, SyncClient
+from raftkv.client import ClientError, Compacted, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
@@ -102,7 +103,12 @@ def _undo(request: Revert, revisions: Revisions, history: _History) -> None:
     selections, only_missing = request.selections, request.only_missing
     try:
         planning = plan_undo(request.connect, selections, revisions, history.save, only_missing=only_missing)
-        request.run_plan(asyncio.run(planning), history)
+        plan = asyncio.run(planning)
+        if plan.counts["deleted"] or plan.counts["changed"]:
+            with suppress(ClientError), request.client() as client:  # A warning must not prevent the undo.
+                readable = readable_parts(client, Keys())
+                asyncio.run(warn_of_partial_rename(request.connect, selections, readable, revisions.first))
+        request.run_plan(plan, history)
     except Compacted:
         before = revisions.first - 1
         _exit_compacted(

@@ -1,4 +1,4 @@
-"""What `raftkv kv revert` prints if it is given no revision.
+"""What `raftkv kv revert` prints if it is given no revision, or only one side of a rename.
 
 The history does not record which revisions belong to one command. The advice therefore covers one revision,
 and no command is offered if that revision looks like the last step of a larger operation.
@@ -10,9 +10,12 @@ from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
-from cluster.commands.keys.selection import Keys
+import click
+
+from cluster.commands.keys.selection import Keys, selection_arguments
 from cluster.commands.keys.undo import replay
 from cluster.commands.keys.undo_command import revert_command
+from cluster.commands.output import shell_command
 from raftkv.client import Client
 from raftkv.client.encoding import Json, key_of
 from raftkv.client.transport.limits import PageSize
@@ -49,11 +52,24 @@ async def advice(
             )
         if is_incomplete:
             return "\n".join(lines)
-        others = await _rest_of_rename(client, keys, readable, revision)
+        others = await _rest_of_rename(client, [keys], readable, revision)
     if others:
         lines.append(f"Revision {revision} may be a rename, so this command includes its other keys.")
     command = revert_command("kv", ["--undo", str(revision), *options], [keys, *others])
     return "\n".join([*lines, f"To undo revision {revision}, run:", f"  {command}"])
+
+
+async def warn_of_partial_rename(
+    connect: Callable[[], Client], selections: Sequence[Keys], readable: Sequence[Keys], revision: int
+) -> None:
+    async with connect() as client:
+        others = await _rest_of_rename(client, selections, readable, revision)
+    if others:
+        click.echo(
+            f"raftkv: warning: revision {revision} may be a rename, so this may delete the only copy of a "
+            f"value. Also select its other keys, such as {shell_command(selection_arguments(others))}",
+            err=True,
+        )
 
 
 async def _latest_revisions(client: Client, keys: Keys) -> list[list[Json]]:
@@ -81,14 +97,19 @@ def _may_be_one_step(latest: list[list[Json]]) -> bool:
     return previous["type"] == last["type"] and interval < STEP_INTERVAL_MAX
 
 
-async def _rest_of_rename(client: Client, keys: Keys, readable: Sequence[Keys], revision: int) -> list[Keys]:
-    """If the revision has both puts and deletions, returns selections for its keys outside of `keys`.
+async def _rest_of_rename(
+    client: Client, selections: Sequence[Keys], readable: Sequence[Keys], revision: int
+) -> list[Keys]:
+    """If the revision has both puts and deletions, returns selections for its keys outside of `selections`.
     Undoing only the puts of a rename would delete the only copy of each value."""
     types, others = set[str](), list[Keys]()
     for part in readable:
         changes = [change async for change in replay(client, part, revision, revision)]
         types.update(change.type for change in changes)
-        if names := [change.key for change in changes if not keys.contains(Keys(change.key))]:
+        names = [
+            each.key for each in changes if not any(keys.contains(Keys(each.key)) for keys in selections)
+        ]
+        if names:
             others.append(Keys(names[0]) if len(names) == 1 else Keys(prefix=_common_prefix(names)))
     return others if len(types) > 1 else []
 

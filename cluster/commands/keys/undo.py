@@ -70,10 +70,18 @@ async def plan_undo(
         elif _is_claim(each.before) or _is_claim(each.current):
             plan.skip(key_bytes(key), "it records the holder of a lock or a job")
         elif each.before is not None and each.before.lease in expired:
-            plan.skip(key_bytes(key), "its TTL or lease no longer exists")
+            plan.skip(
+                key_bytes(key), "its earlier value is not restored, because its TTL or lease no longer exists"
+            )
         else:
             plan.include(Difference(each.current, each.before))
     plan.validates = plan.counts["deleted"] > 0
+    if plan.counts["deleted"] and any(written[key_text(key)].before for key, _ in plan.skipped):
+        click.echo(
+            "raftkv: warning: if a key that is left alone was the source of a move, its destination is still "
+            "deleted, and the moved value remains only in the revision history",
+            err=True,
+        )
     return plan
 
 
