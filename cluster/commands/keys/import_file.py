@@ -1,10 +1,10 @@
 """Writes the records of a file to a cluster, for `raftkv kv import`. There are three modes.
 
 - A partial import streams the records as one batch, and reports those that the cluster rejects.
-- A complete import begins with a rehearsal, which writes nothing but shows that the cluster accepts every
+- A complete import begins with validation, which writes nothing but shows that the cluster accepts every
   put. The file is then written as one transaction if it has only plain puts and fits into one, and otherwise
-  as a batch, provided that there is room for all of it (`import_room.py`).
-- A dry run only reads each key, and collects the differences in a `DryRun`. It also predicts a lack of room.
+  as a batch, provided that there is space for all of it (`import_capacity.py`).
+- A dry run only reads each key, and collects the differences in a `DryRun`. It also checks the quotas.
 
 A batch is not atomic, so after a failure the message says how much may have been written.
 """
@@ -27,8 +27,8 @@ import click
 
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.failures import describe, exit_code_of, report_retries
+from cluster.commands.keys.import_capacity import CapacityCheck, size_after
 from cluster.commands.keys.import_dry_run import DryRun
-from cluster.commands.keys.import_room import RoomCheck, size_after
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.writing import UNREACHABLE_REVISION, put_file, read_limits
 from cluster.commands.output import escaped, print_json
@@ -166,19 +166,19 @@ class FileImport:
         def on_stored(record: Record, stored: Mapping[str, Any] | None) -> None:
             if not is_partial:
                 check.add(record, stored)
-            elif (error := check.refusal_of(record, stored)) is not None:
-                self._refuse_or_fail(record, error)
+            elif (error := check.rejection_of(record, stored)) is not None:
+                self._reject_or_fail(record, error)
                 return
             plan.add(record, stored)
 
         async with self._connect() as client:
-            check = RoomCheck(await Room.read(client))
-            await self._read_keys(client, self._without_claims(source), on_stored, self._refuse_or_fail)
-            fits_at_once = check.fits_at_once()
+            check = CapacityCheck(await Room.read(client))
+            await self._read_keys(client, self._without_claims(source), on_stored, self._reject_or_fail)
+            fits_atomically = check.fits_atomically()
             try:
                 check.keys_to_write_first()
             except ClientError:
-                if not (fits_at_once and await self._is_one_transaction(client, source)):
+                if not (fits_atomically and await self._is_one_transaction(client, source)):
                     raise
         return plan
 
@@ -210,29 +210,29 @@ class FileImport:
         async with self._connect() as client:
             first: set[str] = set()
             if not self._options.is_partial(source):
-                await self._rehearse(client, source)
-                if await self._write_at_once(client, source):
+                await self._validate(client, source)
+                if await self._write_atomically(client, source):
                     return
-                first = await self._check_room(client, source)
+                first = await self._check_capacity(client, source)
             if first:
                 await self._write_as_batch(client, source, lambda key: key in first)
             await self._write_as_batch(client, source, lambda key: key not in first)
 
-    async def _check_room(self, client: Client, source: Source) -> set[str]:
-        """Returns the keys to write first, since they free room. Raises ClientError if the file won't fit."""
+    async def _check_capacity(self, client: Client, source: Source) -> set[str]:
+        """Returns the keys to write first, which free space. Raises ClientError if the file won't fit."""
         room = await Room.read(client)
         if room.is_limited:
             async for record in self._records(source):
                 room.take(record.key, size_after(record, Size()))
         if room.shortage() is None:  # It fits even if all of its keys are new, so none has to be read.
             return set()
-        check = RoomCheck(await Room.read(client))
+        check = CapacityCheck(await Room.read(client))
         records = (each async for each in self._records(source) if not is_claim(each.key, each.lease))
         # A token may write keys that it can't read. Nobody knows whether those grow.
         await self._read_keys(client, records, check.add, on_error=lambda record, error: None)
         return check.keys_to_write_first()
 
-    async def _rehearse(self, client: Client, source: Source) -> None:
+    async def _validate(self, client: Client, source: Source) -> None:
         """Sends each put with a condition that can't hold. Raises FormatError if one is rejected otherwise.
 
         That applies the cluster's own limits and permissions, which a check in the client would duplicate.
@@ -249,22 +249,22 @@ class FileImport:
                     }
                     yield record, put | {"if_revision": UNREACHABLE_REVISION}
 
-        without_room: list[tuple[Record, ClientError]] = []
+        out_of_space: list[tuple[Record, ClientError]] = []
 
         def on_result(record: Record, result: LineResult) -> None:
             if result.error is not None and lacks_room(result.error):
-                without_room[1:] = [(record, result.error)]
+                out_of_space[1:] = [(record, result.error)]
             elif result.error is not None and not isinstance(result.error, PreconditionFailed):
-                self._refuse_or_fail(record, result.error)
+                self._reject_or_fail(record, result.error)
 
         await _send_batch(client, puts(), on_result)
-        # Other records may free the room that one lacks, but only a cluster that reports its room can tell.
-        if without_room and (await Room.read(client)).left("", "stored_bytes") == math.inf:
-            self._refuse_or_fail(*without_room[0])
+        # Other records may free the space that one lacks, but only a cluster that reports its space can tell.
+        if out_of_space and (await Room.read(client)).left("", "stored_bytes") == math.inf:
+            self._reject_or_fail(*out_of_space[0])
         if refused := self._counts.refused:
             raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
 
-    async def _write_at_once(self, client: Client, source: Source) -> bool:
+    async def _write_atomically(self, client: Client, source: Source) -> bool:
         """Writes the file as one transaction, which neither an outage nor a full quota can leave half done.
 
         Returns False, with nothing written, if the file is too much for a transaction.
@@ -279,7 +279,7 @@ class FileImport:
             self._counts.in_transaction = 0
             if isinstance(error, Unavailable) or lacks_room(error):
                 raise
-            return False  # The rehearsal has accepted each key, so this cluster's transactions are smaller.
+            return False  # Validation has accepted each key, so this cluster's transactions are smaller.
         self._counts.in_transaction = 0
         self._counts.written = len(puts)
         return True
@@ -316,7 +316,7 @@ class FileImport:
                 if _has_written(result.answer):
                     self._on_commit(result.answer["revision"])
             else:
-                self._refuse_or_fail(record, result.error)
+                self._reject_or_fail(record, result.error)
             self._counts.unanswered -= 1  # Not for a line that fails the import: that one may be written.
             self._progress.show(result.number)
 
@@ -334,11 +334,11 @@ class FileImport:
         except BadRequest as error:
             if not is_partial or error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
                 raise FormatError(f"{record.location}: {describe(error)}") from None
-            self._refuse_or_fail(record, error)
+            self._reject_or_fail(record, error)
         else:
             self._counts.written += 1
 
-    def _refuse_or_fail(self, record: Record, error: ClientError) -> None:
+    def _reject_or_fail(self, record: Record, error: ClientError) -> None:
         """Counts an error that concerns only this record. Raises ImportFailed for any other."""
         message = f"{record.location}: {describe(error)}"
         if not isinstance(error, BadRequest | PreconditionFailed):

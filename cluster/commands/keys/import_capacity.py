@@ -11,9 +11,9 @@ from raftkv.client import ClientError
 from raftkv.client.room import Room, Size
 
 
-class RoomCheck:
+class CapacityCheck:
     """Takes the records in the order of the file. A record with a condition may change nothing, so it is left
-    out unless it frees room."""
+    out unless it frees space."""
 
     def __init__(self, room: Room) -> None:
         self._room = room
@@ -26,7 +26,7 @@ class RoomCheck:
         self._sizes[record.key] = new
         self._growths.append((record.key, new - old))
 
-    def refusal_of(self, record: Record, stored: Mapping[str, Any] | None) -> ClientError | None:
+    def rejection_of(self, record: Record, stored: Mapping[str, Any] | None) -> ClientError | None:
         """Like `add`, for a partial import. Returns the error that the record would get."""
         old, new = self._before_and_after(record, stored)
         error = self._room.refusal([(record.key, new - old)])
@@ -35,11 +35,11 @@ class RoomCheck:
             self._room.take(record.key, new - old)
         return error
 
-    def fits_at_once(self) -> bool:
+    def fits_atomically(self) -> bool:
         return self._room.refusal(self._growths) is None
 
     def keys_to_write_first(self) -> set[str]:
-        """Returns the keys whose records only free room. Raises ClientError if a batch would not fit even if
+        """Returns the keys whose records only free space. Raises ClientError if a batch would not fit even if
         it began with them. Call it once, and last."""
         growing = {key for key, growth in self._growths if growth.needs_room}
         first = {key for key, growth in self._growths if any(growth)} - growing
