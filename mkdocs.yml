@@ -24,7 +24,9 @@ theme:
       primary: teal
       toggle: {icon: material/brightness-4, name: Light}
 
-hooks: [scripts/generate/reference_docs/first_page.py]
+hooks:
+  - scripts/generate/reference_docs/first_page.py
+  - scripts/generate/reference_docs/admonitions.py
 extra_css: [site.css]
 
 plugins:

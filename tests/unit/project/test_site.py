@@ -48,6 +48,9 @@ def test_the_site_builds_and_fetches_nothing(tmp_path: Path) -> None:
     names = {path.stem for path in (ROOT / "docs").glob("*.md")}
     assert {path.stem for path in tmp_path.glob("*.html")} == names | {"404"}
     assert "no production track record" in (tmp_path / "index.html").read_text(), "the first page is README"
+    for name in names - {"index"}:
+        written = re.findall(r"> \*\*(note|warning)", (ROOT / "docs" / f"{name}.md").read_text().lower())
+        assert re.findall(r'class="admonition (\w+)"', (tmp_path / f"{name}.html").read_text()) == written
     for path in [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]:
         loaded = ["".join(groups) for groups in LOADS.findall(path.read_text())]
         assert [reference for reference in loaded if re.match(r"[\"']?(https?:)?//", reference)] == [], path
