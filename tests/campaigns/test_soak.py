@@ -93,7 +93,7 @@ def test_no_campaign_is_forgotten():
 
 
 def test_the_manual_says_what_each_campaign_checks():
-    page = (ROOT / "docs" / "testing.md").read_text()
+    page = (ROOT / "tests" / "README.md").read_text()
     assert [name for name in CAMPAIGNS if f"`{name.removeprefix('compiled-')}`" not in page] == []
 
 
