@@ -2,7 +2,7 @@
 
 The simulation samples long histories, and can miss a bug that needs several rare events in a row. This
 package visits every state within small bounds instead. The search is breadth first, so a counterexample is a
-shortest one. `docs/testing.md` states the bounds.
+shortest one. `tests/README.md` states the bounds.
 
     member.py    one member as an immutable value, and how the real `Core` reacts to its inputs
     steps.py     the steps of a cluster: elections, partial replication, crashes and changes

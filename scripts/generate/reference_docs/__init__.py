@@ -81,6 +81,8 @@ def _settings() -> Iterator[str]:
 
 def _limits() -> Iterator[str]:
     for title, section in SECTIONS.items():
+        if section.former_anchor:
+            yield f'<a id="{section.former_anchor}"></a>'
         yield f"## {title}"
         yield _table(("Limit", "Default", "Flag", "Range"), limit_rows(section))
         if section.explanation:
@@ -210,8 +212,7 @@ def api_page() -> str:
     parts = [
         "# HTTP API reference",
         NOTE,
-        "This page describes the parameters, responses and error codes of every HTTP API endpoint. For an "
-        "introduction, see the [HTTP API guide](http.md). Each node also serves an OpenAPI document at "
+        "For an introduction, see the [HTTP API guide](http.md). Each node also serves an OpenAPI document at "
         "`/openapi.json` and an interactive reference at `/docs`.",
         "Every `GET` endpoint also supports `HEAD`. The following response headers are common to all "
         "endpoints: " + ", ".join(f"`{name}`" for name in _common_headers(spec)) + ".",

@@ -54,16 +54,18 @@ class Section(NamedTuple):
 
     rows: list[str | tuple[str, int | str]]
     explanation: str = ""
+    former_anchor: str = ""  # Keeps released links working after the section is renamed.
 
 
 SECTIONS = {
-    "Keys and values": Section(
+    "Maximum key and value size": Section(
         [
             "key_bytes_max",
             "value_bytes_max",
             "large_value_bytes_max",
             "content_type_bytes_max",
-        ]
+        ],
+        former_anchor="keys-and-values",
     ),
     "Operations on multiple keys": Section(
         [
@@ -93,7 +95,23 @@ SECTIONS = {
             "disk_free_bytes_min",
             "memory_available_bytes_min",
             "value_cache_bytes_max",
-        ]
+        ],
+        "A node attributes a memory shortage to other processes if its own usage is below both "
+        "`--memory-bytes-max` and roughly half of the host or container memory. The page cache is counted "
+        "as free memory.\n\n"
+        "As free [disk space](troubleshooting.md#disk-full) decreases, a node responds in stages. The "
+        "minimum is `--disk-free-bytes-min`.\n\n"
+        "| Free space | Node behavior |\n"
+        "|---|---|\n"
+        "| Less than 256 MiB or 64 inodes | Raises the `disk_low` alarm. |\n"
+        "| Less than 64 MiB above the minimum | Retains one snapshot instead of two, and fewer journal "
+        "entries. |\n"
+        "| Below the minimum because of the journal or revision history | Rejects writes that add data "
+        "with HTTP 429 for up to 10 seconds while it reclaims space. |\n"
+        "| Below the minimum for any other reason, or fewer than 16 inodes | Raises the `no_room` alarm, "
+        "rejects writes that add data with HTTP 507, and truncates the revision history. |\n"
+        "| Less than 4 MiB | Rejects all requests that write a value. |\n"
+        "| Not enough to append to the journal | Serves only stale reads until space is available. |",
     ),
     "Quotas": Section(
         [
@@ -162,9 +180,21 @@ SECTIONS = {
         f"in this form. A sequence expires {idempotency.KEEP_MS // 60_000} to "
         f"{2 * idempotency.KEEP_MS // 60_000} minutes after its last write. Delete requests may exceed "
         "the memory limit for short-lived keys by 50%.\n\n"
+        "Only the most recent numbers of a sequence are retained. For example, after `order/5000` has "
+        "been used, `order/17` is rejected with 422 `idempotency_expired`.\n\n"
+        "Clients that use sequence numbers can acknowledge responses, which allows the cluster to discard "
+        "them early. For example, sending `Raftkv-Acknowledged: 17` with `Idempotency-Key: worker/18` "
+        "indicates that `worker/1` through `worker/17` will not be retried. If a delayed duplicate "
+        "arrives later, it is rejected with 422 `idempotency_expired`. An acknowledgment does not cancel "
+        "a request: one that has never been applied can still arrive and be applied once. The Python "
+        "client sends these acknowledgments automatically. Each write acknowledges the responses before "
+        "it, so a client's final responses are stored for up to 4 minutes after it exits.\n\n"
         "Each stored response is charged to the token that made the request, and this accounting is "
         "preserved across elections and restarts. A token cannot use more memory than remains free, so "
-        "a single token can use at most half of the limit.\n\n"
+        "a single token can use at most half of the limit. "
+        "If several tokens each fill their share with unacknowledged responses, the remainder can be too "
+        "small for another team's large response, such as a 900 KB job. In that case, [upgrade those "
+        "clients](older-releases.md#from-060) or raise `--idempotency-bytes-max`.\n\n"
         "A long-lived key (one with an `idempotency_ttl`) uses about 330 bytes on every node, plus the "
         "size of any values in its response. The key is retained until it expires, even if its token is "
         "revoked. To see which tokens have long-lived keys, run `raftkv usage`.\n\n"
