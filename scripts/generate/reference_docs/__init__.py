@@ -212,8 +212,8 @@ def api_page() -> str:
     parts = [
         "# HTTP API reference",
         NOTE,
-        "For an introduction, see the [HTTP API guide](http.md). Each node also serves an OpenAPI document at "
-        "`/openapi.json` and an interactive reference at `/docs`.",
+        "For an introduction, see the [HTTP API guide](http.md). Each node also serves an OpenAPI document "
+        "at `/openapi.json` and an interactive reference at `/docs`.",
         "Every `GET` endpoint also supports `HEAD`. The following response headers are common to all "
         "endpoints: " + ", ".join(f"`{name}`" for name in _common_headers(spec)) + ".",
         "In addition to the [error codes](#error-codes) listed for each endpoint, any request can fail with "
