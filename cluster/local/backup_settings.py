@@ -3,6 +3,8 @@
 A URL alone does not identify a backup store: the same `s3://` or `rados://` URL names a different one with
 another endpoint or Ceph configuration. So the variables that locate the store are saved with it. Secrets are
 never saved, only the paths of the files that contain them.
+
+The settings of earlier stores are kept too, so that a mistyped URL does not lose the key of the correct one.
 """
 
 from __future__ import annotations
@@ -43,13 +45,18 @@ class BackupSettings(NamedTuple):
         return cls(url, str(key_file.absolute()) if key_file else None, has_key, _variables_for(url))
 
 
+class _Saved(NamedTuple):
+    current: BackupSettings | None
+    by_url: Mapping[str, BackupSettings]
+
+
 def choose_backups(
     data_dir: Path, *, url: str | None, key_file: Path | None, needs_store: bool, reuses_store: bool
 ) -> BackupSettings | None:
     """Completes the user's options with the saved settings. Returns None if the cluster has no store."""
     saved, own_url = _load(data_dir, ignores_damage=not reuses_store), own_store(data_dir).as_uri()
-    if url is None and saved and reuses_store:
-        url = saved.url
+    if url is None and saved.current and reuses_store:
+        url = saved.current.url
         if url != own_url:
             click.echo(f"Backups go to {url}, as before. --no-snapshots stops them.", err=True)
         if url == _TRIAL_STORE and "RAFTKV_CEPH_CONF" not in os.environ:
@@ -60,16 +67,16 @@ def choose_backups(
         return None
     url = url or own_url
     chosen = BackupSettings.of(url, key_file)
-    if saved is None or saved.url != url:
-        return chosen
-    chosen = chosen._replace(variables={**saved.variables, **chosen.variables})
-    return chosen if chosen.has_key else chosen._replace(key_file=saved.key_file, has_key=saved.has_key)
+    known = saved.by_url.get(url, chosen)
+    chosen = chosen._replace(variables={**known.variables, **chosen.variables})
+    return chosen if chosen.has_key else chosen._replace(key_file=known.key_file, has_key=known.has_key)
 
 
 def warn_of_missing_key(data_dir: Path, chosen: BackupSettings) -> None:
-    saved = _load(data_dir, ignores_damage=True)
-    if saved and saved.has_key and not (chosen.key_file or os.environ.get("RAFTKV_BACKUP_KEY")):
-        result = "fail" if chosen.url == saved.url else "not be encrypted"
+    saved = _load(data_dir, ignores_damage=True).current
+    had_key = chosen.has_key or (saved and saved.has_key)
+    if had_key and not (chosen.key_file or os.environ.get("RAFTKV_BACKUP_KEY")):
+        result = "fail" if chosen.has_key else "not be encrypted"
         click.echo(
             "raftkv: warning: the last run had a backup key, but this one has none, so backups to "
             f"{chosen.url} will {result}. Pass --backup-key-file, or set RAFTKV_BACKUP_KEY.",
@@ -78,11 +85,18 @@ def warn_of_missing_key(data_dir: Path, chosen: BackupSettings) -> None:
 
 
 def save_backups(data_dir: Path, settings: BackupSettings | None) -> None:
-    if settings is None:
+    stores = dict(_load(data_dir, ignores_damage=True).by_url)
+    if settings is not None:
+        stores[settings.url] = settings
+    if not stores:
         (data_dir / "backups.json").unlink(missing_ok=True)
-    else:
-        document = settings._asdict() | {"data_dir": str(data_dir.resolve())}
-        replace_private(data_dir / "backups.json", f"{json.dumps(document)}\n".encode())
+        return
+    document = {
+        "data_dir": str(data_dir.resolve()),
+        "url": settings and settings.url,
+        "stores": [each._asdict() for each in stores.values()],
+    }
+    replace_private(data_dir / "backups.json", f"{json.dumps(document)}\n".encode())
 
 
 def _variables_for(url: str) -> dict[str, str]:
@@ -95,23 +109,28 @@ def _variables_for(url: str) -> dict[str, str]:
     }
 
 
-def _load(data_dir: Path, *, ignores_damage: bool) -> BackupSettings | None:
-    """Returns None for a directory that was copied, whose cluster must stay out of the original's store."""
-    record = data_dir / "backups.json"
+def _load(data_dir: Path, *, ignores_damage: bool) -> _Saved:
+    """A directory that was copied has no current store, because it must stay out of the original's."""
+    record, nothing = data_dir / "backups.json", _Saved(None, {})
     try:
         known = json.loads(record.read_bytes())
-        url, key_file = str(known["url"]), known["key_file"] and str(known["key_file"])
-        if known["data_dir"] != str(data_dir.resolve()):
-            if url != own_store(Path(known["data_dir"])).as_uri():
-                return None
-            url = own_store(data_dir).as_uri()  # This store has moved with the directory, and needs its key.
-        saved = BackupSettings(url, key_file, bool(known.get("has_key")), dict(known.get("variables", {})))
-        return saved if has_members(data_dir) else None
+        # The directory's own store moves with it, and still needs its key.
+        moved = {own_store(Path(known["data_dir"])).as_uri(): own_store(data_dir).as_uri()}
+        by_url = {}
+        for each in known.get("stores", [known]):  # 0.7.0 saved one store, at the top level.
+            url, key_file = moved.get(each["url"], str(each["url"])), each["key_file"]
+            variables = dict(each.get("variables", {}))
+            by_url[url] = BackupSettings(
+                url, key_file and str(key_file), bool(each.get("has_key")), variables
+            )
+        is_original = known["data_dir"] == str(data_dir.resolve())
+        current = moved.get(known["url"], known["url"] if is_original else "")
+        return _Saved(by_url.get(current), by_url) if has_members(data_dir) else nothing
     except FileNotFoundError:
-        return None
+        return nothing
     except (ValueError, KeyError, TypeError) as error:
         if ignores_damage:
-            return None
+            return nothing
         raise click.ClickException(
             f"{record} is unreadable ({error}). Delete it, and pass --snapshots."
         ) from error
@@ -119,7 +138,7 @@ def _load(data_dir: Path, *, ignores_damage: bool) -> BackupSettings | None:
 
 def trial_ceph_dir(data_dir: Path) -> Path | None:
     """Returns the directory of the Ceph that `scripts/up --ceph` created for this cluster, if it exists."""
-    saved = _load(data_dir, ignores_damage=True)
+    saved = _load(data_dir, ignores_damage=True).current
     if saved is None or saved.url != _TRIAL_STORE:
         return None
     default = Path(os.environ.get("CEPH_DIR") or "raftkv-ceph", "ceph.conf")  # 0.7.0 saved no variables.

@@ -1,5 +1,7 @@
 """A local cluster that restarts without options backs up to the same store, in the same way."""
 
+import json
+
 import pytest
 
 from cluster.local.backup_settings import choose_backups, save_backups, trial_ceph_dir, warn_of_missing_key
@@ -40,6 +42,19 @@ def test_a_missing_key_is_reported_at_every_start(data, capsys):
     start(data)
     start(data, RAFTKV_BACKUP_KEY="ab" * 32)
     assert capsys.readouterr().err.count("will fail") == 2
+
+
+def test_a_store_keeps_its_key_while_it_is_not_in_use(data, tmp_path):
+    first = start(data, "file:///store", key_file=tmp_path / "keys")
+    assert not start(data, "file:///mistyped").has_key
+    start(data, reuses_store=False)
+    assert start(data, "file:///store") == first
+
+
+def test_the_settings_of_release_0_7_0_are_read(data):
+    saved = {"url": "file:///store", "key_file": "/keys", "has_key": True, "data_dir": str(data.resolve())}
+    (data / "backups.json").write_text(json.dumps(saved))
+    assert start(data) == ("file:///store", "/keys", True, {})
 
 
 def test_a_store_inside_the_directory_is_saved_too(data):
