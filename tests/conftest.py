@@ -64,6 +64,7 @@ settings.load_profile("default")
 
 # These files take a minute or more. They run first, so that none of them is left running alone at the end.
 LONG_FILES = [
+    "applications/test_faults.py",
     "releases/test_own_tests.py",
     "cluster/test_init_hosts.py",
     "campaigns/test_soak.py",

@@ -19,7 +19,16 @@ TESTS = Path(__file__).parent
 
 # The tests in these places start processes, so they count as `slow` without a marker. The first group does
 # not even import them, because some use large packages that `scripts/test` does not install.
-SLOW_PATHS = ("campaigns", "chart", "cluster", "console", "releases", "sim", "etcd/test_patroni.py")
+SLOW_PATHS = (
+    "applications",
+    "campaigns",
+    "chart",
+    "cluster",
+    "console",
+    "releases",
+    "sim",
+    "etcd/test_patroni.py",
+)
 FIRST_GROUP_FILES = (
     "cluster/test_loadtest.py",
     "cluster/test_main_job.py",

@@ -13,6 +13,7 @@
                  added, removed and replaced
     endurance    tests/campaigns/endurance.py: a deployed cluster recovers from bursts of load, and its memory
                  stays flat. It runs until it can judge that, which takes about half an hour
+    applications tests/applications: the manual's long-running examples recover from faults in random orders
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
                  those of two etcd clients, and `jetcd` has ours for the Java client
@@ -159,6 +160,10 @@ def endurance(rng: random.Random, _number: int, minutes_left: float) -> list[str
     return [sys.executable, "-m", "tests.campaigns.endurance", *options]
 
 
+def applications(rng: random.Random, _number: int, _minutes_left: float) -> list[str]:
+    return [sys.executable, "-m", "tests.applications", "--seed", str(rng.randrange(1 << 31))]
+
+
 def robustness(rng: random.Random, number: int, _minutes_left: float) -> list[str]:
     traffic = ETCD_TRAFFIC[number % len(ETCD_TRAFFIC)]
     seed = str(rng.randrange(1 << 31))
@@ -248,6 +253,7 @@ def campaigns() -> list[Campaign]:
         Campaign("load", 0.05, load, modes=len(installed_kinds())),
         Campaign("nemesis", 0.15, nemesis, modes=len(NEMESES)),
         Campaign("endurance", 0.10, endurance, overrun_s=2 * 3600),
+        Campaign("applications", 0.02, applications),
         Campaign("robustness", 0.05, compiled(robustness), modes=len(ETCD_TRAFFIC)),
         Campaign("kubernetes", 0.005, compiled(suite("kubernetes")), is_random=False),
         *(Campaign(name, 0.005, suite(name), is_random=False) for name in ("npm", "python", "jetcd")),
