@@ -19,7 +19,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     journal/              the log on this node's disk
     snapshot/             all data at one moment, on this node's disk
     backup/               snapshots and the log in a store outside the cluster, and restores from it
-    values/               large and cold values in that store, and their cache in memory
+    values/               large and offloaded values in that store, and their cache in memory
     replicas/             keeps that store and its mirror complete: the scrub, repairs, and moves
     kv/                   the state machine: the data, and the commands that change it. No I/O
     net/                  addresses, name resolution and TLS
@@ -66,8 +66,8 @@ Life of a GET
     2. The leader confirms that a majority still follows it, and notes its commit index
        (`raft/requests/read_index.py`). A follower requests that index from the leader. Concurrent reads
        share a round. With `--read-lease`, a recent round is enough.
-    3. Once this node has applied that index, it responds from its own memory. A cold value comes from its
-       cache or from the store (`values/resolver.py`).
+    3. Once this node has applied that index, it responds from its own memory. An offloaded value comes from
+       its cache or from the backup store (`values/resolver.py`).
     With `consistency=stale` it responds at once, and reports the revision that it has applied.
 
 Life of a watch

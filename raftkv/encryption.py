@@ -27,7 +27,7 @@ from raftkv.errors import ConfigError
 # Small, because the interpreter's other threads wait while a piece is encrypted: about 50 µs.
 PIECE_BYTES: Final = 64 << 10
 TAG_BYTES: Final = 16
-STORED_PIECE_BYTES: Final = PIECE_BYTES + TAG_BYTES  # of a full piece
+STORED_PIECE_BYTES: Final = PIECE_BYTES + TAG_BYTES  # A full piece takes this much space.
 SALT_BYTES: Final = 16
 
 FORMAT: Final = 1

@@ -14,7 +14,7 @@ Callers mostly catch a family:
 
     Unavailable      this node can't serve the request now; a retry, or another node, may
     LimitExceeded    the request is larger than a flag allows
-    NoRoom           the quota, the disk or the memory is full, but deletes still work
+    OutOfSpace       the quota, the disk or the memory is full, but deletes still work
     Fatal            the node must stop
 
 The client has errors of its own (`client/responses.py`), and tells these apart by their `code`.
@@ -225,23 +225,23 @@ class RateLimited(Unavailable):
         self.retry_after_s = retry_after_s
 
 
-class NoRoom(RaftkvError):
-    """There is no room for a write that makes the data grow. It works again once there is room."""
+class OutOfSpace(RaftkvError):
+    """There is no space for a write that makes the data grow. It works again once there is space."""
 
 
-class QuotaExceeded(NoRoom, LimitExceeded):
+class QuotaExceeded(OutOfSpace, LimitExceeded):
     """The write would take the data beyond `--quota-bytes`."""
 
     code = "quota_exceeded"
 
 
-class DiskSpaceLow(NoRoom):
+class DiskSpaceLow(OutOfSpace):
     """The disk of the leader, or of a follower that it needs for a majority, is nearly full."""
 
     code = "disk_space_low"
 
 
-class MemoryLow(NoRoom):
+class MemoryLow(OutOfSpace):
     """The node has too little memory left for more data."""
 
     code = "memory_low"
@@ -400,7 +400,7 @@ class SnapshotMissing(RaftkvError):
 
 
 class StoreFenced(RaftkvError):
-    """A later leader publishes to the store. This one's unfinished uploads no longer count."""
+    """A later leader publishes to the backup store. This one's unfinished uploads no longer count."""
 
     code = "store_fenced"
 
@@ -430,7 +430,8 @@ class LeaderChanged(RaftkvError):
 
 
 class ResultUnavailable(RaftkvError):
-    """The write was committed, but its result includes a value that could not be read from the store."""
+    """The write was committed, but its result includes a value that could not be read from the backup
+    store."""
 
     code = "result_unavailable"
     outcome = "unknown"

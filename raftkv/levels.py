@@ -33,23 +33,24 @@ WITH_SPACED_FRAMES: Final = 2  # the journal's second frame format (`journal.fra
 WITH_OWNED_KEYS: Final = 3  # idempotency keys that belong to a token (`kv.idempotency`)
 
 WITH_ROLES: Final = 4  # roles, and tokens for identities (`kv.tokens`)
-WITH_SHARED_CHUNKS: Final = 4  # snapshots share chunks in the store (`backup.layout.store`)
+WITH_SHARED_CHUNKS: Final = 4  # snapshots share chunks in the backup store (`backup.layout.store`)
 
 WITH_ANNOUNCEMENTS: Final = 5  # the log announces the level to the state machine (`Machine.rules_level`)
 WITH_FORWARDING: Final = 5  # followers forward operations to the leader (`raft.requests.forwarding`)
 WITH_LOGGED_LEASES: Final = 5  # lease renewals are logged (`kv.leases`)
 WITH_LOCK_CLAIMS: Final = 5  # a lock is claimed in one write, which names its request
 WITH_UNLIMITED_KEYS: Final = 5  # transactions and leases may have any number of keys
-WITH_LASTING_HISTORY: Final = 5  # the history lasts longer for etcd's clients (`kv.history`)
+WITH_LASTING_HISTORY: Final = 5  # the history lasts longer for etcd clients (`kv.history`)
 WITH_PLACEHOLDERS: Final = 5  # members that are added by their address alone (`raft.membership`)
 WITH_USERS: Final = 5  # users, key ranges in roles, and `auth enable` (`kv.tokens`)
 WITH_OPTIONAL_ECHO: Final = 5  # entries that ask for no echo (`raft.messages.AppendEntries`)
-WITH_STORED_VALUES: Final = 5  # values in the store (`kv.objects`)
+WITH_STORED_VALUES: Final = 5  # values in the backup store (`kv.objects`)
 WITH_DECODED_SECRET: Final = 5  # no member reads the secret file the old way (`node.links`)
 
 WITH_TUNNEL: Final = 6  # requests that need the leader travel over the Raft connection (`peers.tunnel`)
-WITH_FITNESS: Final = 6  # members report their fitness (`raft.health.fitness_monitor`)
-WITH_MARKS: Final = 6  # members remember how far each other's logs have reached (`node.rollback_detection`)
+WITH_HEALTH_REPORTS: Final = 6  # members report their health (`raft.health.monitor`)
+# Members remember how far each other's logs have reached (`node.rollback_detection`).
+WITH_LOG_WATERMARKS: Final = 6
 WITH_DEPARTURES: Final = 6  # a member that is removed stops gracefully (`raft.membership_changes`)
 WITH_EXPIRING_SIGN_INS: Final = 6  # tokens of users that expire (`access.sign_ins`)
 WITH_REPEATABLE_CLAIMS: Final = 6  # lock claims that may be repeated, and releases in one step

@@ -93,8 +93,8 @@ class RequestTimes:
     def __init__(self) -> None:
         self.buckets = [0] * (len(BUCKETS) + 1)
         self.seconds = 0.0
-        self.failures = Histogram(BUCKETS)  # those of the requests that the cluster could not serve
-        self.lines = 0  # of batches, counted as they start, because one request may last for hours
+        self.failures = Histogram(BUCKETS)  # the latencies of the requests that the cluster could not serve
+        self.lines = 0  # Batch lines are counted as they start, because one request may last for hours.
         self.statuses: defaultdict[int, int] = defaultdict(int)
 
     def add(self, status: int, seconds: float) -> None:

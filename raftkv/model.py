@@ -12,17 +12,18 @@ from typing import Annotated, ClassVar
 import msgspec
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
-FOUNDED_INDEX = 1  # Every log begins with the founding membership, which counts as committed and applied.
+BOOTSTRAP_INDEX = 1  # Every log begins with the initial membership, which counts as committed and applied.
 ETCD_CLUSTER = "etcd"  # stands in for the old cluster's id in a state from a file of etcd's format
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]  # small enough that sums fit into 64 bits
 
 
 class Reference(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The place of a value in the store: `length` bytes at `offset` of an object (`kv/objects.py`).
+    """The place of a value in the backup store: `length` bytes at `offset` of an object (`kv/objects.py`).
 
     `digest` is the value's SHA-256. A `large` value was uploaded into an object of its own, and lists and
-    watches show only its size and digest. Any other is a cold value, which clients see like one in memory.
+    watches show only its size and digest. Any other is an offloaded value, which clients see like one in
+    memory.
     """
 
     object: Unsigned
@@ -36,7 +37,7 @@ class Reference(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Item:
     """A key at one revision. `version` counts its writes since creation, from 1. `lease` is 0 for none.
 
-    If `reference` is set, the value is in the store, and `value` is empty until it has been fetched.
+    If `reference` is set, the value is in the backup store, and `value` is empty until it has been fetched.
     """
 
     key: bytes
@@ -55,7 +56,7 @@ class Item:
 
 
 def key_fields(key: bytes, name: str = "key") -> dict[str, str]:
-    """Encodes a key or prefix for JSON and query strings. Keys written through etcd's API may be any bytes,
+    """Encodes a key or prefix for JSON and query strings. Keys written through the etcd API may be any bytes,
     so one that is not UTF-8 is encoded in base64, under `<name>_base64`.
     """
     try:
@@ -76,7 +77,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_shortage(self) -> bool:
-        """Whether a limit refused the command, so that it may pass once there is room."""
+        """Whether a limit rejected the command, so that it may pass once there is capacity."""
         return False
 
     @property
@@ -85,14 +86,14 @@ class Result(msgspec.Struct, frozen=True, gc=False):
         return False
 
 
-class Refused(Result, frozen=True, gc=False):
+class Rejected(Result, frozen=True, gc=False):
     """The command was rejected, and nothing has changed."""
 
     failed: ClassVar[bool] = True
 
 
-class Cold(Refused, frozen=True, gc=False, tag="V?"):
-    """The command needs values that are in the store. Propose it again with them (`WithValues`)."""
+class Cold(Rejected, frozen=True, gc=False, tag="V?"):
+    """The command needs offloaded ("cold") values. Propose it again with them (`WithValues`)."""
 
     final: ClassVar[bool] = False
 
@@ -137,7 +138,8 @@ class Member:
 
     @property
     def is_placeholder(self) -> bool:
-        """Whether only its address is known, because it was added through etcd's API and has not started."""
+        """Whether only its address is known, because it was added through the etcd API and has not
+        started."""
         return not self.client_url
 
 

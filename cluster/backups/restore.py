@@ -46,10 +46,10 @@ from raftkv.node.restore import (
     Revisions,
     choose_revisions,
     membership_of,
-    refuse_unless_empty,
+    require_empty,
     restore,
 )
-from raftkv.peers.identity import draw_id, unfinished_claimant
+from raftkv.peers.identity import generate_id, unfinished_claimant
 from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import time_of
 from raftkv.system.phrases import counted, phrase
@@ -110,7 +110,7 @@ def restore_from(
     if not new.directories:
         raise Fatal("no member to restore")
     for directory in new.directories.values():  # fail before spending minutes on reading
-        refuse_unless_empty(directory, alone=len(new.directories) == 1)
+        require_empty(directory, alone=len(new.directories) == 1)
     path = snapshot_path(url)
     with ProgressBar(report) as bar:
         job = _Restore(url, target, new, bar)
@@ -135,7 +135,7 @@ class _Restore:
         """An etcd snapshot contains all of its values, so no store is involved."""
         recovered = read_snapshot(path, self.target, self.bar.report)
         choose_revisions(recovered, self.bar.report, self.new.revisions)
-        cluster = _id_for_state(self.new.shared_id, recovered) if self.new.shared_id else draw_id()
+        cluster = _id_for_state(self.new.shared_id, recovered) if self.new.shared_id else generate_id()
         return recovered, self._write(recovered, cluster)
 
     def alone(self, source: BackupStore) -> tuple[Recovered, Restored]:
@@ -144,7 +144,7 @@ class _Restore:
         recovered = _read(source, self.target, self.bar, check)
         _refuse_originals_ports(recovered, self.new)
         choose_revisions(recovered, self.bar.report, self.new.revisions)
-        cluster = draw_id()
+        cluster = generate_id()
         self._copy_values(recovered, source, cluster, check)
         return recovered, self._write(recovered, cluster)
 

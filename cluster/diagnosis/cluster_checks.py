@@ -15,7 +15,7 @@ from cluster.diagnosis.survey import Node, in_same_cluster
 from raftkv.levels import WITH_PLACEMENT
 from raftkv.model import LEADER_PRIORITY
 from raftkv.raft.core.quorum import majority
-from raftkv.raft.health.records import MemberRecord, vital_zones
+from raftkv.raft.health.records import MemberRecord, critical_zones
 from raftkv.raft.health.verdict import mismatched_settings, summary_of
 from raftkv.system.phrases import byte_size, inflected, phrase
 
@@ -145,7 +145,7 @@ def zone_checks(nodes: Sequence[Node]) -> Iterator[Check]:
     if not any(record.zone for record in records):
         return
     unknown = [record for record in records if record.is_voter and not record.zone]
-    if vital := vital_zones(records):
+    if vital := critical_zones(records):
         yield _vital_zone_check(records, vital)
     elif unknown:
         advice = "Start every voter with --zone, which needs raftkv 0.6.0"

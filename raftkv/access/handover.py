@@ -19,7 +19,7 @@ from raftkv.access.caller import NEVER, Caller
 from raftkv.access.token_cache import TokenCache
 from raftkv.errors import BadRequest, Forbidden
 from raftkv.kv.operations.tokens import CIRCULAR_HANDOVER, Transfer
-from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, Permission, Role, Token, TokenTable
+from raftkv.kv.tokens import REVOKED_WITH_CREATOR, Grant, Permission, Role, Token, TokenTable
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ def may_succeed(tokens: TokenTable, caller: Caller, maker: Token) -> bool:
 def plan_handover(tokens: TokenTable, caller: Caller, maker: Token, heir: Token, now_s: float) -> list[Move]:
     """Raises Forbidden if the caller may not do this, and BadRequest if the heir is unsuitable."""
     _authorize(tokens, caller, maker, heir)
-    callers, roles, dependents = TokenCache(lambda: tokens), tokens.roles, tokens.made_from(maker.id)
+    callers, roles, dependents = TokenCache(lambda: tokens), tokens.roles, tokens.dependents_of(maker.id)
     predecessor, successor = callers.by_id(maker.id), callers.by_id(heir.id)
     if successor is None or not successor.admins:
         raise BadRequest(f"token {heir.id}:{heir.name} is not an administrator, so it can't take over tokens")
@@ -72,16 +72,16 @@ def plan_handover(tokens: TokenTable, caller: Caller, maker: Token, heir: Token,
 
 def only_changes_makers(tokens: TokenTable, moves: list[Move], maker: Token, heir: Token) -> bool:
     """Whether `HandOverTokens`, which members before level 10 know, has the same effect as the plan."""
-    created = (token for token in tokens.made_from(maker.id) if token.ends_with == maker.id)
+    created = (token for token in tokens.dependents_of(maker.id) if token.ends_with == maker.id)
     return [move.after.token for move in moves] == [
-        replace(token, created_by=heir.as_maker) for token in created
+        replace(token, created_by=heir.as_creator) for token in created
     ]
 
 
 def _authorize(tokens: TokenTable, caller: Caller, maker: Token, heir: Token) -> None:
     if not may_succeed(tokens, caller, maker):
         caller.check_token(maker)  # raises, and names what the caller may administer
-    if not (caller.token.is_root or heir.id == caller.id or heir in tokens.made_from(caller.id)):
+    if not (caller.token.is_root or heir.id == caller.id or heir in tokens.dependents_of(caller.id)):
         raise Forbidden(
             f"token {caller.who} may transfer tokens only to itself or to a token that it has created: send "
             "this request as the new administrator, or as a permanent one"
@@ -97,9 +97,9 @@ def _transfer(before: Caller, maker: Caller, heir: Token, roles: Mapping[str, Ro
         and not _permissions(Caller(replace(token, grants=(grant,)), roles, maker=maker))
     )
     expires_ms = 0 if before.expires_s is NEVER else round(before.expires_s * 1000)
-    transfer = Transfer(token.id, heir.as_maker, expires_ms, withdrawn)
+    transfer = Transfer(token.id, heir.as_creator, expires_ms, withdrawn)
     if transfer.applied_to(token).is_root:  # Only an explicit `token create` makes a permanent administrator.
-        return replace(transfer, created_by=heir.id + ENDS_WITH_MAKER)
+        return replace(transfer, created_by=heir.id + REVOKED_WITH_CREATOR)
     return transfer
 
 

@@ -100,7 +100,7 @@ from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.writes.dispatch import ForwardedIntake
 from raftkv.system.clock import seconds_until
 from raftkv.values.cache import Read, Values, when_read
-from raftkv.values.resolver import filled, has_cold_value
+from raftkv.values.resolver import filled, has_offloaded_value
 from raftkv.wire.content import CLAIMS, BodyClaims
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import origin_form, parse_timeout, split_target
@@ -336,7 +336,7 @@ class Pipeline(RequestPipeline):
         applied = outcome[0]  # of the request's only command
         # A result may refer to a value that is only in the store. That is fetched, and this step runs again.
         # Most clusters have no objects there, which is cheaper to check than the result.
-        if self._consensus.machine.objects.count and has_cold_value(applied.result):
+        if self._consensus.machine.objects.count and has_offloaded_value(applied.result):
             self.service.resolver.committed_soon(
                 applied, partial(self._written, request, plan), request.deadline
             )

@@ -18,7 +18,7 @@ from raftkv.api.authorization import permit, permit_another
 from raftkv.api.reader import Reader
 from raftkv.api.request import Request
 from raftkv.api.writes import prepare, result_of, write
-from raftkv.errors import NoRoom, RaftkvError, StoreUnavailable
+from raftkv.errors import OutOfSpace, RaftkvError, StoreUnavailable
 from raftkv.kv.operations import Get
 from raftkv.kv.operations.queues import (
     ClaimJob,
@@ -70,7 +70,7 @@ async def finish(request: Request, command: FailJob | ReleaseJob) -> Result:
 async def _despite_shortage(send: Callable[[_Command], Awaitable[_Result]], command: _Command) -> _Result:
     try:
         return await send(command)
-    except NoRoom:
+    except OutOfSpace:
         return await send(replace(command, is_out_of_space=True))
 
 
@@ -200,7 +200,7 @@ class JobRequest:
         writes = self._request.service.writes
 
         def ended(outcome: Outcome) -> None:
-            if isinstance(outcome, NoRoom):
+            if isinstance(outcome, OutOfSpace):
                 writes.write_own(replace(command, is_out_of_space=True), lambda _: None)
 
         writes.write_own(command, ended)

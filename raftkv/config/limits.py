@@ -227,7 +227,7 @@ class Limits:
 
     @property
     def etcd_value_bytes_max(self) -> int:
-        """etcd's clients expect its limit of 1.5 MiB, unless the operator has chosen another one."""
+        """etcd clients expect its limit of 1.5 MiB, unless the operator has chosen another one."""
         is_default = self.value_bytes_max == LIMIT_BY_NAME["value_bytes_max"].default
         return ETCD_VALUE_BYTES_MAX if is_default else self.value_bytes_max
 

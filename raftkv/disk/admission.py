@@ -1,7 +1,7 @@
-"""Stops writes when a disk that they need has no room for them. No I/O.
+"""Stops writes when a disk that they need has no headroom for them. No I/O.
 
-A write needs the leader's disk, and those of enough followers for a majority. A disk's *room* is the space
-that will be left after its next snapshot, and its *stage* says how serious a lack of room is.
+A write needs the leader's disk, and those of enough followers for a majority. A disk's *headroom* is the
+space that will be left after its next snapshot, and its *stage* says how serious a lack of headroom is.
 `stages.py` has the rules. This module keeps the state that they need from one reading to the next.
 `service/capacity.py` asks it about each write.
 """
@@ -15,20 +15,20 @@ from typing import NamedTuple
 from raftkv.disk.space import DiskSpace
 from raftkv.disk.stages import (
     COPIES_ON_DISK,
-    ROOM_BYTES_MIN,
-    ROOM_INODES_MIN,
+    HEADROOM_BYTES_MIN,
+    HEADROOM_INODES_MIN,
     Disk,
     Shortage,
     Stage,
     Usage,
     clear_level,
-    cut_delay_s,
     holds,
     stage_of,
-    successor_room_bytes_min,
+    successor_headroom_bytes_min,
+    trim_delay_s,
 )
 from raftkv.errors import DiskSpaceLow
-from raftkv.raft.status import Room
+from raftkv.raft.status import DiskHeadroom
 from raftkv.system.units import readable_size
 
 log = logging.getLogger("raftkv.service.capacity")
@@ -41,21 +41,21 @@ INODES_ARE_LOW = (
     "the data directory's file system is running out of inodes, so writes that add data are rejected: delete "
     "files of other programs on it (see df -i)"
 )
-CHECKED_ROOM_BYTES = 2 << 30  # no node writes this much between two readings
+CHECKED_HEADROOM_BYTES = 2 << 30  # no node writes this much between two readings
 TIGHT_FACTOR = 4  # Below this multiple of its minimum, memory or disk is *tight*, and is read more often.
 
 
 @dataclass(frozen=True, slots=True)
 class DiskReading:
     """What a node has measured of its disk, and heard about the others. Sizes are in bytes, or None if they
-    are unknown. Until a node has joined a cluster, it has no `room` or `space`."""
+    are unknown. Until a node has joined a cluster, it has no `headroom` or `space`."""
 
     disk_free: int | None = None
-    room: Room | None = None
+    headroom: DiskHeadroom | None = None
     space: DiskSpace | None = None  # It follows the writes, a burst of which can fill a disk.
     taken_at: float = 0.0  # on the monotonic clock
-    followers_stage: Stage = Stage.AMPLE  # of those that this leader depends on
-    least_room_of_others: int | None = None
+    followers_stage: Stage = Stage.AMPLE  # covers only the followers that this leader depends on
+    least_headroom_of_others: int | None = None
 
 
 class _Onset(NamedTuple):
@@ -83,9 +83,13 @@ class Disks:
         self._update_stage()
 
     def notice_burst(self) -> None:
-        """Updates the stage if writes have used up the room since the last reading."""
-        room_bytes = self.room_bytes
-        if room_bytes is not None and room_bytes < self.room_bytes_min and self.own_stage < Stage.RECLAIMING:
+        """Updates the stage if writes have used up the headroom since the last reading."""
+        headroom_bytes = self.headroom_bytes
+        if (
+            headroom_bytes is not None
+            and headroom_bytes < self.headroom_bytes_min
+            and self.own_stage < Stage.RECLAIMING
+        ):
             self._update_stage()
 
     @property
@@ -94,32 +98,36 @@ class Disks:
         return max(self.own_stage, self._reading.followers_stage)
 
     @property
-    def room_bytes(self) -> int | None:
-        """This node's room, or None if it is unknown. Before it joins a cluster, all free space counts."""
-        room, space = self._reading.room, self._reading.space
-        if room is None:
+    def headroom_bytes(self) -> int | None:
+        """This node's headroom, or None if it is unknown. Before it joins a cluster, all free space
+        counts."""
+        headroom, space = self._reading.headroom, self._reading.space
+        if headroom is None:
             return self._reading.disk_free
-        return room.bytes if space is None else room.bytes - space.used_since_measured()
+        return headroom.bytes if space is None else headroom.bytes - space.used_since_measured()
 
     @property
-    def room_bytes_min(self) -> int:
-        """The room below which the disk is short. A member keeps ROOM_BYTES_MIN whatever is configured."""
-        if self._reading.room is None:
+    def headroom_bytes_min(self) -> int:
+        """The headroom below which the disk is short. A member keeps HEADROOM_BYTES_MIN whatever is
+        configured."""
+        if self._reading.headroom is None:
             return self.free_bytes_min
-        return max(self.free_bytes_min, ROOM_BYTES_MIN)
+        return max(self.free_bytes_min, HEADROOM_BYTES_MIN)
 
     @property
-    def low_room_bytes(self) -> int | None:
-        """`room_bytes` if this node's own disk is short, and otherwise None."""
-        return self.room_bytes if self.own_stage >= Stage.RECLAIMING else None
+    def low_headroom_bytes(self) -> int | None:
+        """`headroom_bytes` if this node's own disk is short, and otherwise None."""
+        return self.headroom_bytes if self.own_stage >= Stage.RECLAIMING else None
 
     @property
     def may_run_short(self) -> bool:
-        """Whether writes could use up the room of any member before the next reading."""
-        own = None if self._reading.room is None else self._reading.room.bytes
-        safe_bytes = self.room_bytes_min + CHECKED_ROOM_BYTES
+        """Whether writes could use up the headroom of any member before the next reading."""
+        own = None if self._reading.headroom is None else self._reading.headroom.bytes
+        safe_bytes = self.headroom_bytes_min + CHECKED_HEADROOM_BYTES
         return any(
-            room < safe_bytes for room in (own, self._reading.least_room_of_others) if room is not None
+            headroom < safe_bytes
+            for headroom in (own, self._reading.least_headroom_of_others)
+            if headroom is not None
         )
 
     @property
@@ -127,23 +135,23 @@ class Disks:
         """Whether a disk is short, or this node's nearly so. Readings should then be more frequent."""
         if self.stage >= Stage.RECLAIMING:
             return True
-        room_bytes = self.room_bytes
-        return room_bytes is not None and room_bytes < TIGHT_FACTOR * self.room_bytes_min
+        headroom_bytes = self.headroom_bytes
+        return headroom_bytes is not None and headroom_bytes < TIGHT_FACTOR * self.headroom_bytes_min
 
-    def least_room_bytes(self, copies: int = COPIES_ON_DISK) -> int:
-        """The room of this node, or of the followers that it depends on if that is less. Each byte that was
-        logged after their reports counts `copies` times."""
-        own, space = self.room_bytes or 0, self._reading.space
-        followers = None if space is None else space.others.expected_room_bytes(copies)
+    def least_headroom_bytes(self, copies: int = COPIES_ON_DISK) -> int:
+        """The headroom of this node, or of the followers that it depends on if that is less. Each byte that
+        was logged after their reports counts `copies` times."""
+        own, space = self.headroom_bytes or 0, self._reading.space
+        followers = None if space is None else space.others.expected_headroom_bytes(copies)
         return own if followers is None else min(own, followers)
 
     def hold(self, value_bytes: int, copies: int = COPIES_ON_DISK) -> bool:
-        """Whether this node, and the followers that it depends on, have room for values of this size."""
-        return self._reading.room is None or holds(self.least_room_bytes(copies), value_bytes)
+        """Whether this node, and the followers that it depends on, have headroom for values of this size."""
+        return self._reading.headroom is None or holds(self.least_headroom_bytes(copies), value_bytes)
 
     def error_for(self, value_bytes: int) -> DiskSpaceLow | None:
         """Returns the error for a rejected write of this size, if the cause is a shortage of disk space that
-        does not end by itself."""
+        does not end on its own."""
         if self.own_stage >= Stage.LOW:
             return DiskSpaceLow(self.describe_shortage())
         if self.stage >= Stage.LOW:
@@ -155,29 +163,35 @@ class Disks:
             "some space, or delete keys"
         )
 
-    def successor_room_bytes_min(self) -> int | None:
-        """Returns the room that makes another member a better leader, or None unless this disk is LOW."""
-        return successor_room_bytes_min(self._own_disk()) if self.own_stage is Stage.LOW else None
+    def successor_headroom_bytes_min(self) -> int | None:
+        """Returns the headroom that makes another member a better leader, or None unless this disk is LOW."""
+        return successor_headroom_bytes_min(self._own_disk()) if self.own_stage is Stage.LOW else None
 
-    def cut_delay_s(self, space: DiskSpace) -> float:
-        """Returns how long the shortage may last before the history is cut, or infinity."""
-        disk, others = Disk(Room(self.least_room_bytes()), self.room_bytes_min, space.usage()), space.others
-        return cut_delay_s(self.stage, disk, others.low_rooms().values(), others.spaces_of_full_members())
+    def trim_delay_s(self, space: DiskSpace) -> float:
+        """Returns how long the shortage may last before the history is trimmed, or infinity."""
+        disk, others = (
+            Disk(DiskHeadroom(self.least_headroom_bytes()), self.headroom_bytes_min, space.usage()),
+            space.others,
+        )
+        return trim_delay_s(
+            self.stage, disk, others.low_headroom_by_peer().values(), others.snapshot_space_of_full_members()
+        )
 
     def _own_disk(self) -> Disk:
         """Describes this node's disk as it is now, for the rules of `stages.py`."""
-        measured, space = self._reading.room, self._reading.space
-        room = Room(self.room_bytes or 0, None if measured is None else measured.inodes)
-        return Disk(room, self.room_bytes_min, Usage() if space is None else space.usage())
+        measured, space = self._reading.headroom, self._reading.space
+        headroom = DiskHeadroom(self.headroom_bytes or 0, None if measured is None else measured.inodes)
+        return Disk(headroom, self.headroom_bytes_min, Usage() if space is None else space.usage())
 
     def describe_shortage(self) -> str:
         """Returns the message for clients while this node's stage is LOW or NO_INODES."""
         if self.own_stage is Stage.NO_INODES:
             return INODES_ARE_LOW
+        left_bytes, minimum = max(0, self.headroom_bytes or 0), self.headroom_bytes_min
         return (
-            f"the data directory's file system has {readable_size(max(0, self.room_bytes or 0))} left after "
-            f"the next snapshot. Below {readable_size(self.room_bytes_min)} (--disk-free-bytes-min), writes "
-            f"that add data are rejected until it has {readable_size(clear_level(self.room_bytes_min))}: "
+            f"the data directory's file system has {readable_size(left_bytes)} left after "
+            f"the next snapshot. Below {readable_size(minimum)} (--disk-free-bytes-min), writes "
+            f"that add data are rejected until it has {readable_size(clear_level(minimum))}: "
             "free some space, enlarge the volume, or delete keys if they use most of the space"
         )
 
@@ -187,13 +201,13 @@ class Disks:
         if shortage is None:
             self._onset = _Onset(self._reading.taken_at, self._data_bytes)
         before, disk = self.own_stage, self._own_disk()
-        self.own_stage = Stage.AMPLE if self.room_bytes is None else stage_of(disk, shortage)
+        self.own_stage = Stage.AMPLE if self.headroom_bytes is None else stage_of(disk, shortage)
 
         def log_change(what: str, stage: Stage, *, left: int, minimum: int) -> None:
             log_shortage(what, left, minimum, was_low=before is stage, is_low=self.own_stage is stage)
 
-        log_change("disk", Stage.LOW, left=disk.room.bytes, minimum=disk.room_bytes_min)
-        log_change("inodes", Stage.NO_INODES, left=disk.room.inodes or 0, minimum=ROOM_INODES_MIN)
+        log_change("disk", Stage.LOW, left=disk.headroom.bytes, minimum=disk.headroom_bytes_min)
+        log_change("inodes", Stage.NO_INODES, left=disk.headroom.inodes or 0, minimum=HEADROOM_INODES_MIN)
 
     def _shortage(self) -> Shortage | None:
         """Returns what has happened since this node's disk became short, or None if it is not short."""

@@ -1,6 +1,6 @@
 """Measures a node's disk for the rules in `stages.py`, and saves space when they say so.
 
-The *room* is what would be left if the next snapshot were written now.
+The *headroom* is what would be left if the next snapshot were written now.
 Other programs can't take the space that the next snapshot needs, because `journal/reserve.py` holds it.
 """
 
@@ -10,7 +10,7 @@ import asyncio
 from dataclasses import replace
 from typing import NamedTuple
 
-from raftkv.disk.peer_rooms import PeerRooms
+from raftkv.disk.peer_headroom import PeerHeadroom
 from raftkv.disk.stages import (
     Disk,
     Stage,
@@ -24,7 +24,7 @@ from raftkv.disk.stages import (
 from raftkv.journal import reserve
 from raftkv.journal.disk import Volume
 from raftkv.raft.engine import Engine
-from raftkv.raft.status import Room
+from raftkv.raft.status import DiskHeadroom
 from raftkv.snapshot.codec import Manifest
 
 
@@ -37,7 +37,7 @@ class _Sizes(NamedTuple):
 
 
 class DiskSpace:
-    """The room on this node's disk, and what the other members have reported about theirs.
+    """The headroom on this node's disk, and what the other members have reported about theirs.
 
     Only `measure` touches the disk. Between its calls, the readings are extrapolated from the writes.
     """
@@ -46,24 +46,24 @@ class DiskSpace:
         self._volume = volume
         self._reserve = held
         self._engine = engine
-        self.others = PeerRooms(engine)
+        self.others = PeerHeadroom(engine)
         # These three are as of the latest `measure`.
         self._last_sizes = self._current_sizes()
-        self._room_bytes_min = 0
+        self._headroom_bytes_min = 0
         self._next_snapshot_bytes = engine.machine.image_bytes
 
-    async def measure(self, room_bytes_min: int) -> Room:
-        """Adjusts the reserve, and saves space if little more than `room_bytes_min` is left. Raises OSError.
-        A hung disk blocks only an executor thread."""
+    async def measure(self, headroom_bytes_min: int) -> DiskHeadroom:
+        """Adjusts the reserve, and saves space if little more than `headroom_bytes_min` is left. Raises
+        OSError. A hung disk blocks only an executor thread."""
         engine, sizes = self._engine, self._current_sizes()
         replaceable = engine.compaction.replaceable_bytes
-        snapshot_bytes = self._estimate_snapshot(sizes, room_bytes_min)
-        room = await asyncio.to_thread(self._reserve_and_read, snapshot_bytes - replaceable)
+        snapshot_bytes = self._estimate_snapshot(sizes, headroom_bytes_min)
+        headroom = await asyncio.to_thread(self._reserve_and_read, snapshot_bytes - replaceable)
         self._last_sizes = sizes
-        self._room_bytes_min = room_bytes_min
+        self._headroom_bytes_min = headroom_bytes_min
         self._next_snapshot_bytes = snapshot_bytes
-        engine.handle(lambda: self._save(room, room_bytes_min, replaceable))
-        return room
+        engine.handle(lambda: self._save(headroom, headroom_bytes_min, replaceable))
+        return headroom
 
     @property
     def space_bytes(self) -> int | None:
@@ -90,13 +90,13 @@ class DiskSpace:
         )
 
     def used_since_measured(self) -> int:
-        """How much less room there is than `measure` found. One second of writes can take more than is
+        """How much less headroom there is than `measure` found. One second of writes can take more than is
         left."""
-        snapshot_bytes = self._estimate_snapshot(self._last_sizes, self._room_bytes_min)
+        snapshot_bytes = self._estimate_snapshot(self._last_sizes, self._headroom_bytes_min)
         return self._appended_since(self._last_sizes) + snapshot_bytes - self._next_snapshot_bytes
 
-    def _estimate_snapshot(self, sizes: _Sizes, room_bytes_min: int) -> int:
-        if counts_on_compression(room_bytes_min):
+    def _estimate_snapshot(self, sizes: _Sizes, headroom_bytes_min: int) -> int:
+        if counts_on_compression(headroom_bytes_min):
             return compressed_snapshot_bytes(self._usage_since(sizes))
         return self._engine.machine.image_bytes
 
@@ -109,29 +109,29 @@ class DiskSpace:
         journal_bytes = max(compaction.journal_bytes, wal.closed_bytes)
         return _Sizes(wal.memory.appended_bytes, journal_bytes, compaction.manifest)
 
-    def _reserve_and_read(self, needed_bytes: int) -> Room:
+    def _reserve_and_read(self, needed_bytes: int) -> DiskHeadroom:
         """Reserves what the next snapshot needs, and returns what would be left after it. Blocks.
 
-        The reserve counts as free, because it is given up for that snapshot. So the room is the same whether
-        or not the reserve could grow, and is negative if the snapshot would not fit.
+        The reserve counts as free, because it is given up for that snapshot. So the headroom is the same
+        whether or not the reserve could grow, and is negative if the snapshot would not fit.
         """
         held, disk = self._reserve, self._volume
         held.resize(max(0, needed_bytes))
         inodes = disk.free_inodes()
-        return Room(
+        return DiskHeadroom(
             disk.free_bytes() + held.bytes - needed_bytes,
             None if inodes is None else inodes + held.files - reserve.files_for(needed_bytes),
         )
 
-    def _save(self, room: Room, room_bytes_min: int, replaceable_bytes: int) -> None:
-        """Gives up the older snapshots first, which costs no writing. The room already counts their space,
-        so an early snapshot follows only if that is not enough."""
+    def _save(self, headroom: DiskHeadroom, headroom_bytes_min: int, replaceable_bytes: int) -> None:
+        """Gives up the older snapshots first, which costs no writing. The headroom already counts their
+        space, so an early snapshot follows only if that is not enough."""
         compaction = self._engine.compaction
-        beside_older_snapshots = replace(room, bytes=room.bytes - replaceable_bytes)
-        if stage_of(Disk(beside_older_snapshots, room_bytes_min)) >= Stage.SAVING:
+        beside_older_snapshots = replace(headroom, bytes=headroom.bytes - replaceable_bytes)
+        if stage_of(Disk(beside_older_snapshots, headroom_bytes_min)) >= Stage.SAVING:
             compaction.keep_one_snapshot()
-        if stage_of(Disk(room, room_bytes_min)) >= Stage.SAVING:
-            gain_bytes_min = snapshot_gain_bytes_min(room, self._engine.machine.image_bytes)
-            compaction.save_space(usable_bytes(room), gain_bytes_min=gain_bytes_min)
+        if stage_of(Disk(headroom, headroom_bytes_min)) >= Stage.SAVING:
+            gain_bytes_min = snapshot_gain_bytes_min(headroom, self._engine.machine.image_bytes)
+            compaction.save_space(usable_bytes(headroom), gain_bytes_min=gain_bytes_min)
         else:
             compaction.stop_saving_space()

@@ -1,19 +1,22 @@
-"""The rules for a disk that fills up: `stage_of` names how far it has come, and the rest follows. Pure.
+"""The rules for a disk that fills up: `stage_of` classifies it, and each stage has its actions. Pure.
 
-What counts is not the free space, but the **room**: what would be left if the next snapshot were written now.
-While the room is positive, a node can replace its journal by a snapshot, and that snapshot by a smaller one
-after keys were deleted.
+What counts is not the free space, but the **headroom**: what would be left if the next snapshot were written
+now. While the headroom is positive, a node can replace its journal by a snapshot, and that snapshot by a
+smaller one after keys were deleted.
 
-    stage        room                                   writes that add data    the node is
-    AMPLE        well above the minimum                 accepted                fit
-    SAVING       near the minimum                       accepted                fit
-    RECLAIMING   below it, until the node has tidied    asked to retry (429)    fit
-    LOW          below it, until an operator acts       rejected (507)          unfit, and raises `no_room`
-    NO_INODES    too few inodes                         rejected (507)          unfit, and raises `no_room`
+For example, a disk has 500 MiB free, and the next snapshot needs 400 MiB. Its headroom is 100 MiB, which is
+near the default minimum of 64 MiB, so its stage is SAVING.
+
+    stage        headroom                              writes that add data   the node is
+    AMPLE        well above the minimum                accepted               healthy
+    SAVING       near the minimum                      accepted               healthy
+    RECLAIMING   below it, until the node frees space  asked to retry (429)   healthy
+    LOW          below it, until an operator acts      rejected (507)         unhealthy (alarm `no_room`)
+    NO_INODES    too few inodes                        rejected (507)         unhealthy (alarm `no_room`)
 
 From SAVING on, the node keeps one snapshot and takes the next one early. From RECLAIMING on, the leader may
-*cut* the history, which drops its oldest changes. Deletes are accepted at every stage, and values that
-replace others while the room `holds` them. If the journal still finds the disk full, it waits.
+*trim* the history, which drops its oldest changes. Deletes are accepted at every stage, and so are overwrites
+that fit (see `holds`). If the journal still finds the disk full, it waits.
 """
 
 from __future__ import annotations
@@ -25,13 +28,13 @@ from enum import IntEnum, auto
 from typing import Final, Literal, NamedTuple
 
 from raftkv.journal.reserve import RESERVE_FILE_BYTES
-from raftkv.raft.status import Room
+from raftkv.raft.status import DiskHeadroom
 
-# These three apply whatever the settings say, since a node without any room could never free space again.
+# These three apply whatever the settings say, since a node without any headroom could never free space again.
 # They lie within the part of the reserve that belongs to the journal (`journal/reserve.py`).
-ROOM_BYTES_MIN: Final = 6 << 20
+HEADROOM_BYTES_MIN: Final = 6 << 20
 DELETES_ONLY_BYTES: Final = 4 << 20
-ROOM_INODES_MIN: Final = 16
+HEADROOM_INODES_MIN: Final = 16
 
 # SAVING begins this far above the minimum. It is the journal between two snapshots of a small state.
 SAVING_BYTES: Final = 64 << 20
@@ -40,15 +43,15 @@ SAVING_BYTES: Final = 64 << 20
 WARNING_BYTES: Final = 256 << 20
 WARNING_INODES: Final = 64
 
-COPIES_ON_DISK: Final = 3  # of a new value: in the journal, and in a snapshot's items and history
+COPIES_ON_DISK: Final = 3  # A new value is in the journal, and in a snapshot's items and history.
 CLEAR_DIVISOR: Final = 8  # A shortage ends an eighth above the minimum, so that its alarm does not flap.
 GAIN_SHARE_DIVISOR: Final = 8  # An early snapshot should free at least this share of what it writes.
-KEPT_SHARE_DIVISOR: Final = 8  # The history is cut to this share of the data.
+KEPT_SHARE_DIVISOR: Final = 8  # The history is trimmed to this share of the data.
 KEPT_BYTES_MIN: Final = 64 << 10
 
-CUT_DELAY_S: Final = 5.0  # Long enough for an early snapshot, or a handover to a member that has room.
+TRIM_DELAY_S: Final = 5.0  # Long enough for an early snapshot, or a handover to a member that has headroom.
 # What a node can reclaim is an estimate, and its snapshots may fail. After this long, an operator must know.
-RECLAIMING_S_MAX: Final = 2 * CUT_DELAY_S
+RECLAIMING_S_MAX: Final = 2 * TRIM_DELAY_S
 
 
 class Stage(IntEnum):
@@ -74,7 +77,7 @@ class Usage(NamedTuple):
 
     @property
     def spare_history_bytes(self) -> int:
-        """What a cut of the history would drop."""
+        """What a trim of the history would drop."""
         return max(0, self.history_bytes - max(KEPT_BYTES_MIN, self.data_bytes // KEPT_SHARE_DIVISOR))
 
 
@@ -90,21 +93,21 @@ class Shortage(NamedTuple):
 class Disk:
     """The readings of one disk."""
 
-    room: Room
-    room_bytes_min: int
+    headroom: DiskHeadroom
+    headroom_bytes_min: int
     usage: Usage = Usage()  # noqa: RUF009  # It is immutable.
 
 
 def stage_of(disk: Disk, shortage: Shortage | None = None) -> Stage:
     """Returns the stage for these readings. During a `shortage`, it also depends on the stage before."""
-    room = disk.room
-    if room.inodes is not None and room.inodes < _inodes_needed(shortage):
+    headroom = disk.headroom
+    if headroom.inodes is not None and headroom.inodes < _inodes_needed(shortage):
         return Stage.NO_INODES
-    if room.bytes >= _bytes_needed(disk, shortage):
-        return Stage.SAVING if room.bytes < disk.room_bytes_min + SAVING_BYTES else Stage.AMPLE
+    if headroom.bytes >= _bytes_needed(disk, shortage):
+        return Stage.SAVING if headroom.bytes < disk.headroom_bytes_min + SAVING_BYTES else Stage.AMPLE
     # Whether the node can help itself is estimated only once, or the alarm would flap as files are replaced.
     if shortage is None:
-        can_reclaim = _recovers(disk, cut_bytes=disk.usage.spare_history_bytes)
+        can_reclaim = _recovers(disk, trimmed_bytes=disk.usage.spare_history_bytes)
     else:
         can_reclaim = shortage.stage is Stage.RECLAIMING and shortage.lasted_s < RECLAIMING_S_MAX
     return Stage.RECLAIMING if can_reclaim else Stage.LOW
@@ -112,31 +115,31 @@ def stage_of(disk: Disk, shortage: Shortage | None = None) -> Stage:
 
 def _inodes_needed(shortage: Shortage | None) -> int:
     if shortage is not None and shortage.stage is Stage.NO_INODES:
-        return clear_level(ROOM_INODES_MIN)
-    return ROOM_INODES_MIN
+        return clear_level(HEADROOM_INODES_MIN)
+    return HEADROOM_INODES_MIN
 
 
 def _bytes_needed(disk: Disk, shortage: Shortage | None) -> int:
     """On a volume that is little larger than the minimum, no deletes could reach the clear level. So the
     minimum itself is enough once half of the data is gone."""
     if shortage is not None and shortage.stage is Stage.LOW and not shortage.data_has_halved:
-        return clear_level(disk.room_bytes_min)
-    return disk.room_bytes_min
+        return clear_level(disk.headroom_bytes_min)
+    return disk.headroom_bytes_min
 
 
-def running_out_of(room: Room) -> Literal["bytes", "inodes"] | None:
+def running_out_of(headroom: DiskHeadroom) -> Literal["bytes", "inodes"] | None:
     """What the `disk_low` alarm warns of, if anything. It does not depend on the stage."""
-    if room.bytes < WARNING_BYTES:
+    if headroom.bytes < WARNING_BYTES:
         return "bytes"
-    if room.inodes is not None and room.inodes < WARNING_INODES:
+    if headroom.inodes is not None and headroom.inodes < WARNING_INODES:
         return "inodes"
     return None
 
 
-def counts_on_compression(room_bytes_min: int) -> bool:
+def counts_on_compression(headroom_bytes_min: int) -> bool:
     """Only a snapshot's size before compression is a strict bound. But an operator who has waived the minimum
-    wants all of the volume, so then the room allows only for `compressed_snapshot_bytes`."""
-    return room_bytes_min <= ROOM_BYTES_MIN
+    wants all of the volume, so then the headroom allows only for `compressed_snapshot_bytes`."""
+    return headroom_bytes_min <= HEADROOM_BYTES_MIN
 
 
 def compressed_snapshot_bytes(usage: Usage) -> int:
@@ -151,64 +154,65 @@ def clear_level(minimum: int) -> int:
     return minimum + minimum // CLEAR_DIVISOR
 
 
-def holds(room_bytes: int, value_bytes: int) -> bool:
-    """Whether writing these values leaves room for deletes. Even values that replace others take room, in the
-    journal and the history."""
-    return room_bytes - COPIES_ON_DISK * value_bytes >= DELETES_ONLY_BYTES
+def holds(headroom_bytes: int, value_bytes: int) -> bool:
+    """Whether writing these values leaves headroom for deletes. Even values that replace others take
+    headroom, in the journal and the history."""
+    return headroom_bytes - COPIES_ON_DISK * value_bytes >= DELETES_ONLY_BYTES
 
 
-def usable_bytes(room: Room) -> int:
-    """The room in bytes, as far as there are inodes for it."""
-    if room.inodes is None or room.inodes >= ROOM_INODES_MIN:
-        return room.bytes
-    return min(room.bytes, room.inodes * RESERVE_FILE_BYTES)
+def usable_bytes(headroom: DiskHeadroom) -> int:
+    """The headroom in bytes, as far as there are inodes for it."""
+    if headroom.inodes is None or headroom.inodes >= HEADROOM_INODES_MIN:
+        return headroom.bytes
+    return min(headroom.bytes, headroom.inodes * RESERVE_FILE_BYTES)
 
 
-def snapshot_gain_bytes_min(room: Room, image_bytes: int) -> int:
+def snapshot_gain_bytes_min(headroom: DiskHeadroom, image_bytes: int) -> int:
     """How much an early snapshot must free to be worth writing."""
     # On a tiny volume, even less than a file decides whether writes are accepted again.
     least = min(RESERVE_FILE_BYTES, max(image_bytes, RESERVE_FILE_BYTES // GAIN_SHARE_DIVISOR))
-    return max(least, min(image_bytes // GAIN_SHARE_DIVISOR, usable_bytes(room) // 2))
+    return max(least, min(image_bytes // GAIN_SHARE_DIVISOR, usable_bytes(headroom) // 2))
 
 
-def successor_room_bytes_min(disk: Disk) -> int:
-    """The room that a member needs to be a better leader than one whose disk is LOW.
+def successor_headroom_bytes_min(disk: Disk) -> int:
+    """The headroom that a member needs to be a better leader than one whose disk is LOW.
 
     Equal volumes differ a little, because members take their snapshots at different times. A successor that
     is ahead only by that much would be LOW itself a few writes later."""
-    return max(disk.room_bytes_min, disk.room.bytes + min(disk.room_bytes_min, SAVING_BYTES // 2))
+    return max(disk.headroom_bytes_min, disk.headroom.bytes + min(disk.headroom_bytes_min, SAVING_BYTES // 2))
 
 
-def cut_delay_s(
-    stage: Stage, disk: Disk, low_rooms: Collection[int] = (), spaces: Collection[int] = ()
+def trim_delay_s(
+    stage: Stage, disk: Disk, low_headrooms: Collection[int] = (), spaces: Collection[int] = ()
 ) -> float:
-    """How long a shortage may last before the leader cuts the history, or infinity if there is no reason to.
+    """How long a shortage may last before the leader trims the history, or infinity if there is no reason to.
 
-    `stage` and `disk` are the worst that the leader depends on. `low_rooms` are those of all other members
-    that are short, and `spaces` the sizes of the snapshots that those with a full disk could still receive.
+    `stage` and `disk` are the worst that the leader depends on. `low_headrooms` are those of all other
+    members that are short, and `spaces` the sizes of the snapshots that those with a full disk could still
+    receive.
     """
-    if not holds(disk.room.bytes, value_bytes=0):
-        return 0.0  # Even the room for deletes is running out.
-    if stage is Stage.RECLAIMING and not _recovers(disk, cut_bytes=0):
-        return 0.0  # Only the cut ends this shortage, so any other leader would make it too.
+    if not holds(disk.headroom.bytes, value_bytes=0):
+        return 0.0  # Even the headroom for deletes is running out.
+    if stage is Stage.RECLAIMING and not _recovers(disk, trimmed_bytes=0):
+        return 0.0  # Only the trim ends this shortage, so any other leader would make it too.
     if stage >= Stage.RECLAIMING:
-        return CUT_DELAY_S
+        return TRIM_DELAY_S
     # A member that the cluster can do without costs everybody's history only if that ends its shortage.
-    lacking = [clear_level(disk.room_bytes_min) - room for room in low_rooms]
+    lacking = [clear_level(disk.headroom_bytes_min) - headroom for headroom in low_headrooms]
     lacking += [disk.usage.image_bytes - space for space in spaces]
-    return CUT_DELAY_S if any(0 < each <= disk.usage.history_bytes for each in lacking) else math.inf
+    return TRIM_DELAY_S if any(0 < each <= disk.usage.history_bytes for each in lacking) else math.inf
 
 
-def _recovers(disk: Disk, *, cut_bytes: int) -> bool:
-    """Whether cutting that much history, and the early snapshot after it, would end the shortage."""
+def _recovers(disk: Disk, *, trimmed_bytes: int) -> bool:
+    """Whether trimming that much history, and the early snapshot after it, would end the shortage."""
     usage = disk.usage
-    image_bytes = usage.image_bytes - cut_bytes
-    shared_bytes = max(0, min(usage.snapshot_shared_bytes, usage.history_bytes) - cut_bytes)
+    image_bytes = usage.image_bytes - trimmed_bytes
+    shared_bytes = max(0, min(usage.snapshot_shared_bytes, usage.history_bytes) - trimmed_bytes)
     raw_bytes = image_bytes - shared_bytes
     growth_bytes = raw_bytes - usage.snapshot_raw_bytes  # New data may not compress at all.
     if growth_bytes < 0:  # Data that goes away frees only its compressed size.
         growth_bytes = growth_bytes * usage.snapshot_bytes // usage.snapshot_raw_bytes
     gain_bytes = usage.journal_bytes - growth_bytes
-    if gain_bytes < snapshot_gain_bytes_min(disk.room, image_bytes):
+    if gain_bytes < snapshot_gain_bytes_min(disk.headroom, image_bytes):
         gain_bytes = 0  # No snapshot would be taken for so little.
-    return disk.room.bytes + cut_bytes + gain_bytes >= clear_level(disk.room_bytes_min)
+    return disk.headroom.bytes + trimmed_bytes + gain_bytes >= clear_level(disk.headroom_bytes_min)

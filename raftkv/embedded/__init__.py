@@ -9,7 +9,7 @@ leaves such decisions to its caller.
 
     node.py            `Node`: runs the server on a thread, and turns its end into a result or an exception
     loop.py            an event loop that works at exit, and that a forked child survives
-    forks.py           makes a forked child let go of the node's files and sockets
+    forks.py           makes a forked child release the node's files and sockets
     settings.py        from keyword arguments to a `Config`, with defaults for a cluster of one
 """
 

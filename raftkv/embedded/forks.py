@@ -1,4 +1,4 @@
-"""Makes a forked process let go of an embedded node's files and sockets.
+"""Makes a forked process release an embedded node's files and sockets.
 
 The child has none of the node's threads, but a copy of each file descriptor. As long as a worker of a process
 pool lived, the journal would stay locked, and the ports would accept connections that nobody answers.

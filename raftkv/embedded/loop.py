@@ -30,7 +30,7 @@ def runner_for(config: Config) -> Iterator[asyncio.Runner]:
         runner.get_loop().set_default_executor(executor)
         yield runner
     finally:
-        # Closing starts a thread to wait for the executor, which Python 3.12 refuses in an `atexit` handler.
+        # Closing starts a thread to wait for the executor, which Python 3.12 forbids in an `atexit` handler.
         with suppress(RuntimeError):
             runner.close()
         executor.shutdown()

@@ -76,7 +76,7 @@ class Node(Generic[ClientT]):
         self._client_options = client_options or {}
         self._settings = settings
         self._run: _Run | None = None  # the latest, which may have ended
-        self._client: Any = None  # of the latest run
+        self._client: Any = None  # the latest run's client
         self._block = ExitStack()  # cancels the body of `async with` if the node fails
 
     @property
@@ -259,7 +259,7 @@ class _Run:
         self.started.complete(None)
 
 
-_running: set[_Run] = set()  # what a forked child must let go of
+_running: set[_Run] = set()  # what a forked child must release
 
 
 def _after_fork() -> None:

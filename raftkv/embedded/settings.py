@@ -29,10 +29,10 @@ def load_settings(
     settings: Mapping[str, object], environment: Mapping[str, str], file: Path | None, reservations: ExitStack
 ) -> Config:
     """Raises ConfigError. Ports that were chosen here stay reserved until `reservations` is closed."""
-    given = _from_keywords(settings, environment)
-    if file is None and not any(map(given.get, ("config", "member", "join"))):
-        given = _as_cluster_of_one(given, reservations)
-    return load(given.flags, given.variables, config_file=file, own_defaults=_embedded_defaults())
+    raw = _from_keywords(settings, environment)
+    if file is None and not any(map(raw.get, ("config", "member", "join"))):
+        raw = _as_cluster_of_one(raw, reservations)
+    return load(raw.flags, raw.variables, config_file=file, own_defaults=_embedded_defaults())
 
 
 def open_files() -> int:
@@ -47,7 +47,7 @@ def dialable(address: str) -> str:
     return {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host) + colon + port
 
 
-class _Given(NamedTuple):
+class _RawSettings(NamedTuple):
     """Settings in the form in which `raftkv serve` gets them."""
 
     flags: dict[str, object]
@@ -58,7 +58,7 @@ class _Given(NamedTuple):
         return self.flags.get(name, self.variables.get(ENVIRONMENT_PREFIX + name.upper()) or None)
 
 
-def _from_keywords(settings: Mapping[str, object], environment: Mapping[str, str]) -> _Given:
+def _from_keywords(settings: Mapping[str, object], environment: Mapping[str, str]) -> _RawSettings:
     """Secrets have no flags, so they are added to the variables."""
     flags: dict[str, object] = {}
     variables = dict(environment)
@@ -74,7 +74,7 @@ def _from_keywords(settings: Mapping[str, object], environment: Mapping[str, str
             variables[ENVIRONMENT_PREFIX + name.upper()] = value
         else:
             raise ConfigError(f"{name} must be a str, not {type(value).__name__}")
-    return _Given(flags, variables)
+    return _RawSettings(flags, variables)
 
 
 def _as_flag(name: str, value: object) -> object:
@@ -92,21 +92,21 @@ def _embedded_defaults() -> dict[str, object]:
     return {"connections_max": min(SETTING_BY_NAME["connections_max"].default, open_files() // 2)}
 
 
-def _as_cluster_of_one(given: _Given, reservations: ExitStack) -> _Given:
+def _as_cluster_of_one(raw: _RawSettings, reservations: ExitStack) -> _RawSettings:
     """Fills in what a node without other members needs: a name, ports, a member list and a secret."""
-    name = str(given.get("name") or "n1")
-    api_port, raft_port = _founding_ports(Path(str(given.get("data_dir"))), name)
-    api = given.get("api") or _reserve_port(api_port, reservations)
-    raft = given.get("raft") or _reserve_port(raft_port, reservations)
-    scheme = "https" if given.get("tls_cert") else "http"
+    name = str(raw.get("name") or "n1")
+    api_port, raft_port = _initial_ports(Path(str(raw.get("data_dir"))), name)
+    api = raw.get("api") or _reserve_port(api_port, reservations)
+    raft = raw.get("raft") or _reserve_port(raft_port, reservations)
+    scheme = "https" if raw.get("tls_cert") else "http"
     member = f"{name}={dialable(str(raft))},{scheme}://{dialable(str(api))}"
-    return _Given(
-        {**given.flags, "name": name, "api": api, "raft": raft, "member": [member]},
-        {ENVIRONMENT_PREFIX + "SECRET": secrets.token_hex(32), **given.variables},
+    return _RawSettings(
+        {**raw.flags, "name": name, "api": api, "raft": raft, "member": [member]},
+        {ENVIRONMENT_PREFIX + "SECRET": secrets.token_hex(32), **raw.variables},
     )
 
 
-def _founding_ports(data_dir: Path, name: str) -> tuple[int, int]:
+def _initial_ports(data_dir: Path, name: str) -> tuple[int, int]:
     """Returns the API and Raft ports that the stored member list advertises, or else `_ANY_PORT`."""
     with suppress(Fatal, OSError):  # the node reports an unusable directory when it starts
         if (data_dir / identity.FILE).exists():
@@ -121,7 +121,7 @@ def _reserve_port(preferred: int, reservations: ExitStack) -> str:
     """Returns a free address on loopback. The member list needs the port before the node binds it.
 
     On Linux the socket stays bound, so the kernel gives the port to nobody else, while SO_REUSEADDR lets the
-    node bind it too. Other systems refuse the second bind, so there the port is released.
+    node bind it too. Other systems reject the second bind, so there the port is released.
     """
     reserving = reservations.enter_context(socket.socket())
     reserving.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -17,7 +17,7 @@ from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import Budget
 from raftkv.errors import RaftkvError
 from raftkv.http.response_heads import ResponseHeads
-from raftkv.net.tls.transports import client_certificate, unsent_mark
+from raftkv.net.tls.transports import client_certificate, send_progress
 from raftkv.wire.body import EVICTION_GRACE_S, BodyServer
 from raftkv.wire.pause_detector import PauseDetector
 from raftkv.wire.request_head import Heads
@@ -124,7 +124,7 @@ class Stall:
     __slots__ = ("_mark", "_since")
 
     def __init__(self, mark: object = None) -> None:
-        """`mark` is the transport's `unsent_mark`, which changes as the client reads. Without a mark, the
+        """`mark` is the transport's `send_progress`, which changes as the client reads. Without a mark, the
         timeout begins at the first check."""
         self._since = monotonic()
         self._mark = mark
@@ -135,7 +135,7 @@ class Stall:
 
     def check(self, transport: asyncio.Transport, now: float, seconds_max: float) -> None:
         """Aborts the transport if the client has read nothing for `seconds_max`."""
-        mark = unsent_mark(transport)
+        mark = send_progress(transport)
         if mark != self._mark:
             self._since, self._mark = now, mark
         elif now - self._since > seconds_max:

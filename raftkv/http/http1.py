@@ -45,7 +45,7 @@ from raftkv.http.connection import (
     certificate_of,
     send_streamed,
 )
-from raftkv.net.tls.transports import bytes_taken, chosen_protocol, secured, unsent_mark
+from raftkv.net.tls.transports import bytes_acknowledged, chosen_protocol, secured, send_progress
 from raftkv.system.futures import wake
 from raftkv.wire.body import Body, no_room
 from raftkv.wire.http2.frames import PREFACE
@@ -741,7 +741,7 @@ class Http1Connection:
             await self._drained
 
     def pause_writing(self) -> None:
-        self._stalled = Stall(unsent_mark(self._transport))
+        self._stalled = Stall(send_progress(self._transport))
         self._unsent_bytes = self._transport.get_write_buffer_size() + self._stream_bytes
         self._loop.call_soon(self._account_memory)  # not now, since the transport is in the middle of a write
 
@@ -778,7 +778,7 @@ class Http1Connection:
         """Charges for the response of `_note_long_response` until the client has received it."""
         if not self._long_response_bytes:
             return
-        if bytes_taken(self._transport) is None:  # Nothing is in flight, or the system can't tell.
+        if bytes_acknowledged(self._transport) is None:  # Nothing is in flight, or the system can't tell.
             self._unsent_bytes = self._long_response_bytes = 0
         else:
             self._unsent_bytes = self._long_response_bytes + self._stream_bytes
@@ -794,7 +794,7 @@ class Http1Connection:
         elif self._state in (SKIPPING, LINGERING) and now - self._unparsed_since > LINGER_S:
             self._close()
         elif self._check_idle_timeout(now):
-            if bytes_taken(self._transport) is None:
+            if bytes_acknowledged(self._transport) is None:
                 self._close()
             else:  # A graceful close would wait for a client that has stopped reading.
                 self.abort()
@@ -804,7 +804,7 @@ class Http1Connection:
         timestamps, since the periodic check may run late."""
         if now - self._active_at <= self._idle_seconds_max or self._pending or self._unparsed:
             return False
-        delivered = bytes_taken(self._transport)
+        delivered = bytes_acknowledged(self._transport)
         if delivered is not None and delivered != self._delivered:  # A client with TLS has read more.
             self._delivered, self._active_at = delivered, now
         return now - self._active_at > self._idle_seconds_max

@@ -37,7 +37,7 @@ from raftkv.budget import CONNECTION, STREAM, Part
 from raftkv.http.connection import EVICTION_S, LINGER_S, RETIRED, Server, Stall, address_of, certificate_of
 from raftkv.http.http2_requests import RequestStream
 from raftkv.net.throttled_log import ThrottledLog
-from raftkv.net.tls.transports import unsent_mark
+from raftkv.net.tls.transports import send_progress
 from raftkv.wire.headers import as_bearer
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import (
@@ -744,7 +744,7 @@ class Http2Connection(Link):
 
     def pause_writing(self) -> None:
         self.paused = True
-        self._stalled = Stall(unsent_mark(self._transport))
+        self._stalled = Stall(send_progress(self._transport))
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:

@@ -2,7 +2,7 @@
 
 **The problem.** Every node applies the same log and must end up with the same data, for years and across
 releases. So a command's effect depends on the log alone, never on the order of a set or on a node's settings.
-Time comes with the entries. Commands run one at a time, so a command's cost must not grow with the store.
+Time comes with the entries. Commands run one at a time, so a command's cost must not grow with the data.
 
 **Where to start.**
 

@@ -56,9 +56,9 @@ def read_pairs(
     """
     keys: list[bytes] = []
     values: list[bytes] = []
-    room = sys.maxsize if bytes_max is None else max(bytes_max, 1)  # Every read makes progress.
+    bytes_left = sys.maxsize if bytes_max is None else max(bytes_max, 1)  # Every read makes progress.
     next_start: bytes | None = start
-    while next_start is not None and len(keys) < count and room > 0:
+    while next_start is not None and len(keys) < count and bytes_left > 0:
         if end is not None and next_start >= end:
             return Pairs(keys, values, None)
         block_slice = first_slice(next_start, end)
@@ -67,7 +67,7 @@ def read_pairs(
         del new_keys[count - len(keys) :]
         new_values = list(map(block_slice.block.__getitem__, new_keys))
         if bytes_max is not None:
-            room -= _truncate(new_keys, new_values, room, extra_bytes)
+            bytes_left -= _truncate(new_keys, new_values, bytes_left, extra_bytes)
         keys += new_keys
         values += new_values
         # Appending a zero byte gives the lowest key above the last one.
@@ -87,30 +87,30 @@ def read_pairs_backward(
     """Like `read_pairs`, from the highest key down. The next read ends at the last key of this one."""
     keys: list[bytes] = []
     values: list[bytes] = []
-    room = sys.maxsize if bytes_max is None else max(bytes_max, 1)
-    while (end is None or start < end) and len(keys) < count and room > 0:
+    bytes_left = sys.maxsize if bytes_max is None else max(bytes_max, 1)
+    while (end is None or start < end) and len(keys) < count and bytes_left > 0:
         block_slice = last_slice(start, end)
         new_keys = block_slice.sorted_keys()[::-1][: count - len(keys)]
         new_values = list(map(block_slice.block.__getitem__, new_keys))
         if bytes_max is not None:
-            room -= _truncate(new_keys, new_values, room, extra_bytes)
+            bytes_left -= _truncate(new_keys, new_values, bytes_left, extra_bytes)
         keys += new_keys
         values += new_values
         end = block_slice.start
     return keys, values
 
 
-def _truncate(keys: list[bytes], values: list[bytes], room: int, extra_bytes: ExtraBytes | None) -> int:
-    """Removes the pairs after the one that fills `room`. Returns the size of those that remain."""
+def _truncate(keys: list[bytes], values: list[bytes], bytes_left: int, extra_bytes: ExtraBytes | None) -> int:
+    """Removes the pairs after the one that fills `bytes_left`. Returns the size of those that remain."""
     if extra_bytes is None:  # Most slices fit, which is cheaper to see than where one must be cut.
         size = sum(map(len, keys)) + sum(map(len, values))
-        if size <= room:
+        if size <= bytes_left:
             return size
     sizes = map(add, map(len, keys), map(len, values))
     if extra_bytes is not None:
         sizes = map(add, sizes, map(extra_bytes, values))
     totals: list[int] = list(accumulate(sizes, initial=0))  # at n, the size of the first n pairs
-    count = bisect_left(totals, room, hi=len(keys))
+    count = bisect_left(totals, bytes_left, hi=len(keys))
     del keys[count:], values[count:]
     return totals[count]
 

@@ -1,5 +1,9 @@
 """Stores the outcomes of writes with an idempotency key, so that a retry gets the original result.
 
+For example, a client increments a counter with the idempotency key `app/7`. The result, 42, is stored, but
+the response is lost. A retry with `app/7` returns 42 without incrementing again. A different request with
+that key is rejected.
+
 There are three kinds of keys:
 
 - A *long-lived* key is kept as long as its request says, and is never a sequence (`long_lived.py`).
@@ -76,11 +80,11 @@ from msgspec.structs import astuple
 from raftkv.kv.long_lived import TTL_MS_MAX, LongLivedOutcomes
 from raftkv.kv.record import Items
 from raftkv.kv.table import Table
-from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Refused, Result
+from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Rejected, Result
 
 KEEP_MS: Final = 120_000
 WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
-STEPS_PER_COMMAND: Final = 4  # of expiry; it must outpace what a command adds
+STEPS_PER_COMMAND: Final = 4  # Expiry must remove outcomes faster than commands add them.
 _RECORD_OVERHEAD_BYTES: Final = 200  # object headers and dict slots of an outcome and its queue entry
 _NEVER: Final = 1 << 66  # above any log time
 _SCANNED_AT_ONCE: Final = 1_000
@@ -323,8 +327,8 @@ class IdempotencyTable:
         return None if stored in _RUN_LENGTHS else stored
 
     def results_with_references(self) -> Generator[list[Result], None, None]:
-        """Yields the results that may refer to values in the store, in batches. The table may change in
-        between. Close the generator after use."""
+        """Yields the results that may refer to values in the backup store, in batches. The table may change
+        in between. Close the generator after use."""
         tables = (self.plain, self.outcomes, self.long_lived.outcomes)
         with ExitStack() as stack:
             for view in [stack.enter_context(closing(table.view())) for table in tables]:
@@ -379,7 +383,7 @@ class IdempotencyTable:
         elif terms.is_fenced and result.is_fenced_off:
             self._keep_plain(_key_of_rejection(slot.name, digest), _encode((now_ms, digest, stored)), now_ms)
         elif terms.ttl_ms:
-            # Otherwise a full quota would go on refusing this request for days after it was raised.
+            # Otherwise a full quota would go on rejecting this request for days after it was raised.
             ttl_ms = KEEP_MS if result.is_shortage else min(max(terms.ttl_ms, KEEP_MS), TTL_MS_MAX)
             self.long_lived.add(slot.name, _encode((digest, stored)), now_ms + ttl_ms)
         else:
@@ -582,6 +586,6 @@ def _tag_of(kind: type[Result]) -> str:
 
 @cache
 def _kind_of(tag: str) -> type[Result]:
-    kinds = [*Result.__subclasses__(), *Refused.__subclasses__()]
+    kinds = [*Result.__subclasses__(), *Rejected.__subclasses__()]
     (match,) = (kind for kind in kinds if kind.__struct_config__.tag == tag)
     return match

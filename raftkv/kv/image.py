@@ -101,7 +101,7 @@ class MachineState:
     index: int
     revision: int
     log_time_ms: int
-    sequence: int  # of the `IdempotencyTable`
+    sequence: int  # the next sequence number of the `IdempotencyTable`
     hash: bytes = b""
 
 

@@ -130,7 +130,7 @@ class Owners:
 class LeaseTable:
     """The leases and their keys. A lease's count of keys equals its number of rows in `keys`."""
 
-    __slots__ = ("_drawn_index", "_drawn_number", "charged", "keys", "leases", "news", "noted")
+    __slots__ = ("_last_id_index", "_last_id_number", "charged", "keys", "leases", "noted", "timer_updates")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.leases = Table(changes)
@@ -138,9 +138,9 @@ class LeaseTable:
         self.charged = Owners(changes)
         # The rest is local to this node.
         self.noted = Owners()
-        self.news: list[TimerUpdate] = []  # a queue for this node's timers, which empty it
-        self._drawn_index = 0  # the log entry for which an id was last generated
-        self._drawn_number = 0  # that id's number within the entry
+        self.timer_updates: list[TimerUpdate] = []  # a queue for this node's timers, which empty it
+        self._last_id_index = 0  # the log entry for which an id was last generated
+        self._last_id_number = 0  # that id's number within the entry
 
     @property
     def count(self) -> int:
@@ -182,13 +182,13 @@ class LeaseTable:
         rows = self.keys.read(lowest + start, end, 1).keys
         return rows[0][_ID.size :] if rows else None
 
-    def draw(self, index: int) -> int:
+    def generate_id(self, index: int) -> int:
         """Generates an id for a lease of the entry at `index`. No id is generated twice, because an entry
         creates fewer leases than `_NUMBER_BITS` can count. Ids that clients have taken are skipped."""
-        number = self._drawn_number + 1 if self._drawn_index == index else 0
+        number = self._last_id_number + 1 if self._last_id_index == index else 0
         while self.get((index << _NUMBER_BITS) + number) is not None:
             number += 1
-        self._drawn_index, self._drawn_number = index, number
+        self._last_id_index, self._last_id_number = index, number
         return (index << _NUMBER_BITS) + number
 
     def add(self, lease: int, ttl_ms: int, index: int, now_ms: int | None, *, own: bool = False) -> None:
@@ -196,7 +196,7 @@ class LeaseTable:
         ttl_ms = max(0, ttl_ms)  # a log may hold any number, as with ids
         renewed = b"" if now_ms is None else _RENEWED.pack(now_ms)
         self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own) + renewed)
-        self.news.append(TimerUpdate(lease, ttl_ms))
+        self.timer_updates.append(TimerUpdate(lease, ttl_ms))
 
     def end_with_last_key(self, lease: int) -> None:
         """Turns a lease that exists into an `own` lease."""
@@ -237,12 +237,12 @@ class LeaseTable:
         self.leases.set(_ID.pack(lease), encoded[: _LEASE.size] + _RENEWED.pack(now_ms))
         ttl_ms: int
         ttl_ms, _, _, _ = _LEASE.unpack_from(encoded)
-        self.news.append(TimerUpdate(lease, ttl_ms))
+        self.timer_updates.append(TimerUpdate(lease, ttl_ms))
         return ttl_ms
 
     def restart_timer(self, lease: int, remaining_ms: int) -> None:
         """Tells this node's timers that the lease has this much time left. It changes no replicated state."""
-        self.news.append(TimerUpdate(lease, remaining_ms))
+        self.timer_updates.append(TimerUpdate(lease, remaining_ms))
 
     def waiter(self, lease: int, key: bytes) -> bytes | None:
         """Returns the waiting request's id or `_NO_WAITER`, or None if the key is not on this lease."""
@@ -268,7 +268,7 @@ class LeaseTable:
         self.leases.delete(packed_id)
         self.charged.discard(packed_id)
         self.noted.discard(packed_id)
-        self.news.append(TimerUpdate(lease, remaining_ms=0))
+        self.timer_updates.append(TimerUpdate(lease, remaining_ms=0))
 
     def remove_if_unused(self, lease: int) -> None:
         """Removes an own lease whose key was never attached."""
@@ -327,8 +327,8 @@ class LockHolders:
 
     A lookup scans all claims, so two things are kept. The last result holds until the next write, which makes
     a series of rejected writes from a client that has lost its lock cost one scan. And the order of a long
-    queue holds for good, because a key that is created later is newer than all of it. Otherwise waiters, who
-    repeat their claims, would cost the square of their number.
+    queue holds permanently, because a key that is created later is newer than all of it. Otherwise waiters,
+    who repeat their claims, would cost the square of their number.
     """
 
     __slots__ = ("_last", "_queues")
@@ -376,7 +376,7 @@ class LockHolders:
 
 
 def _is_lock_key(key: bytes, lease: int) -> bool:
-    """A lock's key ends with a slash and its lease's id in hexadecimal. etcd's clients print that id as a
+    """A lock's key ends with a slash and its lease's id in hexadecimal. etcd clients print that id as a
     signed number."""
     return key.endswith((b"/%x" % lease, b"/%x" % (lease - _IDS_END)))
 

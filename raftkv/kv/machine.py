@@ -21,7 +21,7 @@ Sealing is lazy: it happens when the next entry begins, or when something needs 
 (`history`, `state_hash`, images and copies). Its result is the same at any moment between two entries. But an
 operation runs within an entry, so it must use `open_history` instead. A test checks this for all operations.
 
-"The store" is the external store for large and cold values (`values/`). The machine has only references to
+The backup store holds large and offloaded values (`values/`). The machine has only references to
 those values, and a table of the objects that hold them (`objects.py`).
 """
 
@@ -43,13 +43,13 @@ from raftkv.kv.leases import LOCK_KEYS_MAX, NO_LEASE, Lease, LeaseTable, LockHol
 from raftkv.kv.objects import Mode, ObjectTable
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.queues import ReadyJobs
-from raftkv.kv.quotas import QuotaTable, WriteRefused
+from raftkv.kv.quotas import QuotaTable, WriteRejected
 from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import StoredBlock, Table, TableView, Weights
 from raftkv.kv.tokens import TokenTable
 from raftkv.levels import WITH_LOGGED_LEASES
-from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
+from raftkv.model import Applied, Cold, Item, Reference, Rejected, Result
 
 _ENCODING_BYTES = 10  # the lengths of a key and its record in a snapshot
 # A block's sum of `extras` tells whether it has leases or references, and how much of it is content types.
@@ -63,7 +63,7 @@ class Command(Protocol):
     def idempotency(self) -> Keyed | None: ...
     def apply(self, machine: Machine, revision: int) -> Result: ...
     def needs(self, machine: Machine) -> Sequence[Reference]:
-        """Returns the values in the store without which the command cannot be applied."""
+        """Returns the values in the backup store without which the command cannot be applied."""
 
 
 class Machine:
@@ -100,13 +100,13 @@ class Machine:
         self.quotas = QuotaTable(self._hashes.changes)
         # The history, whether or not the last entry is sealed. Its `window` is None until `keep_history`.
         self.open_history = History(self._hashes.changes)
-        self.revision = 0  # of the latest write
+        self.revision = 0  # the revision of the latest write
         self.log_time_ms = 0  # the highest among the applied commands
         self.applied_index = 0  # While an entry is being applied, this is already its index.
 
         # The command that is being applied.
         self._undo: _UndoLog | None = None  # None outside of a transaction
-        self.attached: dict[bytes, Value] = {}  # the cold values that it may read, by digest
+        self.attached: dict[bytes, Value] = {}  # the offloaded values that it may read, by digest
 
         # These are local to the node.
         self._lock_holders = LockHolders()
@@ -116,8 +116,9 @@ class Machine:
     def apply(self, index: int, log_time_ms: int, command: Command) -> Applied:
         """Applies one command of the entry at `index`; commands of one entry share index and time.
 
-        The machine does no I/O. So a command that needs a value from the store has no effect, and its result
-        is `Cold`. That outcome is not stored, so the command can be proposed again with the value attached.
+        The machine does no I/O. So a command that needs a value from the backup store has no effect, and its
+        result is `Cold`. That outcome is not stored, so the command can be proposed again with the value
+        attached.
         """
         if index != self.applied_index:
             if self._hashes.changes:  # `seal` checks this too, but this path is hot.
@@ -129,12 +130,14 @@ class Machine:
             self.idempotency.expire(self.log_time_ms)
         keyed = command.idempotency
         if keyed is None or not keyed.key:
-            # Most clusters have no objects in the store, and checking that first saves the call of `needs`.
+            # Most clusters have no objects in the backup store, and checking that first saves the call of
+            # `needs`.
             if self.objects.count and command.needs(self):
                 return Applied(index, Cold())
             return Applied(index, command.apply(self, self.revision + 1))
         found = self.idempotency.lookup_and_touch(keyed.key, keyed.fingerprint, self.log_time_ms)
-        if isinstance(found, Known):  # This comes before `needs`, since a stored outcome needs no cold value.
+        # This comes before `needs`, since a stored outcome needs no offloaded value.
+        if isinstance(found, Known):
             return Applied(index, found.result, found.replayed)
         if self.objects.count and command.needs(self):
             return Applied(index, Cold())
@@ -178,7 +181,7 @@ class Machine:
         return self._hashes.hash
 
     def attach(self, values: Iterable[tuple[bytes, Value]]) -> None:
-        """Makes values from the store, each given with its digest, available to `value`."""
+        """Makes values from the backup store, each given with its digest, available to `value`."""
         self.attached = {**self.attached, **dict(values)}
 
     @contextmanager
@@ -192,7 +195,8 @@ class Machine:
             self.attached = outer
 
     def value(self, stored: Record) -> Value:
-        """Returns a record's value. If it is in the store, the command must have named it in `needs`."""
+        """Returns a record's value. If it is in the backup store, the command must have named it in
+        `needs`."""
         reference = record.reference(stored)
         return record.value(stored) if reference is None else self.attached[reference.digest]
 
@@ -204,13 +208,13 @@ class Machine:
         to the history and the leases at once, if a history is kept. `remove` repeats these branches, because
         every put would pay for the call of a shared method.
 
-        Raises WriteRefused if the write exceeds a quota. A transaction is checked as a whole, at its commit.
+        Raises WriteRejected if the write exceeds a quota. A transaction is checked as a whole, at its commit.
         """
         if self.quotas.accounts and self._undo is None:
-            refused = self.quotas.charge(key, old, new)
-            if refused is not None:
+            rejected = self.quotas.charge(key, old, new)
+            if rejected is not None:
                 self.leases.remove_if_unused(lease_of(new))
-                raise WriteRefused(refused)
+                raise WriteRejected(rejected)
         if self._undo is not None:
             self._undo.changes.singles.append((revision, key, old, new))
         elif self.open_history.window is not None:
@@ -286,7 +290,7 @@ class Machine:
 
     def add_own_lease(self, ttl_ms: int) -> int:
         """Creates a lease for a single key, which ends with that key."""
-        lease = self.leases.draw(self.applied_index)
+        lease = self.leases.generate_id(self.applied_index)
         self.add_lease(lease, ttl_ms, own=True)
         if self._undo is not None:
             self._undo.created_leases.append(lease)
@@ -298,20 +302,21 @@ class Machine:
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
 
     def set_values_mode(self, mode: Mode) -> None:
-        """Sets whether values may move to the store. From now on, reads count them at their full size."""
+        """Sets whether values may move to the backup store. From now on, reads count them at their full
+        size."""
         self.objects.set_mode(mode)
-        self.items.set_extra_bytes(record.cold_bytes)
+        self.items.set_extra_bytes(record.offloaded_bytes)
 
     def atomically(self, work: Callable[[], Result]) -> Result:
-        """Runs `work`, and rolls back its changes if it returns `Refused` or exceeds a quota. Calls must not
+        """Runs `work`, and rolls back its changes if it returns `Rejected` or exceeds a quota. Calls must not
         be nested."""
         revision_before = self.revision
         undo = self._undo = _UndoLog()
         result = work()
         self._undo = None
-        if self.quotas.accounts and not isinstance(result, Refused):
+        if self.quotas.accounts and not isinstance(result, Rejected):
             result = self.quotas.charge_all(undo.changes) or result
-        if isinstance(result, Refused):
+        if isinstance(result, Rejected):
             undo.roll_back(self.items, self.leases)
             for _, key, _, _ in undo.changes.singles:
                 self.ready_jobs.key_changed(self.items, key)
@@ -419,7 +424,7 @@ class Machine:
         machine.quotas.load(machine.items)
         machine.objects.load()
         if machine.objects.is_configured:
-            machine.items.set_extra_bytes(record.cold_bytes)
+            machine.items.set_extra_bytes(record.offloaded_bytes)
         return machine
 
     def copy(self) -> Machine:

@@ -12,16 +12,16 @@ table, and no listing of the store decides what is garbage.
 
 The table also has what each member has announced about itself. Its *hold* keeps the objects of a past log
 index from being deleted while it reads them. Its *nominee* is the store that it was started with, to which
-the cluster may move (`replicas/migration.py`). Its *marks* are the sizes of data at which its memory gets
-tight.
+the cluster may move (`replicas/migration.py`). Its *watermarks* (`marks`) are the sizes of data at which its
+memory gets tight.
 
     table   "found" member               -> the id of the store that the member has found at its nominee
             "hold" member                -> msgpack [index, until_ms]
             "mirror" member              -> msgpack of the member's `--mirror`; "" if it has dropped it
             "mode"                       -> msgpack "on", "draining" or "off"
-            "needs" member               -> msgpack of `BackupNeeds`
+            "needs" member               -> msgpack of `BackupRetention`
             "next"                       -> msgpack of the next object's number
-            "node" member                -> msgpack of `MemoryMarks`
+            "node" member                -> msgpack of `MemoryWatermarks`
             "nominee" member             -> the member's `--snapshots`, if that was ever not the cluster's
             "object" number u64 big endian -> msgpack of `StoredObject`
 """
@@ -61,7 +61,7 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_index: int = 0  # the log entry that made it live; 0 if it was never used
     retired_index: int = 0  # the log entry that retired it; 0 if it was never used
     time_ms: int = 0  # the log time at which its reservation expires, or at which it was retired
-    large: bool = False  # It holds one large value, and not a pack of cold ones.
+    large: bool = False  # It holds one large value, and not a pack of offloaded ones.
 
     def is_unused(self, floor: int, log_time_ms: int) -> bool:
         """Whether it can be retired. `floor` is the history's."""
@@ -76,14 +76,14 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.state == "retired" and self.time_ms <= retired_by_ms and unneeded
 
 
-class MemoryMarks(NamedTuple):
+class MemoryWatermarks(NamedTuple):
     """The sizes of data, in bytes, at which a member's memory gets tight."""
 
-    move: int  # From here on, values must move to the store.
+    move: int  # From here on, values must move to the backup store.
     stall: int  # From here on, writes must slow down.
 
 
-class BackupNeeds(NamedTuple):
+class BackupRetention(NamedTuple):
     """The backups that a member keeps."""
 
     seconds: float  # their greatest age
@@ -100,8 +100,8 @@ class _Hold(NamedTuple):
 _encode = msgspec.msgpack.Encoder().encode
 _decode_hold = msgspec.msgpack.Decoder(_Hold).decode
 _decode_object = msgspec.msgpack.Decoder(StoredObject).decode
-_decode_marks = msgspec.msgpack.Decoder(MemoryMarks).decode
-_decode_retention = msgspec.msgpack.Decoder(BackupNeeds).decode
+_decode_marks = msgspec.msgpack.Decoder(MemoryWatermarks).decode
+_decode_retention = msgspec.msgpack.Decoder(BackupRetention).decode
 _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 
 
@@ -118,7 +118,7 @@ class ObjectTable:
         self.table = Table(changes)
         # The rest is derived from the table, and `load` computes it again.
         self.mode: Mode = "off"
-        self.count = 0  # of objects, in any state
+        self.count = 0  # the number of objects, in any state
         self.stored_bytes = 0  # the size of all objects that are past their reservation
         self.live_bytes = 0  # the part of that which keys refer to
         self.large_count = 0  # the number of large values that keys refer to
@@ -142,7 +142,7 @@ class ObjectTable:
         """Whether the number has been used up, and its object is no longer in the table."""
         return 0 < number < self.next_number and self.get(number) is None
 
-    def marks(self, member: str) -> MemoryMarks | None:
+    def marks(self, member: str) -> MemoryWatermarks | None:
         stored = self.table.get(_NODE + member.encode())
         return None if stored is None else _decode_marks(stored)
 
@@ -159,7 +159,7 @@ class ObjectTable:
         stored = self.table.get(_MIRROR + member.encode())
         return "" if stored is None else msgspec.msgpack.decode(stored, type=str)
 
-    def retention(self, member: str) -> BackupNeeds | None:
+    def retention(self, member: str) -> BackupRetention | None:
         stored = self.table.get(_NEEDS + member.encode())
         return None if stored is None else _decode_retention(stored)
 

@@ -4,7 +4,7 @@
     "t" | token's id   -> msgpack of `TokenQuota`, the same
     "a" | prefix, in hexadecimal   -> msgpack of the `Allowance` of its queues, while that is in use
 
-A write is checked when it is applied, so all members agree, and no race exceeds a quota. It is refused only
+A write is checked when it is applied, so all members agree, and no race exceeds a quota. It is rejected only
 if it increases a number that then is above its limit. So a prefix that is above a lowered quota can still
 shrink. A transaction counts by its net effect. Prefixes may nest, and a key counts towards all of its quotas.
 
@@ -34,7 +34,7 @@ from raftkv.kv.queue_allowance import UNUSED, Allowance
 from raftkv.kv.record import HEAD_BYTES, Key, Record, value_growth, value_length
 from raftkv.kv.table import Table
 from raftkv.kv.usage import Usage, usage_of, usage_of_block, usage_within
-from raftkv.model import Refused, Unsigned
+from raftkv.model import Rejected, Unsigned
 
 PREFIX_QUOTAS_MAX: Final = 2_000  # a constant, because all replicas must enforce the same limit
 
@@ -70,7 +70,7 @@ class TokenQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
 NO_TOKEN_QUOTA: Final = TokenQuota()
 
 
-class BeyondQuota(Refused, frozen=True, gc=False, tag="q!"):
+class BeyondQuota(Rejected, frozen=True, gc=False, tag="q!"):
     """The `owner`, a prefix or a token's id, would have had `size` of the resource."""
 
     owner: Key | str
@@ -97,8 +97,8 @@ class BeyondQuota(Refused, frozen=True, gc=False, tag="q!"):
         )
 
 
-class WriteRefused(Exception):
-    """`Machine.write` has changed nothing. It raises, so that no operation can overlook the refusal and
+class WriteRejected(Exception):
+    """`Machine.write` has changed nothing. It raises, so that no operation can overlook the rejection and
     report a success. `KeyWrite.apply` makes it the result."""
 
     def __init__(self, result: BeyondQuota) -> None:
@@ -117,7 +117,7 @@ class Account:
         self.used.keys += keys
         self.used.bytes += size
 
-    def refusal(self, keys: int, size: int) -> BeyondQuota | None:
+    def rejection(self, keys: int, size: int) -> BeyondQuota | None:
         """Returns why the prefix may not grow by these numbers, either of which may be negative."""
         quota, used = self.quota, self.used
         if quota.keys is not None and keys > 0 and used.keys + keys > quota.keys:
@@ -149,15 +149,15 @@ class QuotaTable:
     def accounts_of(self, key: Key) -> tuple[Account, ...]:
         return self._segments[bisect_right(self.bounds, key) - 1]
 
-    def refusal(self, key: Key, old: Record | None, value_bytes: int) -> BeyondQuota | None:
+    def rejection(self, key: Key, old: Record | None, value_bytes: int) -> BeyondQuota | None:
         """Returns why a value of this length could not be written now. It counts nothing."""
         keys, size = (1, len(key) + value_bytes) if old is None else (0, value_bytes - value_length(old))
-        return next(filter(None, (account.refusal(keys, size) for account in self.accounts_of(key))), None)
+        return next(filter(None, (account.rejection(keys, size) for account in self.accounts_of(key))), None)
 
     def charge(self, key: Key, old: Record | None, new: Record) -> BeyondQuota | None:
-        """Counts a write, or refuses it and counts nothing. A deletion, whose `new` is `DELETED`, is never
-        refused. This runs for every put, where each call of a function costs half a percent. So it spells out
-        `accounts_of` and `growth_of`, and itself counts a write that fits into its only quota."""
+        """Counts a write, or rejects it and counts nothing. A deletion, whose `new` is `DELETED`, is never
+        rejected. This runs for every put, where each call of a function costs half a percent. So it spells
+        out `accounts_of` and `growth_of`, and itself counts a write that fits into its only quota."""
         accounts = self._segments[bisect_right(self.bounds, key) - 1]
         if not accounts:
             return None
@@ -200,10 +200,10 @@ class QuotaTable:
         growths = self._growths(changes.singles)
         for _, run in changes.runs:
             growths += self._shrinkage(run)
-        refused = _first_refusal(growths + self._repayments(changes) if self.allowances else growths)
-        if refused is None:
+        rejected = _first_rejection(growths + self._repayments(changes) if self.allowances else growths)
+        if rejected is None:
             _add(growths)
-        return refused
+        return rejected
 
     def _growths(self, changes: Iterable[Changed]) -> list[_SegmentGrowth]:
         return [(self.accounts_of(key), growth_of(key, old, new)) for _, key, old, new in changes]
@@ -223,9 +223,9 @@ class QuotaTable:
                 freed += [(run.revision, key, block[key], DELETED) for key in deleted]
         return [(accounts, (-keys, max(0, -size))) for accounts, (keys, size) in self._growths(freed)]
 
-    def refusal_of_all(self, changes: Iterable[Changed]) -> BeyondQuota | None:
+    def rejection_of_all(self, changes: Iterable[Changed]) -> BeyondQuota | None:
         """Returns why the net effect of these changes would not fit. It counts nothing."""
-        return _first_refusal(self._growths(changes)) if self.accounts else None
+        return _first_rejection(self._growths(changes)) if self.accounts else None
 
     def charge_unchecked(self, changes: Iterable[Changed]) -> None:
         if self.accounts:
@@ -303,7 +303,7 @@ class QuotaTable:
     def _open(self, account: Account) -> None:
         self.accounts[account.prefix] = account
         for at in self._span(account.prefix):
-            # A fixed order makes a refusal name the same quota on every member, however it got its state.
+            # A fixed order makes a rejection name the same quota on every member, however it got its state.
             accounts = sorted((*self._segments[at], account), key=lambda each: each.prefix)
             self._segments[at] = tuple(accounts)
 
@@ -351,15 +351,15 @@ class QuotaTable:
             self._open(Account(account.prefix, account.quota, replace(account.used)))
 
 
-def _first_refusal(growths: list[_SegmentGrowth]) -> BeyondQuota | None:
+def _first_rejection(growths: list[_SegmentGrowth]) -> BeyondQuota | None:
     totals: dict[Account, _Growth] = {}
     for accounts, (keys, size) in growths:
         for account in accounts:
             keys_before, size_before = totals.get(account, (0, 0))
             totals[account] = keys_before + keys, size_before + size
     for account, (keys, size) in totals.items():
-        if (refused := account.refusal(keys, size)) is not None:
-            return refused
+        if (rejected := account.rejection(keys, size)) is not None:
+            return rejected
     return None
 
 
@@ -374,8 +374,8 @@ def _charge(accounts: tuple[Account, ...], growth: _Growth) -> BeyondQuota | Non
     keys, size = growth
     if size > 0 or keys > 0:
         for account in accounts:
-            if (refused := account.refusal(keys, size)) is not None:
-                return refused
+            if (rejected := account.rejection(keys, size)) is not None:
+                return rejected
     for account in accounts:
         used = account.used  # `Account.add` would cost every transaction a call.
         used.keys += keys

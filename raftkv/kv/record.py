@@ -4,7 +4,7 @@
            | lease u64, if the highest bit of that length is set
            | content_type (UTF-8; empty: application/octet-stream) | value        little endian
 
-If the second highest bit of that length is set, the value is in the store, and this takes its place:
+If the second highest bit of that length is set, the value is in the backup store, and this takes its place:
 
     reference = object u64 | offset u64 | length u64 | SHA-256 of the value | large u8
 
@@ -85,7 +85,7 @@ def successor(old: Record | None, revision: int, content_type: str, value: bytes
 
 def fields(record: Record) -> tuple[int, int, int, int, int]:
     """Returns `(create_revision, mod_revision, version, lease, offset of the value)`, in a plain
-    tuple because a list calls this for each key. Raises LookupError if the value is in the store."""
+    tuple because a list calls this for each key. Raises LookupError if the value is in the backup store."""
     create_revision, mod_revision, version, extras = unpack_head(record)
     if extras < _IN_STORE:
         return create_revision, mod_revision, version, 0, HEAD_BYTES + extras
@@ -136,13 +136,13 @@ def _value_at(extras: int) -> int:
 
 
 def value(record: Record) -> bytes:
-    """Raises LookupError if the value is in the store."""
+    """Raises LookupError if the value is in the backup store."""
     _, _, _, extras = unpack_head(record)
     return record[_value_at(extras) :]
 
 
 def has_value(record: Record, expected: bytes) -> bool:
-    """Compares a value in the store by its length and digest."""
+    """Compares a value in the backup store by its length and digest."""
     stored_at = reference(record)
     if stored_at is None:
         return value(record) == expected
@@ -205,7 +205,8 @@ def replaced(record: Record, mod_revision: int, value: bytes) -> Record:
 
 
 def item(key: bytes, record: Record) -> Item:
-    """Decodes the record. If its value is in the store, the item has a reference and an empty value."""
+    """Decodes the record. If its value is in the backup store, the item has a reference and an empty
+    value."""
     create_revision, mod_revision, version, extras = unpack_head(record)
     if not extras:
         return Item(key, record[HEAD_BYTES:], DEFAULT_CONTENT_TYPE, create_revision, mod_revision, version)
@@ -235,8 +236,8 @@ def reference_fields(record: Record) -> tuple[int, int, int, bytes, bool]:
     return _REFERENCE.unpack_from(record, -REFERENCE_BYTES)
 
 
-def cold_bytes(record: Record) -> int:
-    """Returns by how much the record grows in a response, once its cold value is fetched.
+def offloaded_bytes(record: Record) -> int:
+    """Returns by how much the record grows in a response, once its offloaded value is fetched.
 
     Page limits count this, so that a page ends at the same key wherever its values are.
     """
@@ -246,7 +247,7 @@ def cold_bytes(record: Record) -> int:
 
 
 def with_reference(record: Record, to: Reference) -> Record:
-    """Returns the same version of the key, with its value in the store."""
+    """Returns the same version of the key, with its value in the backup store."""
     return _with_tail(
         record, _IN_STORE, _REFERENCE.pack(to.object, to.offset, to.length, to.digest, to.large)
     )
@@ -377,7 +378,8 @@ class Items(Sequence[Item]):
         return repr(tuple(self))
 
     def value_bytes(self) -> int:
-        """Returns the size of the values in a response, which has the cold ones but not the large ones."""
+        """Returns the size of the values in a response, which has the offloaded ones but not the large
+        ones."""
         if self.keys_only:
             return 0
         if Heads(self.records).are_plain:

@@ -51,7 +51,7 @@ __all__ = ["Block", "StoredBlock", "Table", "TableView", "Weights", "append_sort
 BLOCK_KEYS_MAX = 340
 _BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2  # A merged block stays within this, so it is not split again soon.
 _BLOCK_KEYS_LOW = BLOCK_KEYS_MAX // 4  # Below this, a deletion tries to merge the block with a neighbour.
-_BLOCK_KEYS_LOADED = BLOCK_KEYS_MAX * 3 // 4  # room for some inserts before the first split
+_BLOCK_KEYS_LOADED = BLOCK_KEYS_MAX * 3 // 4  # space for some inserts before the first split
 
 _ABSENT = b""  # in place of a value: there is no such key
 
@@ -115,7 +115,7 @@ class Table:
         # The living tables that may share blocks, including this one. If it is None, `_shared` is empty.
         self._family: WeakSet[Table] | None = None
         self._views: list[TableView] = []  # the open ones, which must hear of each change before it is made
-        self.count = 0  # of keys
+        self.count = 0  # the number of keys
         self.bytes = 0  # lengths of all keys and values
         self.extra_bytes = extra_bytes  # Without it, a value counts only its length towards a read's limit.
 
@@ -597,9 +597,9 @@ def append_sorted(
         raise ValueError("keys are not in ascending order")
     if len(keys) != len(values):
         raise ValueError("a value is empty or missing")
-    room = max(_BLOCK_KEYS_LOADED - len(last), 0)
-    last.update(zip(keys[:room], values[:room], strict=True))
-    for begin in range(room, len(keys), _BLOCK_KEYS_LOADED):
+    free_slots = max(_BLOCK_KEYS_LOADED - len(last), 0)
+    last.update(zip(keys[:free_slots], values[:free_slots], strict=True))
+    for begin in range(free_slots, len(keys), _BLOCK_KEYS_LOADED):
         part = slice(begin, begin + _BLOCK_KEYS_LOADED)
         lows.append(keys[begin])
         blocks.append(new_block(zip(keys[part], values[part], strict=True)))

@@ -28,7 +28,7 @@ PREFIX_ROLES: Final = ("read", "write", "admin")
 OPERATOR: Final = "operator"
 BUILT_IN: Final = (*PREFIX_ROLES, OPERATOR)
 
-ENDS_WITH_MAKER: Final = "+"  # a suffix of `created_by`; older releases only display it
+REVOKED_WITH_CREATOR: Final = "+"  # a suffix of `created_by`; older releases only display it
 TOKENS_MAX: Final = 1_000  # a constant, because all replicas must enforce the same limit
 ROLES_MAX: Final = 100
 RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1  # The last one is the `AuthState`.
@@ -76,7 +76,7 @@ class Permission(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RangeRole(Role, frozen=True, array_like=True, gc=False):
-    """A role that was created or changed through etcd's API. Its permissions are sorted by key."""
+    """A role that was created or changed through the etcd API. Its permissions are sorted by key."""
 
     ranges: tuple[Permission, ...] = ()
 
@@ -115,14 +115,14 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
     created_by: str = ""
 
     @property
-    def maker(self) -> str:
+    def creator(self) -> str:
         """The id of the token that created this one."""
-        return self.created_by.removesuffix(ENDS_WITH_MAKER)
+        return self.created_by.removesuffix(REVOKED_WITH_CREATOR)
 
     @property
     def ends_with(self) -> str:
         """The id of the token whose revocation also revokes this one, or ""."""
-        return self.maker if self.created_by.endswith(ENDS_WITH_MAKER) else ""
+        return self.creator if self.created_by.endswith(REVOKED_WITH_CREATOR) else ""
 
     @property
     def lasts(self) -> bool:
@@ -137,9 +137,9 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.lasts and not self.ends_with
 
     @property
-    def as_maker(self) -> str:
+    def as_creator(self) -> str:
         """The `created_by` of the tokens that it creates. Unless it is a root token, they end with it."""
-        return self.id if self.is_root else self.id + ENDS_WITH_MAKER
+        return self.id if self.is_root else self.id + REVOKED_WITH_CREATOR
 
 
 class IdentityToken(Token, frozen=True, array_like=True, gc=False):
@@ -167,7 +167,7 @@ class User(Token, frozen=True, array_like=True, gc=False):
     empty, no password is accepted.
     """
 
-    # The sorted names of the roles. They take the place of `grants`, because etcd's clients may call a role
+    # The sorted names of the roles. They take the place of `grants`, because etcd clients may call a role
     # "admin" or "read", and that must not mean the built-in one.
     roles: tuple[str, ...] = ()
     password_cost: tuple[int, int, int] = (0, 0, 0)  # scrypt's (n, r, p) for deriving the secret
@@ -214,7 +214,7 @@ _Ids = set[str]
 
 def _index_keys(token: Token) -> Iterator[_IndexKey]:
     """Yields what the token can be looked up by, besides its id."""
-    yield "maker", token.ends_with
+    yield "creator", token.ends_with
     if isinstance(token, User):
         yield "user", token.name
     if isinstance(token, IdentityToken):
@@ -295,12 +295,12 @@ class TokenTable:
     def of_identity(self, issuer: str, subject: str) -> Token | None:
         return next(iter(self._find("identity", issuer, subject)), None)
 
-    def made_from(self, token_id: str) -> list[Token]:
+    def dependents_of(self, token_id: str) -> list[Token]:
         """Returns the tokens that are revoked with this one, directly or indirectly."""
-        descendants = self._find("maker", token_id)
+        descendants = self._find("creator", token_id)
         for token in descendants:  # The list grows during the loop.
             if token.id != token_id:  # A log may hold any record, even one that is its own ancestor.
-                descendants += self._find("maker", token.id)
+                descendants += self._find("creator", token.id)
         return descendants
 
     def _find(self, *key: str) -> list[Token]:

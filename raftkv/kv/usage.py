@@ -1,7 +1,7 @@
 """Measures how many keys and bytes a prefix holds, and which of its folders hold the most. PURE.
 
 A key's size is its own length plus that of its value, wherever the value is. So it does not change when a
-value moves to the store or back, and a client can work it out. Quotas count the same size.
+value moves to the backup store or back, and a client can work it out. Quotas count the same size.
 
 A *folder* is a prefix that ends with a slash.
 """

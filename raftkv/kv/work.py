@@ -2,7 +2,7 @@
 
 `range_keys` is cheap, but it is the worst case. A transaction may do far less: its comparisons end at the
 first that is false, only one branch runs, and a range that it has deleted is empty afterwards. So before a
-transaction is refused, a dry run compares and deletes on a copy of the keys. It only counts the reads.
+transaction is rejected, a dry run compares and deletes on a copy of the keys. It only counts the reads.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftkv.kv.table import Block
 
 def visited_keys(transaction: Transaction, copy: Machine, limit: int) -> int:
     """Counts in the units of `range_keys`, and may stop once the count exceeds `limit`. It changes `copy`,
-    which must have the cold values that the comparisons need."""
+    which must have the offloaded values that the comparisons need."""
     comparisons = _Comparisons(copy, limit)
     steps = list(comparisons.chosen_steps(transaction))  # As in `apply`, all branches are chosen first.
     keys = comparisons.keys

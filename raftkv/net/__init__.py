@@ -1,7 +1,7 @@
 """Addresses, name resolution and TLS, for the API port, the Raft port and the client.
 
-**The problem.** Name servers hang, certificates are replaced and strangers connect. None of that may block
-the event loop or flood the log.
+**The problem.** Name servers hang, certificates are replaced and untrusted hosts connect. None of that may
+block the event loop or flood the log.
 
     addresses.py      parses and formats host names and ports
     resolver.py       resolves names off the event loop

@@ -16,7 +16,7 @@ its result to the loop as a callback. No code here needs a lock.
     staleness.py           how old this member's data may be
     threads.py             executor threads for blocking work
     snapshots.py           the operations on snapshots that the API offers
-    store_duties.py        runs the backup and the other jobs for the cluster's store, and probes that store
+    store_jobs.py          runs the backup and the other jobs for the cluster's store, and probes that store
     drill_schedule.py      schedules test restores of the backup, which `drill.py` runs
     status.py              the member's status; `measures.py` has its metrics
     restore.py             creates the data directories of a new cluster from a backup

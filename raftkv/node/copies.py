@@ -74,7 +74,7 @@ def load_original(directory: Path) -> Original | None:
     return original
 
 
-def refuse_originals_address(directory: Path, own: Member, listeners: Iterable[Address]) -> None:
+def reject_address_of_original(directory: Path, own: Member, listeners: Iterable[Address]) -> None:
     """Raises ConfigError if the directory holds a copy, and the node would advertise an address of the
     original, or listen on one. Blocks."""
     original = load_original(directory)

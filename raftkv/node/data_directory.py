@@ -27,7 +27,7 @@ from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
 from raftkv.node import startup
 from raftkv.node.copies import Original, load_original
-from raftkv.node.rollback_detection import binding_marks, check_mark, load_marks
+from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
 from raftkv.node.succession import Verdict, load_verdict
 from raftkv.peers.forming import Persist
 from raftkv.peers.identity import FILE as IDENTITY_FILE
@@ -52,9 +52,9 @@ class DataDirectory:
     opened: InitialState  # Its machine and snapshot are those that the node started from.
     journal: OsDisk
     reserve: Reserve
-    marks: dict[str, int]  # see `rollback_detection.py`
-    verdict: Verdict | None  # see `succession.py`
-    original: Original | None  # see `copies.py`
+    watermarks: dict[str, int]  # the index that each disk's log has reached (`rollback_detection.py`)
+    verdict: Verdict | None  # whether a restored cluster has replaced this one (`succession.py`)
+    original: Original | None  # the cluster that this one is a copy of (`copies.py`)
 
     @classmethod
     def open(
@@ -99,13 +99,13 @@ class DataDirectory:
             if renewed:
                 log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
             stored = reconcile(path, stored, opened.membership)
-            marks = load_marks(path, stored.identity.cluster)
-            marks = binding_marks(marks, stored.identity.instance, opened.membership)
+            watermarks = load_watermarks(path, stored.identity.cluster)
+            watermarks = enforced_watermarks(watermarks, stored.identity.instance, opened.membership)
             if len(opened.wal):
                 _, last_index, _ = opened.wal[-1]
-                check_mark(marks, name, stored.identity.instance, last_index)
+                check_watermark(watermarks, name, stored.identity.instance, last_index)
             on_failure.pop_all()
-        return cls(path, stored, opened, disk, reserve, marks, verdict, original)
+        return cls(path, stored, opened, disk, reserve, watermarks, verdict, original)
 
     def close(self) -> None:
         self.opened.wal.close()
@@ -133,5 +133,5 @@ class DataDirectory:
         """Durably records that this disk belongs to the cluster. Blocks."""
         if action.joined is not None:
             self.stored = begin_join(self.path, self.stored, action.joined)
-        startup.found(self.opened.wal, action.membership)
+        startup.bootstrap(self.opened.wal, action.membership)
         self.stored = record_founding(self.path, self.stored, action.membership, action.joined)

@@ -2,11 +2,11 @@
 
 It reads a request from stdin, restores that state from the backup store into memory, and compares the SHA-256
 of its records with that of the node's own snapshot. It also reads every value that the state has in the
-store. It prints an empty line on success, or the problem.
+backup store. It prints an empty line on success, or the problem.
 
 The drill must not harm the serving node. It runs at the lowest priority, has a memory limit, is the OOM
-killer's first choice, and writes nothing to the data directory. It does record in the store what it finds
-damaged there. It exits when stdin closes, so it never outlives the node.
+killer's first choice, and writes nothing to the data directory. It does record in the backup store what it
+finds damaged there. It exits when stdin closes, so it never outlives the node.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ MEMORY_BYTES_BASE: Final = 128 * MIB
 class Request(msgspec.Struct, frozen=True):
     """The node sends this through stdin, which unlike the command line keeps the keys private."""
 
-    url: str  # of the backup store
+    url: str  # the backup store's URL
     expected: Manifest  # the node's own snapshot
     memory_bytes: int  # the most that the drill may use
     keys: tuple[bytes, ...] = ()  # They decrypt the backup.
@@ -87,7 +87,7 @@ def _difference(expected: Manifest, restored: Manifest) -> str:
 
 
 def new_losses(store: BackupStore, cluster: str, since_ms: int) -> str:
-    """Describes what the store has lost for good since `since_ms`, or returns an empty string.
+    """Describes what the store has lost permanently since `since_ms`, or returns an empty string.
 
     The leader replaces a damaged backup within seconds, which would hide from drills that the store loses
     data. So such a loss fails one drill, even if the newest state can be restored.
@@ -147,7 +147,7 @@ def main() -> None:
     threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
     problem = _run(request)
     print(" ".join(problem.split()), flush=True)  # on one line
-    os._exit(0)  # don't wait for threads that are blocked on the store
+    os._exit(0)  # don't wait for threads that are blocked on the backup store
 
 
 if __name__ == "__main__":

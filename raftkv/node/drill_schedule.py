@@ -3,8 +3,8 @@
 One follower runs the drills: the leader is the busiest member, and a follower's state is an independent check
 on what the leader uploads. `is_due_here` selects it from what every member knows, without coordination.
 
-The follower takes a snapshot, as compaction does. `drill.py` then restores the same log index from the store
-in a separate process, and compares the two.
+The follower takes a snapshot, as compaction does. `drill.py` then restores the same log index from the backup
+store in a separate process, and compares the two.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ log = logging.getLogger("raftkv.backup")
 FIRST_DELAY_S: Final = 600.0  # delay after a start or role change, so that many restarts cause few drills
 POLL_INTERVAL_S: Final = 1.0
 SECONDS_MAX: Final = 6 * 3600.0  # per drill
-MEMORY_SHARE: Final = 0.5  # of the memory available when the drill starts
+MEMORY_SHARE: Final = 0.5  # A drill may use this share of the memory that is available when it starts.
 MEMORY_BYTES_MAX: Final = 1 << 30  # used if the available memory is unknown
 
 

@@ -28,11 +28,11 @@ from raftkv.node.rollback_detection import RollbackDetector
 from raftkv.node.settings import NodeSettings
 from raftkv.node.succession import Succession
 from raftkv.node.threads import Executors
-from raftkv.peers.admission import DUPLICATE, AdmissionState, Hello, Refusal
+from raftkv.peers.admission import DUPLICATE, AdmissionState, Hello, Rejection
 from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
-from raftkv.peers.handshake import Refused
-from raftkv.peers.identity import draw_id
-from raftkv.peers.known_members import IDENTITY_REFUSALS, KnownMembers
+from raftkv.peers.handshake import Rejected
+from raftkv.peers.identity import generate_id
+from raftkv.peers.known_members import IDENTITY_REJECTIONS, KnownMembers
 from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Accept, Tunnel
 from raftkv.raft import protocol
@@ -41,7 +41,7 @@ from raftkv.raft.messages import (
     AppendEntries,
     Commit,
     Forward,
-    Marks,
+    LogWatermarks,
     Message,
     PreVote,
     PreVoteReply,
@@ -59,8 +59,8 @@ FORWARDING_S: Final = 1.0  # how long after a forwarded write its follower is ex
 
 _ELECTION: Final = frozenset((PreVote, PreVoteReply, RequestVote))
 
-# The errors with which a node without data stops, by the code of the refusal.
-EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
+# The errors with which a node without data stops, by the code of the rejection.
+EMPTY_DISK_ERRORS: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,13 +108,17 @@ class Links:
         self._waits_for: tuple[str, ...] = ()  # as last logged
         self._running: _Running | None = None  # None until `attach`
         self._forming = Forming(
-            disk.stored.identity, members, founding=disk.stored.founding, draw=draw_id, joining=joining
+            disk.stored.identity,
+            members,
+            founding=disk.stored.founding,
+            generate=generate_id,
+            joining=joining,
         )
-        self._refusals = _Refusals(
+        self._rejections = _Rejections(
             self.known,
             self._forming,
             joining=joining,
-            ending_join=settings.refusals_ending_join,
+            fatal_codes=settings.fatal_join_rejections,
             limits=settings.transport,
             engine=lambda: None if self._running is None else self._running.engine,
             on_fatal=on_fatal,
@@ -137,7 +141,7 @@ class Links:
                 on_control=lambda sender, control: self._act(self._forming.receive(sender, control)),
                 on_connected=self._on_connected,
                 on_disconnected=self._on_disconnected,
-                on_refused=self._on_refused,
+                on_rejected_by_peer=self._on_rejected_by_peer,
                 on_rejected=self._on_rejected,
                 on_called=self._on_called,
                 on_gone=self._on_gone,
@@ -161,7 +165,7 @@ class Links:
     def attach(self, engine: Engine) -> None:
         """Passes all events to `engine` from now on, beginning with the connections that exist already."""
         rollback = RollbackDetector(
-            engine.core, self._disk.marks, self._disk.path, self._executors, self.send
+            engine.core, self._disk.watermarks, self._disk.path, self._executors, self.send
         )
         self._running = _Running(engine, rollback)
         self.membership_changed()
@@ -249,8 +253,8 @@ class Links:
         if self._running is None:
             return
         engine = self._running.engine
-        if type(message) is Marks:
-            engine.handle(partial(self._running.rollback.on_marks, message))
+        if type(message) is LogWatermarks:
+            engine.handle(partial(self._running.rollback.on_watermarks, message))
         elif type(message) is Removed:
             if peer.name == engine.core.leader:  # Only a leader speaks for a majority.
                 self._on_removed(_exclusion_error(self._name, message.membership, "unknown_name"))
@@ -267,22 +271,22 @@ class Links:
         if self.known.inbound_connected(peer):
             self.membership_changed()
 
-    def _on_refused(self, peer: str, refused: Refused) -> None:
+    def _on_rejected_by_peer(self, peer: str, rejected: Rejected) -> None:
         if self._running is not None:
             core = self._running.engine.core
             self.succession.on_dialed(
                 core.membership,
                 peer,
-                refused.peer,
+                rejected.peer,
                 has_leader=core.leader is not None,
                 reached=(self._name, *self.known.reached),
             )
         if self.known.member(peer) is None:
             return  # It is expected to reject this node.
-        if self.succession.abstains:  # Its verdict will explain more than the refusal.
-            self.known.refused(peer, refused)
+        if self.succession.abstains:  # Its verdict will explain more than the rejection.
+            self.known.rejected(peer, rejected)
         elif not self.succession.is_replaced:
-            self._refusals.on_refused(peer, refused)
+            self._rejections.on_rejected_by_peer(peer, rejected)
 
     def _on_rejected(self, peer: Hello) -> None:
         original = self._disk.original
@@ -294,7 +298,7 @@ class Links:
 
     def _on_connected(self, peer: Hello) -> None:
         """This node's connection to the peer was admitted."""
-        self._refusals.on_admitted()
+        self._rejections.on_admitted()
         if self._running is not None:
             self._running.rollback.tell(peer.name)  # This must be the first message.
         if self.known.outbound_connected(peer):
@@ -340,7 +344,7 @@ class _Addresses:
             self._transport.set_members(members)
 
 
-class _Refusals:
+class _Rejections:
     """Decides whether this node must stop because other members reject it in the handshake.
 
         this node                         stops
@@ -358,7 +362,7 @@ class _Refusals:
         forming: Forming,
         *,
         joining: bool,
-        ending_join: tuple[str, ...] = (),
+        fatal_codes: tuple[str, ...] = (),
         limits: Limits,
         engine: Callable[[], Engine | None],
         on_fatal: Callable[[Fatal], None],
@@ -367,7 +371,7 @@ class _Refusals:
         self._known = known
         self._forming = forming
         self._joining = joining
-        self._ending_join = ending_join
+        self._fatal_codes = fatal_codes
         self._limits = limits
         self._engine = engine
         self._on_fatal = on_fatal
@@ -376,29 +380,29 @@ class _Refusals:
     def on_admitted(self) -> None:
         self._duplicate_since = None
 
-    def on_refused(self, peer: str, refused: Refused) -> None:
-        """Called for each attempt to connect. The refusal is logged only when it changes."""
-        refusal = refused.refusal
-        waiting = self._joining and self._engine() is None and refusal.code not in self._ending_join
-        before = self._known.refusals.get(peer)
-        if before is None or before.refusal != refusal:
-            self._log_refusal(peer, refusal, waiting=waiting)
-        self._known.refused(peer, refused)
+    def on_rejected_by_peer(self, peer: str, rejected: Rejected) -> None:
+        """Called for each attempt to connect. The rejection is logged only when it changes."""
+        rejection = rejected.rejection
+        waiting = self._joining and self._engine() is None and rejection.code not in self._fatal_codes
+        before = self._known.rejections.get(peer)
+        if before is None or before.rejection != rejection:
+            self._log_rejection(peer, rejection, waiting=waiting)
+        self._known.rejected(peer, rejected)
         if waiting:
             return
-        if refusal.code == DUPLICATE:
-            self._stop_if_duplicate(peer, refusal)
+        if rejection.code == DUPLICATE:
+            self._stop_if_duplicate(peer, rejection)
         elif self._forming.membership is not None:
-            self._stop_if_refused_by_majority(refusal)
-        elif refusal.code in IDENTITY_REFUSALS:
-            kind = EMPTY_DISK_REFUSED.get(refusal.code, IdentityRefused)
-            self._on_fatal(kind(f"{peer} refuses this node: {refusal.reason}"))
+            self._stop_if_rejected_by_majority(rejection)
+        elif rejection.code in IDENTITY_REJECTIONS:
+            kind = EMPTY_DISK_ERRORS.get(rejection.code, IdentityRefused)
+            self._on_fatal(kind(f"{peer} refuses this node: {rejection.reason}"))
 
-    def _log_refusal(self, peer: str, refusal: Refusal, *, waiting: bool) -> None:
+    def _log_rejection(self, peer: str, rejection: Rejection, *, waiting: bool) -> None:
         member = self._known.member(peer)
         if waiting or (member is not None and member.is_placeholder):
             level = logging.INFO  # This is part of adding a member.
-        elif refusal.code == DUPLICATE and not refusal.proven:
+        elif rejection.code == DUPLICATE and not rejection.proven:
             level = logging.WARNING  # A restart looks the same for a few seconds.
         else:
             level = logging.ERROR
@@ -407,30 +411,30 @@ class _Refusals:
             "refused_by_peer node=%s peer=%s code=%s reason=%s",
             self._name,
             peer,
-            refusal.code,
-            refusal.reason,
+            rejection.code,
+            rejection.reason,
         )
 
-    def _stop_if_duplicate(self, peer: str, refusal: Refusal) -> None:
+    def _stop_if_duplicate(self, peer: str, rejection: Rejection) -> None:
         """Stops a copy that no member admits. It would take the original's place at its next restart.
 
         One member may have met the copy first, so the others get the time of a handshake to admit this node.
         """
-        if not refusal.proven or self._known.reached:
+        if not rejection.proven or self._known.reached:
             return
         if self._duplicate_since is None:
             self._duplicate_since = now_s()
         if now_s() - self._duplicate_since > self._limits.handshake_seconds_max:
-            self._on_fatal(IdentityRefused(f"{peer} refuses this node: {refusal.reason}"))
+            self._on_fatal(IdentityRefused(f"{peer} refuses this node: {rejection.reason}"))
 
-    def _stop_if_refused_by_majority(self, refusal: Refusal) -> None:
-        exclusion = self._known.refused_by_majority(self._forming.identity)
+    def _stop_if_rejected_by_majority(self, rejection: Rejection) -> None:
+        exclusion = self._known.rejected_by_majority(self._forming.identity)
         engine = self._engine()
         has_leader = engine is not None and engine.core.leader in self._known.reached
         if exclusion is not None and not has_leader:  # The leader lets a removed member finish its requests.
             code, surviving = exclusion
             if code == "other_cluster":
-                self._on_fatal(IdentityRefused(f"a majority refuses this node: {refusal.reason}"))
+                self._on_fatal(IdentityRefused(f"a majority refuses this node: {rejection.reason}"))
             else:
                 self._on_fatal(_exclusion_error(self._name, surviving, code))
 

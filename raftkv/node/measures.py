@@ -211,14 +211,14 @@ def link_samples(links: Iterable[LinkStatus]) -> Samples:
 
 
 def disk_samples(data_dir: Path) -> Samples:
-    free, total = disk_room(data_dir)
+    free, total = disk_usage(data_dir)
     if free is not None and total is not None:
         help = "Free space on the data volume."
         yield Sample("disk_free_bytes", help, float(free), labels={})
         yield Sample("disk_bytes", "Total size of the data volume.", float(total), labels={})
 
 
-def disk_room(data_dir: Path) -> tuple[int, int] | tuple[None, None]:
+def disk_usage(data_dir: Path) -> tuple[int, int] | tuple[None, None]:
     """Returns the bytes available to an unprivileged process, and the size of the file system. Both are None
     if they can't be read."""
     try:

@@ -60,13 +60,13 @@ from raftkv.node.measures import Measures
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.staleness import Staleness
-from raftkv.node.store_duties import StoreDuties, warn_if_backups_stopped
+from raftkv.node.store_jobs import StoreJobs, warn_if_backups_stopped
 from raftkv.node.threads import Executors
 from raftkv.peers.transport import Transport
 from raftkv.peers.tunnel import Accept
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
-from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.assessment import Condition
 from raftkv.raft.health.records import quorum_of
 from raftkv.raft.membership import Change, MembershipPlan, Substitute, completed
 from raftkv.raft.messages import Message
@@ -120,7 +120,7 @@ class RaftNode:
         on_fatal: Callable[[Fatal], None],
         on_removed: Callable[[Fatal], None] | None = None,
         on_records: Callable[[], None] = lambda: None,
-        surroundings: Callable[[], Condition] = Condition,
+        external_condition: Callable[[], Condition] = Condition,
         remote: BackupStore | None = None,
         credentials: Credentials | None = None,
     ) -> None:
@@ -128,14 +128,14 @@ class RaftNode:
 
         `on_fatal` is called when the node must stop. `on_removed` replaces it if the node was removed, but
         can still finish its requests. `on_records` is called when the members' records were updated.
-        `surroundings` returns the part of the node's fitness that only the caller can observe.
+        `external_condition` returns the part of the node's health that only the caller can observe.
         """
         self._settings = settings
         self._credentials = credentials
         self._on_fatal = on_fatal
         self._on_removed = on_removed or on_fatal
         self._on_records = on_records
-        self._surroundings = surroundings
+        self._external_condition = external_condition
         self._phase = _Phase.SERVING
 
         # These are None while the node is forming, and the drills also if they are turned off.
@@ -152,7 +152,7 @@ class RaftNode:
         self._executors = Executors()
         self._waiting = Waiting()
         self._stores = (
-            None if remote is None else StoreDuties(settings, remote, self._executors, lambda: self.engine)
+            None if remote is None else StoreJobs(settings, remote, self._executors, lambda: self.engine)
         )
         self.values = None if self._stores is None else self._stores.values
         # What `start` has opened. The files are closed last, when no thread uses them any more.
@@ -169,7 +169,7 @@ class RaftNode:
         self.client_url_error = ""  # for the status: why this node's client URL does not lead to it
 
         # The service and the API are built on a node that has already started, so they subscribe later. Until
-        # then, forwarded writes are dropped and streams are refused.
+        # then, forwarded writes are dropped and streams are rejected.
         self._on_applied: list[Callable[[], None]] = []
         self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
         self._accept_stream: Accept = lambda: None
@@ -297,14 +297,14 @@ class RaftNode:
         because the engine reads the clock instead of counting them."""
         now = time.monotonic()
         self.measures.late_seconds.add(max(0.0, now - due))
-        rest_s = 0.0
+        tick_delay_s = 0.0
         try:
             self._links.tick()
             if self.engine is not None:
                 self._tick_engine(self.engine, now)
-                rest_s = self.engine.rest() + TIMER_SLACK_S
+                tick_delay_s = self.engine.postpone_tick() + TIMER_SLACK_S
         finally:  # An exception must not end the ticks.
-            self._schedule_tick(max(rest_s, now + TICK_S - time.monotonic(), 0.0))
+            self._schedule_tick(max(tick_delay_s, now + TICK_S - time.monotonic(), 0.0))
 
     def _tick_within(self, seconds: float) -> None:
         """A tick that is due sooner stays, because it may be for a heartbeat."""
@@ -366,8 +366,8 @@ class RaftNode:
             self._executors.run("snapshot-read", lambda: disk.verify(snapshot), verified)
 
     def _condition(self) -> Condition:
-        """Returns all that decides the node's fitness: its surroundings, disk, jobs, stores and data."""
-        engine, condition = self._formed_engine(), self._surroundings()
+        """Returns all that decides the node's health: its external condition, disk, jobs, stores and data."""
+        engine, condition = self._formed_engine(), self._external_condition()
         assert self.disk_space is not None
         failing_jobs = sorted(self.supervisor.lasting_failures().items())
         condition = structs.replace(
@@ -598,7 +598,7 @@ class RaftNode:
 
     def plan_membership(self, change: Change) -> MembershipPlan:
         engine = self._running_engine()
-        records_for = engine.fitness.records_for
+        records_for = engine.health.records_for
         after = completed(engine.changes.plan(change), change)
         return MembershipPlan(quorum_of(records_for(engine.membership)), quorum_of(records_for(after)))
 
@@ -606,7 +606,7 @@ class RaftNode:
         """A leader can't give up its vote, so it hands over first. The engine then rejects the change as
         any follower's does, and the caller repeats it at the new leader."""
         engine = self._running_engine()
-        await self._prove_quorum(engine, change, deadline)  # A refused change must not move leadership.
+        await self._prove_quorum(engine, change, deadline)  # A rejected change must not move leadership.
         if engine.name not in engine.changes.plan(change).voters:
             await self._transfer(engine, to=None)
         applied: asyncio.Future[Sequence[Applied]] = self._loop.create_future()
@@ -696,11 +696,12 @@ class RaftNode:
         if engine is None:
             return self._links.not_formed()
         if engine.core.leader is None:
-            refusals = (
-                f"; {peer}: {refused.refusal.reason}" for peer, refused in self._links.known.refusals.items()
+            rejections = (
+                f"; {peer}: {rejected.rejection.reason}"
+                for peer, rejected in self._links.known.rejections.items()
             )
-            return engine.core.liveness.why_no_leader() + "".join(refusals)
-        for defect in engine.fitness.defects:
+            return engine.core.liveness.why_no_leader() + "".join(rejections)
+        for defect in engine.health.defects:
             if not defect.serves:
                 return defect.detail
         if behind := engine.why_behind():

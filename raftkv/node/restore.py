@@ -54,7 +54,7 @@ from raftkv.levels import (
 from raftkv.model import ETCD_CLUSTER, Member, Membership, Predecessor
 from raftkv.node import startup
 from raftkv.node.copies import Original, mark_as_copy
-from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
+from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, end_restore, generate_id
 from raftkv.raft.messages import NO_OP
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
@@ -90,15 +90,15 @@ def restore(
     """Creates `directories`, which maps the names of some or all members to paths.
 
     `cluster` is the new cluster id, 32 hex digits, and is generated if empty. With `abandons`, the operator
-    has declared the old cluster lost, and with `copy_of`, that it goes on. `claim(name, claimant)` is called
-    for each directory after all are complete and before any can be started.
+    has declared the old cluster lost, and with `copy_of`, that it continues. `claim(name, claimant)` is
+    called for each directory after all are complete and before any can be started.
 
     If root calls this, the files get the owner of `owned_like`, or else of the place where they are created.
     Operators recover with sudo, but the service runs under an account of its own.
 
     Raises BadRequest if a directory is not empty, Fatal on a disk error, and whatever `claim` raises.
     """
-    membership = membership_of(cluster or draw_id(), members, level_of(recovered.machine))
+    membership = membership_of(cluster or generate_id(), members, level_of(recovered.machine))
     # Members of earlier releases could not act on it, and a file of etcd's format names no cluster.
     if copy_of is None and recovered.source_level >= WITH_PREDECESSORS and recovered.cluster != ETCD_CLUSTER:
         earlier = () if recovered.snapshot is None else recovered.snapshot.membership.predecessors
@@ -107,7 +107,7 @@ def restore(
         membership = replace(membership, level=level, predecessors=predecessors[:PREDECESSORS_MAX])
     for name, directory in directories.items():
         assert name in dict(membership.instances), name
-        refuse_unless_empty(directory, alone=len(directories) == 1)
+        require_empty(directory, alone=len(directories) == 1)
     try:
         owners = {each: _nearest_existing(owned_like or each).stat() for each in directories.values()}
         all_directories = tuple(directories.values())
@@ -182,7 +182,7 @@ def level_of(machine: Machine) -> int:
     return WITH_OWNED_KEYS if tokens.count else WITH_HISTORY
 
 
-def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:
+def require_empty(directory: Path, *, alone: bool = False) -> None:
     """`alone` means that no other directory is being restored, so an unfinished restore may be restarted."""
     if not directory.exists():
         return

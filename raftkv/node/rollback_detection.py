@@ -2,17 +2,21 @@
 
 Such a node has forgotten entries that it acknowledged, so it could help elect a leader that lacks them. Its
 own disk can't tell, but the other members can. A committed entry is never truncated, so the log of a disk
-never again ends before a committed entry that it has held. That index is the disk's **mark**.
+never again ends before a committed entry that it has held. That index is the disk's **watermark**.
 
-The leader learns the marks from the acknowledgements, and sends them to all members. Each member stores them,
-and sends them first on every connection. So a node that lacks its own mark finds out before it gets a vote or
-a request for one from any member that knows it. It stops, and stores the mark too, so that a restart does not
-help.
+The leader learns the watermarks from the acknowledgements, and sends them to all members. Each member stores
+them, and sends them first on every connection. So a node that lacks its own watermark finds out before it
+gets a vote or a request for one from any member that knows it. It stops, and stores the watermark too, so
+that a restart does not help.
 
-The only member of a cluster has no election to spoil, so it may start from any copy.
+For example, n2 acknowledges entry 900, which is committed. Its disk is then restored from an image whose log
+ends at entry 700. When n2 reconnects, n1 sends it the watermark 900, and n2 stops.
 
-A mark that is too low only notices less. So the file, `witness`, is never synced, and is ignored if it is
-damaged. It is overwritten in place, which also works on a full disk. Only its first line counts:
+The only member of a cluster can't help elect the wrong leader, so it may start from any copy.
+
+A watermark that is too low only detects fewer rollbacks. So their file, named `witness`, is never synced, and
+is ignored if it is damaged. It is overwritten in place, which also works on a full disk. Only its first line
+counts:
 
     <CRC-32 of the rest of the line, 8 hex digits> {"cluster": <ID>, "marks": {<instance>: <index>}}
 """
@@ -29,11 +33,11 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import JournalDamaged, older_copy
-from raftkv.levels import WITH_MARKS
+from raftkv.levels import WITH_LOG_WATERMARKS
 from raftkv.model import Membership
 from raftkv.node.threads import Executors
 from raftkv.raft.core.core import Core
-from raftkv.raft.messages import Marks, Message
+from raftkv.raft.messages import LogWatermarks, Message
 
 FILE: Final = "witness"
 SHARE_S: Final = 0.05  # the shortest time between two of the leader's messages
@@ -41,62 +45,65 @@ SHARE_S: Final = 0.05  # the shortest time between two of the leader's messages
 
 class _Stored(msgspec.Struct, frozen=True):
     cluster: str
-    marks: dict[str, int]
+    marks: dict[str, int]  # the watermarks, under their name in the file
 
 
 class RollbackDetector:
-    """Keeps, shares and checks the marks.
+    """Keeps, shares and checks the watermarks.
 
-    `marks` are those that `load_marks` has found in `directory`.
+    `watermarks` are those that `load_watermarks` has found in `directory`.
     """
 
     def __init__(
         self,
         core: Core,
-        marks: Mapping[str, int],
+        watermarks: Mapping[str, int],
         directory: Path,
         executors: Executors,
         send: Callable[[str, Message], None],
     ) -> None:
         self._core = core
-        self._marks = dict(marks)  # Never changed in place, because it is compared by identity.
+        self._watermarks = dict(watermarks)  # Never changed in place, because it is compared by identity.
         self._directory = directory
         self._executors = executors
         self._send = send
-        self._saved = self._marks  # the last ones that were handed to the thread
+        self._saved = self._watermarks  # the last ones that were handed to the thread
         self._is_saving = False  # One write runs at a time, so that none queue up on a slow disk.
         self._share_at = 0.0  # the earliest time for the leader's next message
 
     def tick(self) -> None:
         if self._core.is_leader and self._core.clock() >= self._share_at:
-            self._share_new_marks()
+            self._share_new_watermarks()
         self._save_if_new()
 
-    def _share_new_marks(self) -> None:
+    def _share_new_watermarks(self) -> None:
         if self._merge(self._acknowledged()):
             self._share_at = self._core.clock() + SHARE_S
             for peer in self._core.members.peers:
                 self.tell(peer)
 
     def _save_if_new(self) -> None:
-        if self._marks is self._saved or self._is_saving:
+        if self._watermarks is self._saved or self._is_saving:
             return
-        self._is_saving, self._saved = True, self._marks
+        self._is_saving, self._saved = True, self._watermarks
         content = self._encoded()
         self._executors.run("snapshot-read", lambda: _write(self._directory, content), self._save_ended)
 
     def tell(self, peer: str) -> None:
         """Call it on each new connection, before any other message is sent."""
-        if self._marks:  # Only a cluster with the level for this message has any.
-            self._send(peer, Marks(self._marks))
+        if self._watermarks:  # Only a cluster with the level for this message has any.
+            self._send(peer, LogWatermarks(self._watermarks))
 
-    def on_marks(self, message: Marks) -> None:
+    def on_watermarks(self, message: LogWatermarks) -> None:
         """Raises JournalDamaged if this node runs on an older copy. Only then does it block on the disk."""
-        self._merge(message.marks)
+        self._merge(message.watermarks)
         try:
-            check_mark(self._marks, self._core.name, self._core.members.instance, self._core.last_index)
+            check_watermark(
+                self._watermarks, self._core.name, self._core.members.instance, self._core.last_index
+            )
         except JournalDamaged:
-            self._marks = message.marks | self._marks  # The copy may predate all other members.
+            # The copy may predate all other members.
+            self._watermarks = message.watermarks | self._watermarks
             _write(self._directory, self._encoded())
             raise
         if self._core.leader is not None:  # Only then may the next tick be far off.
@@ -105,44 +112,46 @@ class RollbackDetector:
     def _acknowledged(self) -> dict[str, int]:
         """On a leader, returns the last committed index that each disk is known to hold."""
         core = self._core
-        if core.committed_membership.level < WITH_MARKS:
+        if core.committed_membership.level < WITH_LOG_WATERMARKS:
             return {}
         held = {core.members.disks[peer]: index for peer, index in core.match_index.items()}
         held[core.members.instance] = core.log.durable_index
         return {disk: min(index, core.commit_index) for disk, index in held.items()}
 
-    def _merge(self, marks: Mapping[str, int]) -> bool:
-        """Keeps the higher mark of each member's disk, and returns whether any has changed."""
+    def _merge(self, watermarks: Mapping[str, int]) -> bool:
+        """Keeps the higher watermark of each member's disk, and returns whether any has changed."""
         disks = sorted({self._core.members.instance, *self._core.members.disks.values()})
-        highest = {disk: max(marks.get(disk, 0), self._marks.get(disk, 0)) for disk in disks}
-        merged = {disk: mark for disk, mark in highest.items() if mark}
-        if merged == self._marks:
+        highest = {disk: max(watermarks.get(disk, 0), self._watermarks.get(disk, 0)) for disk in disks}
+        merged = {disk: watermark for disk, watermark in highest.items() if watermark}
+        if merged == self._watermarks:
             return False
-        self._marks = merged
+        self._watermarks = merged
         return True
 
     def _encoded(self) -> bytes:
-        document = msgspec.json.encode(_Stored(self._core.membership.cluster, self._marks))
+        document = msgspec.json.encode(_Stored(self._core.membership.cluster, self._watermarks))
         return b"%08x %s\n" % (zlib.crc32(document), document)
 
     def _save_ended(self, outcome: object) -> None:
         self._is_saving = False
 
 
-def binding_marks(marks: dict[str, int], instance: str, membership: Membership | None) -> dict[str, int]:
-    """Returns the stored marks, or none if neither they nor the log know of another member."""
-    is_alone = membership is not None and len(membership.members) == 1 and marks.keys() <= {instance}
-    return {} if is_alone else marks
+def enforced_watermarks(
+    watermarks: dict[str, int], instance: str, membership: Membership | None
+) -> dict[str, int]:
+    """Returns the stored watermarks, or none if neither they nor the log know of another member."""
+    is_alone = membership is not None and len(membership.members) == 1 and watermarks.keys() <= {instance}
+    return {} if is_alone else watermarks
 
 
-def check_mark(marks: Mapping[str, int], name: str, instance: str, last_index: int) -> None:
-    """Raises JournalDamaged if the log of the member `name` ends before the mark of its disk."""
-    if marks.get(instance, 0) > last_index:
-        raise older_copy(name, last_index, marks[instance])
+def check_watermark(watermarks: Mapping[str, int], name: str, instance: str, last_index: int) -> None:
+    """Raises JournalDamaged if the log of the member `name` ends before the watermark of its disk."""
+    if watermarks.get(instance, 0) > last_index:
+        raise older_copy(name, last_index, watermarks[instance])
 
 
-def load_marks(directory: Path, cluster: str) -> dict[str, int]:
-    """Returns the mark of each disk that the directory knows of. Blocks."""
+def load_watermarks(directory: Path, cluster: str) -> dict[str, int]:
+    """Returns the watermark of each disk that the directory knows of. Blocks."""
     with suppress(OSError, ValueError, msgspec.MsgspecError):
         line, _, _ = (directory / FILE).read_bytes().partition(b"\n")
         checksum, document = line.split(b" ", 1)

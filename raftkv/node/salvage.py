@@ -23,7 +23,7 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.opening import read_all
 from raftkv.journal.record import INDEX, LogEntry
 from raftkv.kv.machine import Machine
-from raftkv.model import FOUNDED_INDEX, Membership, StoreList
+from raftkv.model import BOOTSTRAP_INDEX, Membership, StoreList
 from raftkv.node.startup import reconcile_log
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import MEMBERSHIP
@@ -110,12 +110,12 @@ def _final_state(
 
 
 def _newest_snapshot(directory: Path, keys: DiskKeys) -> tuple[Manifest | None, Machine]:
-    """Without a snapshot, returns the state of a cluster that has just been founded."""
+    """Without a snapshot, returns the state of a cluster that has just been bootstrapped."""
     with closing(DirectoryStore.open(directory / "snapshots", keys)) as store:
         if snapshots := store.list():
             return snapshots[-1], load_machine(store, snapshots[-1].id)
     machine = Machine()
-    machine.advance(FOUNDED_INDEX)
+    machine.advance(BOOTSTRAP_INDEX)
     return None, machine
 
 

@@ -32,11 +32,11 @@ class NodeSettings:
     archive: ArchivePolicy = ArchivePolicy()  # noqa: RUF009 (frozen)
     archive_interval_s: float = 1.0  # 0: the log is not archived
     history: Window = HISTORY
-    lasting_history: Window | None = None  # for etcd's clients, if it differs
+    lasting_history: Window | None = None  # for etcd clients, if it differs
     drill: DrillSettings | None = None
     disk_keys: DiskKeys = NOT_ENCRYPTED
     joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
-    refusals_ending_join: tuple[str, ...] = ()  # the codes that stop such a node instead
+    fatal_join_rejections: tuple[str, ...] = ()  # the rejection codes that end that wait
     legacy_secret: bytes | None = None  # see `Transport`
     values_in_store: bool = False
     maintenance: MaintenanceSettings = MaintenanceSettings()  # noqa: RUF009 (frozen)

@@ -21,7 +21,7 @@ from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.shipping.backup import Backup
 from raftkv.errors import BadRequest, SnapshotDamaged
 from raftkv.kv.image import Layout
-from raftkv.node.store_duties import StoreDuties
+from raftkv.node.store_jobs import StoreJobs
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
 from raftkv.replicas.check import Check
@@ -53,7 +53,7 @@ class Snapshots:
     def __init__(
         self,
         local: DirectoryStore,
-        stores: StoreDuties | None,
+        stores: StoreJobs | None,
         executors: Executors,
         *,
         running: Callable[[], Engine],
@@ -78,7 +78,8 @@ class Snapshots:
         return self._stores is not None
 
     def without_store(self) -> Snapshots:
-        """Returns the same operations on the node's own disk, which need neither a leader nor the store."""
+        """Returns the same operations on the node's own disk, which need neither a leader nor the backup
+        store."""
         view = copy.copy(self)
         view._stores = None
         return view

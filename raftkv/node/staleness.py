@@ -39,8 +39,8 @@ class Staleness:
         self._core = engine.core
         self._current_at = -math.inf
         self._unapplied: deque[LeaderCommit] = deque(maxlen=UNAPPLIED_MAX)  # oldest first
-        self._read_began_at = -math.inf  # of the last linearizable read that has completed
-        self._read_last_index = 0  # this member's, when that read began
+        self._read_began_at = -math.inf  # when the last completed linearizable read began
+        self._read_last_index = 0  # this member's last log index when that read began
         self._is_reading = False
 
     def seconds(self) -> float:
@@ -57,7 +57,7 @@ class Staleness:
             self._read()
 
     @property
-    def _doubts_messages(self) -> bool:
+    def _messages_may_be_stale(self) -> bool:
         return self._needs_read(self._core.timing.election_timeout_s_max)
 
     def _needs_read(self, valid_s: float) -> bool:
@@ -75,7 +75,11 @@ class Staleness:
             self._was_current(min(now, unopposed_until))
             return
         latest = core.follower.leader_commit
-        if latest is not None and not self._doubts_messages and not (unapplied and unapplied[-1] is latest):
+        if (
+            latest is not None
+            and not self._messages_may_be_stale
+            and not (unapplied and unapplied[-1] is latest)
+        ):
             unapplied.append(latest)
         while unapplied and unapplied[0].commit_index <= core.last_applied:
             applied = unapplied.popleft()

@@ -30,7 +30,7 @@ from raftkv.journal.replay import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.journal.writer import journal_failure
 from raftkv.kv.machine import Machine
-from raftkv.model import FOUNDED_INDEX, Membership
+from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.raft import protocol
 from raftkv.raft.engine_setup import InitialState
 from raftkv.raft.membership import decode_membership, encode_membership
@@ -84,10 +84,10 @@ def open_state(
         raise
 
 
-def found(wal: Wal, membership: Membership) -> None:
+def bootstrap(wal: Wal, membership: Membership) -> None:
     """Durably writes the first entry of a new cluster's log, which is the same on every member."""
     if len(wal) == 0:
-        wal.add(encode_membership(membership), index=FOUNDED_INDEX, term=0)
+        wal.add(encode_membership(membership), index=BOOTSTRAP_INDEX, term=0)
         sync(wal)
 
 
@@ -140,7 +140,7 @@ def configurations_of(
         return ()
     if snapshot is None:
         payload, index, _ = wal[0]
-        if index != FOUNDED_INDEX or payload[:1] != MEMBERSHIP:
+        if index != BOOTSTRAP_INDEX or payload[:1] != MEMBERSHIP:
             raise JournalDamaged(
                 f"the journal in {directory} starts at index {index} and there is no snapshot of the earlier "
                 f"entries: restore the snapshots directory, or {READMIT}"
@@ -224,8 +224,8 @@ class _Checkpoint:
 
     def _check_no_gap(self, machine: Machine, index: int, payload: bytes) -> None:
         # A whole log begins with a membership. Anything else there is a placeholder for a snapshot.
-        lacks_founding = index == FOUNDED_INDEX and payload[:1] != MEMBERSHIP
-        if index > machine.applied_index + 1 or lacks_founding:
+        lacks_membership = index == BOOTSTRAP_INDEX and payload[:1] != MEMBERSHIP
+        if index > machine.applied_index + 1 or lacks_membership:
             raise JournalDamaged(
                 f"the journal in {self._journal_directory} starts at index {index}, and the newest snapshot "
                 f"ends at {machine.applied_index}: the entries between are missing. Restore the missing "
@@ -253,7 +253,7 @@ class _Checkpoint:
             assert self.snapshot is not None, "every log begins with a membership"
             membership = self.snapshot.membership
         try:
-            self.store.retain(SNAPSHOTS_KEPT - 1)  # to make room for the new one
+            self.store.retain(SNAPSHOTS_KEPT - 1)  # to make space for the new one
             self._written = write_snapshot(self.store, self.load(), self._term, membership)
         except OSError as error:
             action = "replacing the older entries with a snapshot"

@@ -74,7 +74,7 @@ def with_engine(
     """Returns `status` with what only a running member knows."""
     core = engine.core
     silent = core.liveness.silent_s()
-    members = engine.fitness.records_of((peer.name for peer in status.peers), status.quorum.learners)
+    members = engine.health.records_of((peer.name for peer in status.peers), status.quorum.learners)
     return replace(
         status,
         commit_index=core.commit_index,
@@ -85,7 +85,7 @@ def with_engine(
         quorum=quorum_of(members),
         started=started,
         protocol_level=core.committed_membership.level,
-        unfit=engine.fitness.defects,
+        unfit=engine.health.defects,
         agreement=engine.agreement.status(),
         drill=drill,
     )
@@ -113,7 +113,7 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
 
 
 def _journal_status(wal: Wal, data_dir: Path | None) -> JournalStatus:
-    free, total = (None, None) if data_dir is None else measures.disk_room(data_dir)
+    free, total = (None, None) if data_dir is None else measures.disk_usage(data_dir)
     first = last = term = 0
     if len(wal):
         first = wal.base_index
@@ -191,7 +191,7 @@ def _with_progress(peer: PeerStatus, engine: Engine, *, is_silent: bool) -> Peer
         lag=None if match is None else core.last_index - match,
         last_contact_ms=peer.last_contact_ms if heard_at is None else int((now_s() - heard_at) * 1000),
         reachable=peer.reachable and not is_silent,
-        unfit=tuple(sorted(engine.fitness.reasons_of(peer.name) or ())),
+        unfit=tuple(sorted(engine.health.reasons_of(peer.name) or ())),
     )
 
 

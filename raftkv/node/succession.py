@@ -42,7 +42,7 @@ from raftkv.errors import ClusterReplaced, Fatal
 from raftkv.model import Member, Membership, Predecessor
 from raftkv.node.threads import Executors
 from raftkv.peers.admission import Hello
-from raftkv.peers.identity import draw_id
+from raftkv.peers.identity import generate_id
 from raftkv.raft.core.quorum import majority
 from raftkv.system.clock import now_s
 from raftkv.system.sync import replace_file
@@ -65,7 +65,7 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class _Doubt:
+class _LeaderSearch:
     """A node that has had no leader keeps meeting a restored cluster."""
 
     since: float  # From then on, it would have heard a leader.
@@ -88,7 +88,7 @@ class Succession:
         self.has_had_leader = False
         self._directory = directory
         self._verdict = verdict
-        self._doubt: _Doubt | None = None
+        self._search: _LeaderSearch | None = None
         self._executors = executors
         self._on_fatal = on_fatal
         self._predecessor_call = ""
@@ -101,7 +101,7 @@ class Succession:
     @property
     def abstains(self) -> bool:
         """Whether this node must stay out of elections, because its cluster may have been replaced."""
-        return self._doubt is not None and now_s() - self._doubt.renewed_at < CALL_REMEMBERED_S
+        return self._search is not None and now_s() - self._search.renewed_at < CALL_REMEMBERED_S
 
     def also_dialed(self, own: Membership | None, dialed: Iterable[Member]) -> tuple[Member, ...]:
         """Returns the configured members at whose addresses a second recovery could run. One that has been
@@ -132,20 +132,20 @@ class Succession:
         if is_replaced or has_leader:
             self._record(Verdict(found.cluster, member.peer, is_replaced, copies[:COPIES_MAX]))
         if not is_new:
-            self._doubt = None
+            self._search = None
 
     def _rules_out_leader(self, own: Membership, accounted_for: set[str]) -> bool:
         """Whether a leader would have been heard by now. One may yet exist while the voters that this node
         knows nothing of are a majority."""
-        now, doubt = now_s(), self._doubt
-        if doubt is None or not self.abstains:
-            doubt = self._doubt = _Doubt(now, now, set())
-        doubt.renewed_at = now
-        unknown = set(own.voters) - doubt.accounted_for
+        now, search = now_s(), self._search
+        if search is None or not self.abstains:
+            search = self._search = _LeaderSearch(now, now, set())
+        search.renewed_at = now
+        unknown = set(own.voters) - search.accounted_for
         if len(unknown) >= majority(len(own.voters)):
-            doubt.since = now
-        doubt.accounted_for |= accounted_for
-        return now - doubt.since >= LISTEN_S
+            search.since = now
+        search.accounted_for |= accounted_for
+        return now - search.since >= LISTEN_S
 
     def _record(self, verdict: Verdict) -> None:
         def saved(result: object) -> None:
@@ -187,9 +187,9 @@ def load_verdict(directory: Path) -> Verdict | None:
     return verdict
 
 
-def draw_recovered_id() -> str:
+def generate_recovered_id() -> str:
     """Returns a cluster ID whose second half is the Unix time in milliseconds, to order recoveries by."""
-    return f"{draw_id()[:16]}{int(time.time() * 1000):016x}"
+    return f"{generate_id()[:16]}{int(time.time() * 1000):016x}"
 
 
 def _was_recovered(membership: Membership) -> bool:
@@ -215,7 +215,7 @@ def _is_superseded(own: Membership, other: Membership) -> bool:
 def _precedence(membership: Membership) -> tuple[int, int, str]:
     """The cluster to which the operator has added more voters prevails, or else the later recovery."""
     suffix = int(membership.cluster[16:], 16)
-    recovered_at_ms = suffix if suffix < 1 << 48 else 0  # Releases before 0.8.0 drew random IDs.
+    recovered_at_ms = suffix if suffix < 1 << 48 else 0  # Releases before 0.8.0 generated random IDs.
     return len(membership.voters), recovered_at_ms, membership.cluster
 
 

@@ -3,7 +3,7 @@ loop as callbacks.
 
     journal         opens the data directory, and writes the group commits that `Wal.begin_write` declines
     snapshot        creates, receives and prunes snapshots, applies long entries, and frees replaced states
-    snapshot-read   reads snapshots and entries for followers, checks the data directory, and writes `witness`
+    snapshot-read   reads snapshots and entries for followers, checks the data directory, saves watermarks
     snapshot-store  reads the leader's snapshot from the backup store
     archive …       uploads snapshots to one store, and `log-archive …` the log
     conversion      converts a snapshot that an older client downloads
@@ -32,7 +32,7 @@ T = TypeVar("T")
 DISK_THREADS = ("journal", "snapshot", "snapshot-read")  # Any other thread may block on a store.
 STORE_CALLS_MAX = 4  # concurrent client calls; each has a thread and may block for 15 s
 STORE_CALL_S = 20.0  # longer than any of the stores' own timeouts
-STOP_STORE_S = 1.0  # how long shutdown waits for the store
+STOP_STORE_S = 1.0  # how long shutdown waits for the backup store
 STOP_IDLE_S = 0.05  # after that time, how long it still waits for each thread
 
 
@@ -58,8 +58,9 @@ class Executors:
         return await future
 
     async def call_store(self, job: Callable[[], T], *, timeout_s: float | None = STORE_CALL_S) -> T:
-        """Runs a client's call to the store on its own thread, because it may hang. Raises StoreUnavailable
-        on a timeout, and Overloaded if too many calls are pending. A `timeout_s` of None sets no limit.
+        """Runs a client's call to the backup store on its own thread, because it may hang. Raises
+        StoreUnavailable on a timeout, and Overloaded if too many calls are pending. A `timeout_s` of None
+        sets no limit.
         """
         if self._store_calls >= STORE_CALLS_MAX:
             raise Overloaded(

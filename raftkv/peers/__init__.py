@@ -3,7 +3,8 @@
 **The problem.** The raft port can change all data, so unauthorized hosts must be kept out. A shared secret is
 not enough: a member with an empty disk, a copied disk or an old address knows it too, and could break Raft's
 guarantees. So two nodes first prove that they hold the cluster secret. Then each checks that the other is the
-member that it claims to be, on the disk that the cluster knows. A refusal says what is wrong and what to do.
+member that it claims to be, on the disk that the cluster knows. A rejection says what is wrong and what to
+do.
 
 **Where to start.**
 

@@ -2,7 +2,7 @@
 
 The secret does not show that a peer is the member that it claims to be. A node with an empty or a copied disk
 knows it too, but not the votes and entries that were promised in its name. So each end introduces itself with
-a `Hello`, which the other compares with the membership. A `Refusal` tells the operator what to do.
+a `Hello`, which the other compares with the membership. A `Rejection` tells the operator what to do.
 
 An *instance* is the random ID of a node's disk. A node has *formed* once it belongs to a bootstrapped
 cluster.
@@ -21,7 +21,7 @@ from raftkv.peers import frames
 from raftkv.raft import protocol
 
 REASON_CHARACTERS_MAX = 4096
-DUPLICATE = "duplicate"  # the code of a refusal; see `check_duplicate`
+DUPLICATE = "duplicate"  # the code of a rejection; see `check_duplicate`
 UNRECORDED_DISK = ""  # the instance of a member that was added, until the leader has recorded its disk
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -56,7 +56,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     process: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
 
-class Refusal(msgspec.Struct, frozen=True, array_like=True):
+class Rejection(msgspec.Struct, frozen=True, array_like=True):
     """Why one node rejects another. `code` is stable, and `reason` tells an operator what to do.
 
     `proven` marks a duplicate that is more than a suspicion. Older releases neither send nor read it.
@@ -107,7 +107,7 @@ class AdmissionState:
         )
 
 
-def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | None:
+def check_admission(hello: Hello, admission_state: AdmissionState) -> Rejection | None:
     """Admits the peer if `admit` does so under any membership that may be current.
 
     Those are this node's own and any newer ones that peers report, so a node that was away admits the members
@@ -124,14 +124,14 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | 
         return None
     own = [committed]
     if effective is not None and effective.version > committed.version:
-        own = [effective, committed]  # A refusal gives the reason under the first.
+        own = [effective, committed]  # A rejection gives the reason under the first.
     reported = [
         membership
         for membership in (hello.membership, *admission_state.reported)
         if membership and membership.version > committed.version
     ]
-    refusals = [admit(hello, identity, view, initial=()) for view in (*own, *reported)]
-    return None if None in refusals else refusals[0]
+    rejections = [admit(hello, identity, view, initial=()) for view in (*own, *reported)]
+    return None if None in rejections else rejections[0]
 
 
 def admit(
@@ -141,7 +141,7 @@ def admit(
     initial: tuple[Member, ...],
     *,
     joining: bool = False,
-) -> Refusal | None:
+) -> Rejection | None:
     """Returns None if the peer is the member that it claims to be, or else the first rule that it breaks.
 
     A node that has not formed yet has no `membership`. It admits every initial member, and every member of a
@@ -149,26 +149,26 @@ def admit(
     """
     own_name, peer = own.name, hello.name
     if peer == own_name:
-        return Refusal(
+        return Rejection(
             "own_name",
             f"a node called {peer} is dialing the node {own_name}: give each node a unique name, and check "
             "that no member's address points back to the node itself",
         )
     if hello.target != own_name:
-        return Refusal(
+        return Rejection(
             "wrong_target",
             f"{peer} dialed {hello.target} but reached {own_name}: correct the raft address of "
             f"{hello.target} in the members that {peer} was given",
         )
     if own.cluster and hello.cluster and own.cluster != hello.cluster:
-        return Refusal(
+        return Rejection(
             "other_cluster",
             f"{peer} belongs to cluster {hello.cluster}, {own_name} to cluster {own.cluster}: correct the "
             "members or the data directory of the one that is misconfigured",
         )
-    refusal = _admit_protocol(hello, own_name, membership)
-    if refusal is not None:
-        return refusal
+    rejection = _admit_protocol(hello, own_name, membership)
+    if rejection is not None:
+        return rejection
     if membership is None:
         return _admit_unformed(hello, own, initial, joining)
     return _admit_formed(hello, own_name, membership)
@@ -179,10 +179,10 @@ def accepts_disk(membership: Membership, name: str, instance: str) -> bool:
     return membership.instance(name) in (instance, UNRECORDED_DISK)
 
 
-def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) -> Refusal | None:
+def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) -> Rejection | None:
     peer, oldest, newest = hello.name, hello.protocol_min, hello.protocol
     if membership is not None and newest < membership.level:
-        return Refusal(
+        return Rejection(
             "old_release",
             f"cluster {membership.cluster} has reached protocol level {membership.level}, but {peer} "
             f"supports at most level {newest} (release {hello.release}): upgrade {peer}",
@@ -190,7 +190,7 @@ def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) 
     if newest >= protocol.PROTOCOL_MIN and oldest <= protocol.PROTOCOL:
         return None
     behind = peer if newest < protocol.PROTOCOL_MIN else own_name
-    return Refusal(
+    return Rejection(
         "other_protocol",
         f"{peer} supports protocol levels {oldest} to {newest} (release {hello.release}), but {own_name} "
         f"supports {protocol.PROTOCOL_MIN} to {protocol.PROTOCOL}: upgrade {behind}, one release at a time",
@@ -199,32 +199,32 @@ def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) 
 
 def _admit_unformed(
     hello: Hello, own: Identity, initial: tuple[Member, ...], joining: bool
-) -> Refusal | None:
+) -> Rejection | None:
     """The rules of a node that belongs to no cluster yet."""
     own_name = own.name
     if hello.membership is not None and accepts_disk(hello.membership, own_name, own.instance):
         return None  # The peer's cluster has this node as a member.
     if not hello.cluster and (joining or hello.joining):
         joiner = own_name if joining else hello.name
-        return Refusal(
+        return Rejection(
             "joining",
             f"{joiner} was started with --join: it is waiting for an existing cluster, and will not "
             f"bootstrap one with {hello.name if joining else own_name}, which has not formed",
         )
     if joining:
-        return Refusal(
+        return Rejection(
             "not_added",
             f"{own_name} is waiting to be added to the cluster of {hello.name}: raftkv member add "
             f"{own_name} …, or raftkv member replace {own_name} if it is a member that has lost its disk",
         )
     if hello.name not in {member.name for member in initial}:
-        return Refusal(
+        return Rejection(
             "unknown_name",
             f"{own_name} was started without a member {hello.name} (it knows {_listed(initial)}): "
             "start every node with the same members",
         )
     if not hello.cluster and tuple(hello.members) != tuple(sorted(initial, key=lambda m: m.name)):
-        return Refusal(
+        return Rejection(
             "other_members",
             f"{hello.name} was started with the members {_listed(hello.members)}, {own_name} with "
             f"{_listed(initial)}: give every node the same names, raft addresses and client URLs",
@@ -232,11 +232,11 @@ def _admit_unformed(
     return None
 
 
-def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusal | None:
+def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Rejection | None:
     """The rules of a member: the peer must be one too, on the disk that the membership names."""
     peer = hello.name
     if peer not in {member.name for member in membership.members}:
-        return Refusal(
+        return Rejection(
             "unknown_name",
             f"cluster {membership.cluster} has no member {peer} (it has {_listed(membership.members)}): "
             f"add {peer} to the cluster first (raftkv member add {peer} …), or correct its name",
@@ -245,7 +245,7 @@ def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusa
         return None
     known = membership.instance(peer)
     if not hello.cluster:
-        return Refusal(
+        return Rejection(
             "empty_disk",
             f"the disk of {peer} is empty, but cluster {membership.cluster} registered {peer} with another "
             f"disk (instance {known}): restore its data directory in its latest state, or re-admit {peer} "
@@ -253,7 +253,7 @@ def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusa
             "it again. It can't rejoin automatically, because it has lost its votes and entries. If the "
             "other members have no quorum without it, see raftkv cluster recover --help",
         )
-    return Refusal(
+    return Rejection(
         "other_instance",
         f"{peer} runs on the disk of instance {hello.instance}, but cluster {membership.cluster} registered "
         f"it as instance {known}: start {peer} with its own data directory, not with a copy or an older one",
@@ -262,11 +262,11 @@ def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusa
 
 def check_duplicate(
     hello: Hello, connected: Hello | None, both_run: Callable[[Hello], bool]
-) -> Refusal | None:
-    """Refuses a second process with the disk of a member that is `connected`, such as a cloned machine.
+) -> Rejection | None:
+    """Rejects a second process with the disk of a member that is `connected`, such as a cloned machine.
 
     Each would vote and acknowledge entries in the member's name, and know nothing of the other's promises.
-    A member that has merely restarted looks the same while its old connection lasts. So the refusal is
+    A member that has merely restarted looks the same while its old connection lasts. So the rejection is
     `proven` only if `both_run(hello)`.
     """
     if connected is None or connected.instance != hello.instance:
@@ -275,12 +275,12 @@ def check_duplicate(
         return None
     where = "" if connected.me is None else f" at {connected.me.peer}"
     if not both_run(hello):
-        return Refusal(
+        return Rejection(
             DUPLICATE,
             f"an earlier process of {hello.name}{where} still has a connection, which is being checked. If "
             f"{hello.name} has only restarted or moved, it is admitted in a few seconds",
         )
-    return Refusal(
+    return Rejection(
         DUPLICATE,
         f"two processes claim to be {hello.name} with the same data directory, and the one{where} still "
         "responds. If this one runs on a copy, such as a cloned machine, stop it and delete the copy. If "

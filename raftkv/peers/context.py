@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from raftkv.errors import ConfigError
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.members import PEER_SUFFIX, alternative_names, names_host, names_member
-from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
+from raftkv.peers.admission import AdmissionState, Hello, Rejection, check_admission
 from raftkv.peers.forming import Control
-from raftkv.peers.handshake import HandshakeFailed, Refused
-from raftkv.peers.identity import draw_id
+from raftkv.peers.handshake import HandshakeFailed, Rejected
+from raftkv.peers.identity import generate_id
 from raftkv.peers.tunnel import Segment
 from raftkv.raft.messages import Message
 from raftkv.system.build import VERSION
@@ -60,7 +60,8 @@ class Callbacks:
     on_control: Callable[[Hello, Control], None]
     on_connected: Callable[[Hello], None]  # the outbound connection is up
     on_disconnected: Callable[[str], None]  # the outbound connection to the named member has ended
-    on_refused: Callable[[str, Refused], None]  # the named member rejects this node; called at each attempt
+    # The named member rejects this node; called at each attempt.
+    on_rejected_by_peer: Callable[[str, Rejected], None]
     on_rejected: Callable[[Hello], None] = lambda _: None  # this node rejects a peer that has dialed it
     on_called: Callable[[Hello], None] = lambda _: None  # an inbound connection is up
     on_part: Callable[[Hello], None] = lambda _: None  # part of an incomplete message has arrived
@@ -77,12 +78,12 @@ class PeerContext:
     callbacks: Callbacks
     limits: Limits
     credentials: Credentials | None  # None without TLS
-    process: str = field(default_factory=draw_id)  # tells this run of the node from any other
+    process: str = field(default_factory=generate_id)  # tells this run of the node from any other
 
     def hello(self, peer: str) -> Hello:
         return self.admission_state().hello(target=peer, release=VERSION, process=self.process)
 
-    def check_peer(self, hello: Hello) -> Refusal | None:
+    def check_peer(self, hello: Hello) -> Rejection | None:
         return check_admission(hello, self.admission_state())
 
     def address_of(self, hello: Hello) -> str:
@@ -96,7 +97,7 @@ class PeerContext:
 
     def check_certificate(
         self, transport: asyncio.Transport | None, name: str, address: str
-    ) -> Refusal | None:
+    ) -> Rejection | None:
         """Returns None if TLS is off, or if the peer's certificate belongs to the member `name`, whose Raft
         address is `address`."""
         if self.credentials is None:
@@ -114,7 +115,7 @@ class PeerContext:
             expected += f", or its host {host} (if it has moved, see docs/membership.md)"
         else:
             expected += " (a host is enough only for a node whose own certificate does not contain its name)"
-        return Refusal(
+        return Rejection(
             "wrong_certificate",
             f"the certificate presented does not belong to {name}: it is issued to "
             f"{', '.join(names) or 'nobody'}, but must be issued to {expected}; give {name} its own "

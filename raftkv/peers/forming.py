@@ -146,7 +146,7 @@ class _Empty:
 
 @dataclass(slots=True)
 class _Persisting:
-    """The node is writing the founding membership, which no peer may learn yet."""
+    """The node is writing the initial membership, which no peer may learn yet."""
 
     founding: Membership
     current: Membership  # the newest one known to be committed
@@ -154,7 +154,7 @@ class _Persisting:
 
 @dataclass(slots=True)
 class _Durable:
-    """The node has formed: the founding membership is on its disk."""
+    """The node has formed: the initial membership is on its disk."""
 
     founding: Membership
     current: Membership  # the newest one known to be committed
@@ -165,7 +165,7 @@ class Forming:
     returns the actions to take, in order.
 
     It lives as long as the node, because a formed node still informs members that start late. `founding` is
-    the membership that was on disk at startup, if any. `draw` returns 32 unpredictable hex digits.
+    the membership that was on disk at startup, if any. `generate` returns 32 unpredictable hex digits.
     """
 
     def __init__(
@@ -174,7 +174,7 @@ class Forming:
         initial_members: tuple[Member, ...],
         *,
         founding: Membership | None,
-        draw: Callable[[], str],
+        generate: Callable[[], str],
         joining: bool = False,
     ) -> None:
         self._identity = identity
@@ -183,7 +183,7 @@ class Forming:
         self._names = tuple(member.name for member in self._initial)
         if founding is None:
             _check_members(identity.name, self._names)
-        self._draw = draw
+        self._generate = generate
         self._state: _Empty | _Persisting | _Durable = (
             _Empty() if founding is None else _Durable(founding, current=founding)
         )
@@ -199,7 +199,7 @@ class Forming:
 
     @property
     def membership(self) -> Membership | None:
-        """The founding membership, once it is on disk."""
+        """The initial membership, once it is on disk."""
         return self._state.founding if isinstance(self._state, _Durable) else None
 
     @property
@@ -230,7 +230,7 @@ class Forming:
             case _Durable():
                 return self._send_found(state, [peer.name])
             case _Empty() if self._coordinates:
-                state.rounds[peer.name] = self._draw()
+                state.rounds[peer.name] = self._generate()
                 return (SendControl(peer.name, Probe(state.rounds[peer.name])),)
             case _Empty() if peer.name == self._coordinator:
                 return self._send_ready(state)
@@ -304,7 +304,7 @@ class Forming:
         peers = [self._connected[name] for name in state.ready]
         instances = sorted([(own.name, own.instance), *((peer.name, peer.instance) for peer in peers)])
         level = min([protocol.PROTOCOL, *(peer.protocol for peer in peers)])
-        founding = Membership(self._draw(), self._initial, tuple(instances), level=level)
+        founding = Membership(self._generate(), self._initial, tuple(instances), level=level)
         self._state = _Persisting(founding, current=founding)
         return (Persist(founding),)
 

@@ -28,8 +28,8 @@ names its target.
 The magic and the version keep their offsets in every future version, so that an older node can report that
 its peer is newer. The MACs cover the version, like the rest of the greeting.
 
-Once a peer has proven the secret, `admission.py` checks that it is the member that it claims to be. A refusal
-is sent to the peer under the same MAC, and tells the operator what to do.
+Once a peer has proven the secret, `admission.py` checks that it is the member that it claims to be. A
+rejection is sent to the peer under the same MAC, and tells the operator what to do.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from raftkv.peers import frames
-from raftkv.peers.admission import REASON_CHARACTERS_MAX, Hello, Refusal
+from raftkv.peers.admission import REASON_CHARACTERS_MAX, Hello, Rejection
 
 VERSION = 1
 NONCE_BYTES = 32
@@ -74,10 +74,10 @@ class HandshakeFailed(Exception):
 
 
 class HelloReply(msgspec.Struct, frozen=True, array_like=True):
-    """The acceptor's statement. `refusal` is None if it admits the dialer."""
+    """The acceptor's statement. `rejection` is None if it admits the dialer."""
 
     hello: Hello
-    refusal: Refusal | None = None
+    rejection: Rejection | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,16 +101,16 @@ class Established:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class Rejected:
     """The peer has proven the secret, but this node rejects it or, with `by_peer`, is rejected by it."""
 
     peer: Hello
-    refusal: Refusal
+    rejection: Rejection
     by_peer: bool
 
 
-Event = Send | Established | Refused
-AdmissionCheck = Callable[[Hello], Refusal | None]
+Event = Send | Established | Rejected
+AdmissionCheck = Callable[[Hello], Rejection | None]
 
 
 def probe() -> tuple[bytes, bytes]:
@@ -120,7 +120,7 @@ def probe() -> tuple[bytes, bytes]:
 
 
 class Dialer:
-    """The client side. Send `greeting`, then feed it what arrives until Established, Refused or an error.
+    """The client side. Send `greeting`, then feed it what arrives until Established, Rejected or an error.
 
     `hello` introduces this node to the peer `hello.target`, and `check_admission` decides whether to admit
     that peer.
@@ -154,23 +154,23 @@ class Dialer:
 
     def _finish(self, reply: HelloReply, keys: _Keys) -> Event:
         self._received.expect_nothing_more()
-        if reply.refusal is not None:
-            return Refused(reply.hello, reply.refusal, by_peer=True)
+        if reply.rejection is not None:
+            return Rejected(reply.hello, reply.rejection, by_peer=True)
         if reply.hello.name != self._hello.target:
-            refusal: Refusal | None = Refusal(
+            rejection: Rejection | None = Rejection(
                 "wrong_target",
                 f"{self._hello.name} dialed {self._hello.target}, but {reply.hello.name} responded: correct "
                 f"the raft address of {self._hello.target} in the members of {self._hello.name}",
             )
         else:
-            refusal = self._check_admission(reply.hello)
-        if refusal is not None:
-            return Refused(reply.hello, refusal, by_peer=False)
+            rejection = self._check_admission(reply.hello)
+        if rejection is not None:
+            return Rejected(reply.hello, rejection, by_peer=False)
         return Established(reply.hello, keys.frames, keys.secret)
 
 
 class Acceptor:
-    """The server side. Feed it what arrives until Established, Refused or an error.
+    """The server side. Feed it what arrives until Established, Rejected or an error.
 
     The peer must know one of `secrets`. Once it is authenticated, `introduce(name)` creates this node's
     Hello.
@@ -216,13 +216,13 @@ class Acceptor:
         keys = self._keys[statement.key_number]
         hello = _decode(statement.payload, _hello_decoder)
         self._received.expect_nothing_more()
-        refusal = self._check_admission(hello)
-        if refusal is not None:  # the reason may list many long addresses
-            refusal = Refusal(refusal.code, refusal.reason[:REASON_CHARACTERS_MAX], refusal.proven)
-        reply = msgspec.msgpack.encode(HelloReply(self._introduce(hello.name), refusal))
+        rejection = self._check_admission(hello)
+        if rejection is not None:  # the reason may list many long addresses
+            rejection = Rejection(rejection.code, rejection.reason[:REASON_CHARACTERS_MAX], rejection.proven)
+        reply = msgspec.msgpack.encode(HelloReply(self._introduce(hello.name), rejection))
         send = Send(_statement(keys.reply, statement.whole, reply))
-        if refusal is not None:
-            return send, Refused(hello, refusal, by_peer=False)
+        if rejection is not None:
+            return send, Rejected(hello, rejection, by_peer=False)
         return send, Established(hello, keys.frames, keys.secret)
 
 

@@ -35,7 +35,7 @@ import msgspec
 
 from raftkv.errors import READMIT, ConfigError, Fatal
 from raftkv.model import Identity, Membership
-from raftkv.system.etcd_directory import refuse_etcd_directory
+from raftkv.system.etcd_directory import reject_etcd_directory
 from raftkv.system.sync import replace_file, sync_directory
 
 FILE = "identity.json"
@@ -82,12 +82,12 @@ class _Unfinished(msgspec.Struct, frozen=True):
     claimant: str  # a random ID, with which this disk claims its member in the backup store
 
 
-def draw_id() -> str:
+def generate_id() -> str:
     """Returns 32 unpredictable hex digits, such as the ID of an instance, a cluster or a process."""
     return secrets.token_hex(16)
 
 
-def load_or_create(directory: Path, name: str, *, draw: Callable[[], str] = draw_id) -> Stored:
+def load_or_create(directory: Path, name: str, *, generate: Callable[[], str] = generate_id) -> Stored:
     """Returns the identity on this disk, creating it (and the directory) if the disk is empty.
 
     Raises ConfigError if the disk belongs to another name or to etcd, and Fatal if its owner is unknown.
@@ -95,12 +95,12 @@ def load_or_create(directory: Path, name: str, *, draw: Callable[[], str] = draw
     try:
         directory.mkdir(parents=True, exist_ok=True)
         if (directory / UNFINISHED).exists():
-            _finish_or_refuse(directory)
+            _finish_or_reject(directory)
         if (directory / FILE).exists():
             return _load(directory / FILE, name)
-        _refuse_data_without_identity(directory)
-        refuse_foreign_directory(directory)
-        stored = Stored(Identity(name, instance=draw(), cluster=""), founding=None)
+        _reject_data_without_identity(directory)
+        reject_foreign_directory(directory)
+        stored = Stored(Identity(name, instance=generate(), cluster=""), founding=None)
         _write(directory, stored)
     except OSError as error:
         raise Fatal(f"can't read or write the identity in the data directory {directory}: {error}") from error
@@ -123,7 +123,7 @@ def begin_join(directory: Path, stored: Stored, joined: Membership) -> Stored:
 def record_founding(
     directory: Path, stored: Stored, founding: Membership, joined: Membership | None = None
 ) -> Stored:
-    """Records the founding membership durably. Raises Fatal, after which the node must stop."""
+    """Records the initial membership durably. Raises Fatal, after which the node must stop."""
     identity = stored.identity
     recorded = Stored(Identity(identity.name, identity.instance, founding.cluster), founding, joined)
     try:
@@ -183,7 +183,7 @@ def begin_restore(directory: Path, all_directories: Sequence[Path]) -> str:
     directory.mkdir(parents=True, exist_ok=True)
     marker = _read_unfinished(directory)
     names = [str(path.absolute()) for path in all_directories]
-    unfinished = _Unfinished(names, marker.claimant if marker is not None else draw_id())
+    unfinished = _Unfinished(names, marker.claimant if marker is not None else generate_id())
     replace_file(directory / UNFINISHED, msgspec.json.encode(unfinished) + b"\n")
     (directory / FILE).unlink(missing_ok=True)
     for name in DATA_DIRECTORIES:
@@ -212,7 +212,7 @@ def end_restore(directory: Path) -> None:
     sync_directory(directory)
 
 
-def _finish_or_refuse(directory: Path) -> None:
+def _finish_or_reject(directory: Path) -> None:
     """Removes the marker if another directory of the same restore has lost its own; see `begin_restore`."""
     marker = _read_unfinished(directory)
     others = [] if marker is None else [Path(path) for path in marker.directories]
@@ -265,12 +265,12 @@ def _load(path: Path, name: str) -> Stored:
     return Stored(Identity(name, file.instance, cluster), file.founding, joined)
 
 
-def refuse_foreign_directory(directory: Path) -> None:
+def reject_foreign_directory(directory: Path) -> None:
     """Raises ConfigError if a new node would bootstrap an empty cluster beside the data that it was meant
     for."""
     if (directory / FILE).exists():
         return
-    refuse_etcd_directory(directory, for_one_node=True)
+    reject_etcd_directory(directory, for_one_node=True)
     if (directory / "up.json").exists():
         raise ConfigError(
             f"--data-dir {directory} contains a whole cluster for `raftkv up`, not a single node. Start it "
@@ -278,7 +278,7 @@ def refuse_foreign_directory(directory: Path) -> None:
         )
 
 
-def _refuse_data_without_identity(directory: Path) -> None:
+def _reject_data_without_identity(directory: Path) -> None:
     for name in DATA_DIRECTORIES:
         inner = directory / name
         if inner.is_dir() and any(inner.iterdir()):

@@ -32,7 +32,7 @@ from raftkv.levels import WITH_PINGS
 from raftkv.net.addresses import both_families
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import SecurePort, listening_socket
-from raftkv.peers.admission import Hello, Refusal, check_duplicate
+from raftkv.peers.admission import Hello, Rejection, check_duplicate
 from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger, set_socket_options
 from raftkv.peers.forming import decode_control
 from raftkv.peers.frames import (
@@ -45,7 +45,7 @@ from raftkv.peers.frames import (
     Sealer,
     reverse_key,
 )
-from raftkv.peers.handshake import NONCE_BYTES, Acceptor, Established, HandshakeFailed, Refused, Send
+from raftkv.peers.handshake import NONCE_BYTES, Acceptor, Established, HandshakeFailed, Rejected, Send
 from raftkv.peers.outbound import Connector
 from raftkv.peers.pings import PONG, RECEIPT, RECEIPT_S, STALL_CHECK_S, STALL_TIMEOUTS_MAX
 from raftkv.peers.tunnel import decode_segment
@@ -85,7 +85,7 @@ class Listener:
         self.admitted: dict[str, AdmittedPeer] = {}  # by the peer's name
         # These two serve as ordered sets, oldest first.
         self.unauthenticated: dict[InboundConnection, None] = {}
-        self._closing: dict[InboundConnection, None] = {}  # still sending a refusal or shutting down TLS
+        self._closing: dict[InboundConnection, None] = {}  # still sending a rejection or shutting down TLS
 
     async def open(self, host: str, port: int) -> None:
         """Raises ConfigError if the address cannot be bound."""
@@ -157,11 +157,11 @@ class Listener:
         connector = self._connectors.get(name)
         return connector is not None and connector.link is not None and connector.link.probe()
 
-    def check_peer(self, hello: Hello) -> Refusal | None:
+    def check_peer(self, hello: Hello) -> Rejection | None:
         """Returns None if the peer is a member, and no other process is connected in its name."""
-        refusal = self._context.check_peer(hello)
-        if refusal is not None:
-            return refusal
+        rejection = self._context.check_peer(hello)
+        if rejection is not None:
+            return rejection
         connector = self._connectors.get(hello.name)
         if connector is not None and connector.link is not None:
             return check_duplicate(hello, connector.link.peer, both_run=connector.note_duplicate)
@@ -235,13 +235,13 @@ class InboundConnection(asyncio.Protocol):
         # The acceptor refers back to this object, which never learns if TLS fails. So it is made only later.
         self._consumer: Acceptor | FrameReceiver | None = None
 
-    def _on_hello(self, hello: Hello) -> Refusal | None:
+    def _on_hello(self, hello: Hello) -> Rejection | None:
         """Notes who has proven the secret, and decides whether to admit that peer."""
         self._peer_name = hello.name
-        refusal = self._context.check_certificate(
+        rejection = self._context.check_certificate(
             self._transport, hello.name, self._context.address_of(hello)
         )
-        return refusal or self._listener.check_peer(hello)
+        return rejection or self._listener.check_peer(hello)
 
     @property
     def host(self) -> str:
@@ -293,9 +293,9 @@ class InboundConnection(asyncio.Protocol):
                     self._transport.write(event.data)
                 case Established():
                     self._established(event)
-                case Refused():
+                case Rejected():
                     self._context.callbacks.on_rejected(event.peer)
-                    self.reject(event.refusal.reason)
+                    self.reject(event.rejection.reason)
 
     def _established(self, event: Established) -> None:
         if self._consumer is None:  # Writing the handshake's reply has ended the connection.
@@ -319,7 +319,7 @@ class InboundConnection(asyncio.Protocol):
         self._detach()
 
     def reject(self, reason: str) -> None:
-        """Closes the connection and logs why. What is already written, such as a refusal, is still sent."""
+        """Closes the connection and logs why. What is already written, such as a rejection, is still sent."""
         if self._consumer is None:
             return
         self._log.note(

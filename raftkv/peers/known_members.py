@@ -26,20 +26,20 @@ from typing import NamedTuple
 
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import UNRECORDED_DISK, AdmissionState, Hello, accepts_disk
-from raftkv.peers.handshake import Refused
+from raftkv.peers.handshake import Rejected
 from raftkv.raft import protocol
 from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Bind, Change, Introduce, Move
 
-# These refusals are permanent: this disk is not the one that the cluster knows under this name.
-IDENTITY_REFUSALS = frozenset({"empty_disk", "other_instance", "other_cluster", "unknown_name"})
+# These rejections are permanent: this disk is not the one that the cluster knows under this name.
+IDENTITY_REJECTIONS = frozenset({"empty_disk", "other_instance", "other_cluster", "unknown_name"})
 UNKNOWN_PROTOCOL = 0  # It is below every level, so it never raises the cluster's.
 
 
 class Exclusion(NamedTuple):
     """Why a majority rejects this node."""
 
-    code: str  # one of IDENTITY_REFUSALS
+    code: str  # one of IDENTITY_REJECTIONS
     membership: Membership  # as one of those members knows it
 
 
@@ -63,7 +63,8 @@ class KnownMembers:
         # From handshakes, by the peer's name.
         self._inbound: dict[str, Hello] = {}  # the latest of each peer that dialed us, even if it is gone
         self._outbound: dict[str, Hello] = {}  # One for each connection that is up.
-        self.refusals: dict[str, Refused] = {}  # Why each dialed peer rejects this node, until it admits it.
+        # Why each dialed peer rejects this node, until it admits it.
+        self.rejections: dict[str, Rejected] = {}
 
         # A removed member is *departing* while it finishes its requests, and stays connected for that.
         self._departing: dict[str, Member] = {}  # by disk
@@ -91,7 +92,7 @@ class KnownMembers:
 
     def joined(self, membership: Membership | None) -> None:
         """Records the membership by which this node has just become a member."""
-        self.refusals.clear()  # they date from before this node was a member
+        self.rejections.clear()  # they date from before this node was a member
         self.learn(membership)
 
     def inbound_connected(self, hello: Hello) -> bool:
@@ -110,12 +111,12 @@ class KnownMembers:
     def outbound_connected(self, hello: Hello) -> bool:
         """Records an outbound connection, and returns whether the peer knows a newer membership."""
         self._outbound[hello.name] = hello
-        self.refusals.pop(hello.name, None)
+        self.rejections.pop(hello.name, None)
         return self._is_newer(hello.membership)
 
-    def refused(self, name: str, refused: Refused) -> None:
+    def rejected(self, name: str, rejected: Rejected) -> None:
         """Records that the member which this node dialed as `name` rejects it."""
-        self.refusals[name] = refused
+        self.rejections[name] = rejected
 
     def outbound_disconnected(self, name: str) -> None:
         self._outbound.pop(name, None)
@@ -183,7 +184,7 @@ class KnownMembers:
         """Looks up a member, even one that our own log does not name yet, such as a new leader."""
         return next((member for member in self.dialed if member.name == name), None)
 
-    def refused_by_majority(self, identity: Identity) -> Exclusion | None:
+    def rejected_by_majority(self, identity: Identity) -> Exclusion | None:
         """Returns the reason if a majority of the other voters rejects this node's disk.
 
         Peers without data do not count, because they know no members. Nor do peers that have yet to learn of
@@ -195,9 +196,9 @@ class KnownMembers:
             each for each in self._reported.values() if accepts_disk(each, own, identity.instance)
         ]
         by_code: dict[str, list[Membership]] = {}  # the memberships of the voters that give each reason
-        for refused in (self.refusals[name] for name in others if name in self.refusals):
-            code, theirs = refused.refusal.code, refused.peer.membership
-            if code not in IDENTITY_REFUSALS or theirs is None:
+        for rejected in (self.rejections[name] for name in others if name in self.rejections):
+            code, theirs = rejected.rejection.code, rejected.peer.membership
+            if code not in IDENTITY_REJECTIONS or theirs is None:
                 continue
             is_outdated = any(theirs.version <= readmission.version for readmission in readmissions)
             if not is_outdated:
@@ -240,9 +241,9 @@ class KnownMembers:
 
     def _introduction_due(self, placeholder: Member) -> Introduce | None:
         """A placeholder is a member that was added by its address alone. The node there rejects a call for
-        the placeholder's name, but its refusal carries its real name and client URL."""
-        refused = self.refusals.get(placeholder.name)
-        found = refused.peer.me if refused is not None and refused.peer.joining else None
+        the placeholder's name, but its rejection carries its real name and client URL."""
+        rejected = self.rejections.get(placeholder.name)
+        found = rejected.peer.me if rejected is not None and rejected.peer.joining else None
         if found is None:
             return None
         return Introduce(placeholder.name, Member(found.name, placeholder.peer, found.client_url))

@@ -38,7 +38,7 @@ from raftkv.peers.context import (
     split_address,
 )
 from raftkv.peers.frames import FrameError, Opener, Sealer, reverse_key
-from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Refused, Send
+from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Rejected, Send
 from raftkv.peers.pings import PING, PONG, STALL_TIMEOUTS_MAX, Pings
 from raftkv.system.futures import wait_for_any
 
@@ -121,27 +121,27 @@ class Connector:
         outcome = await self._open(self._address, secret)
         if isinstance(outcome, OutboundConnection):
             return outcome
-        if isinstance(outcome, Refused) and outcome.peer.name == self._name:
-            return self._report_refusal(outcome)
+        if isinstance(outcome, Rejected) and outcome.peer.name == self._name:
+            return self._report_rejection(outcome)
         # Nobody responds at the recorded address, or another node does.
         for address in dict.fromkeys(self._other_addresses()):
             if address != self._address:
                 link = await self._open(address, secret)
                 if isinstance(link, OutboundConnection):
                     return link
-        if isinstance(outcome, Refused):
-            return self._report_refusal(outcome)
+        if isinstance(outcome, Rejected):
+            return self._report_rejection(outcome)
         self._secret_index += 1  # perhaps the peer knows only the next one
         return outcome
 
-    async def _open(self, address: str, secret: bytes) -> OutboundConnection | Refused | Unreachable:
+    async def _open(self, address: str, secret: bytes) -> OutboundConnection | Rejected | Unreachable:
         """Dials one address, and remembers it if the peer is there.
 
         A proxy accepts a connection at once, so silence may mean a lost attempt as well as a slow one. New
         attempts are therefore started beside the earlier ones. The first to get a response ends the others,
         because the peer would keep only the last to finish.
         """
-        attempts: dict[OutboundConnection, asyncio.Task[Established | Refused | Unreachable]] = {}
+        attempts: dict[OutboundConnection, asyncio.Task[Established | Rejected | Unreachable]] = {}
 
         def keep_only(kept: OutboundConnection | None) -> None:
             for link in [link for link in attempts if link is not kept]:
@@ -166,7 +166,7 @@ class Connector:
             keep_only(established)
             attempts.clear()  # A link refers to this through its callback, and must not keep itself alive.
 
-    async def _dial(self, link: OutboundConnection, address: str) -> Established | Refused | Unreachable:
+    async def _dial(self, link: OutboundConnection, address: str) -> Established | Rejected | Unreachable:
         """Makes one attempt: name resolution, TCP, TLS and the handshake."""
         limits = self._context.limits
         credentials = self._context.credentials
@@ -287,11 +287,11 @@ class Connector:
             self.link = None
             self._context.callbacks.on_disconnected(self._name)
 
-    def _report_refusal(self, outcome: Refused) -> Unreachable:
-        """Tells the node if it is the one that was refused, and describes the refusal."""
-        reason = outcome.refusal.reason
+    def _report_rejection(self, outcome: Rejected) -> Unreachable:
+        """Tells the node if it is the one that was rejected, and describes the rejection."""
+        reason = outcome.rejection.reason
         if outcome.by_peer:
-            self._context.callbacks.on_refused(self._name, outcome)
+            self._context.callbacks.on_rejected_by_peer(self._name, outcome)
             return Unreachable(f"{self._name} refuses this node: {reason}")
         return Unreachable(f"this node refuses {self._name}: {reason}")
 
@@ -329,9 +329,9 @@ class Connector:
     def recheck_peer(self) -> None:
         """Closes the connection if the peer would no longer be admitted."""
         if self.link is not None:
-            refusal = self._context.check_peer(self.link.peer)
-            if refusal is not None:
-                self.link.end(f"this node refuses {self._name}: {refusal.reason}")
+            rejection = self._context.check_peer(self.link.peer)
+            if rejection is not None:
+                self.link.end(f"this node refuses {self._name}: {rejection.reason}")
 
     def wake(self) -> None:
         """Ends the backoff, so that the next attempt starts now."""
@@ -382,7 +382,7 @@ class OutboundConnection(asyncio.Protocol):
         self._pongs: Opener | None = None  # It stays None if the peer's release has no pings.
 
         loop = asyncio.get_running_loop()
-        self.ready: asyncio.Future[Established | Refused] = loop.create_future()
+        self.ready: asyncio.Future[Established | Rejected] = loop.create_future()
         self.lost: asyncio.Future[str] = loop.create_future()
         self._handshake = Dialer(
             secret=secret,
@@ -411,9 +411,9 @@ class OutboundConnection(asyncio.Protocol):
             self.transport.abort()
             return
         set_socket_options(self.transport, self._context.limits.peer_timeout_ms)
-        refusal = self._context.check_certificate(self.transport, self._name, self._address)
-        if refusal is not None:  # before this node sends anything
-            self.end(f"this node refuses {self._name}: {refusal.reason}")
+        rejection = self._context.check_certificate(self.transport, self._name, self._address)
+        if rejection is not None:  # before this node sends anything
+            self.end(f"this node refuses {self._name}: {rejection.reason}")
             return
         self.transport.set_write_buffer_limits(high=self._context.limits.backlog_bytes_max)
         self.transport.write(self._handshake.greeting)
@@ -463,7 +463,7 @@ class OutboundConnection(asyncio.Protocol):
                     self.transport.write(event.data)
                 case Established():
                     self._established(self.transport, event)
-                case Refused():
+                case Rejected():
                     self.ready.set_result(event)
 
     def _established(self, transport: asyncio.Transport, event: Established) -> None:

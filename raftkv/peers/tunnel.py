@@ -59,7 +59,7 @@ def decode_segment(data: bytes) -> Segment:
         raise ValueError(f"not a segment of a tunnel: {error}") from error
 
 
-# Returns the protocol for a stream that a peer opens, or None to refuse the stream.
+# Returns the protocol for a stream that a peer opens, or None to reject the stream.
 Accept = Callable[[], asyncio.Protocol | None]
 # Is called once: when a stream has opened, or when it is clear that it never will.
 OnOpened = Callable[[], None]

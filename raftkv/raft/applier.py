@@ -161,7 +161,7 @@ class Applier:
         self._long_entry_runs, self._prepared = False, None
 
     def discard_state(self, on_done: Callable[[], None]) -> None:
-        """Frees the keys and values, to make room for those of a snapshot, and then calls `on_done`."""
+        """Frees the keys and values, to make space for those of a snapshot, and then calls `on_done`."""
 
         def discard() -> None:
             self._forget_long_entry()

@@ -24,7 +24,7 @@ through `Hooks`, and may query a public part directly.
     snapshot_sender         sends a snapshot to a follower that is further behind
     first_commands          logs a new leader's settings and clock
     changes                 changes the membership
-    fitness, transfer       keeps a record of each member, judges who should lead, and hands over
+    health, transfer        keeps a record of each member, judges who should lead, and hands over
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from collections.abc import Callable, Sequence
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL, WITH_ANNOUNCEMENTS, WITH_FORWARDING
-from raftkv.model import FOUNDED_INDEX, Membership, StoreList
+from raftkv.model import BOOTSTRAP_INDEX, Membership, StoreList
 from raftkv.raft.applier import Applier
 from raftkv.raft.core.core import Core
 from raftkv.raft.engine_setup import EngineSettings, InitialState
 from raftkv.raft.health.agreement import Agreement
-from raftkv.raft.health.fitness_monitor import FitnessMonitor
+from raftkv.raft.health.monitor import HealthMonitor
 from raftkv.raft.health.transfer import Transfer
 from raftkv.raft.journal_syncs import DurabilityGate, JournalSyncs
 from raftkv.raft.membership import Change
@@ -53,9 +53,9 @@ from raftkv.raft.messages import (
     AppendReply,
     Commit,
     Echo,
-    FitnessReport,
     Forward,
     ForwardRejected,
+    HealthReport,
     Heartbeat,
     Message,
     ReadIndexReply,
@@ -84,7 +84,7 @@ log = logging.getLogger("raftkv.raft")
 _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
 # The longest pause between two ticks. The lease timers would take a longer one for a pause of the process.
-REST_S_MAX = 0.2
+TICK_DELAY_S_MAX = 0.2
 
 
 class Engine:
@@ -119,12 +119,12 @@ class Engine:
         """With a `backup_store`, the member fetches a leader's snapshot from there if it can."""
         self.name = name
         self.wal = state.wal
-        self._draining = False  # New writes are rejected. Those that were accepted go on.
+        self._draining = False  # New writes are rejected. Those that were accepted continue.
         self._stopped = False  # All inputs are ignored. It is never reset.
         self._hooks = hooks = hooks or Hooks()
         self._ports = ports
         self._advance_is_due = False  # A call of `_advance_now` is scheduled.
-        self._rest_s = 0.0  # For how long the node has put off the next tick; see `rest`.
+        self._tick_delay_s = 0.0  # For how long the node has put off the next tick; see `postpone_tick`.
         self._ticked_index = 0  # The log's last index at the latest tick.
         self._log_lags = False  # An entry was under way at the last two ticks, so flow control needs more.
         self._led_term = 0  # The latest term in which this member began to lead, or 0 if it has not led yet.
@@ -144,7 +144,7 @@ class Engine:
             offer_snapshot=self._catch_up_peer,
             round_trip_s=hooks.round_trip_s,
         )
-        self.core.start_from(FOUNDED_INDEX if state.snapshot is None else state.snapshot.index)
+        self.core.start_from(BOOTSTRAP_INDEX if state.snapshot is None else state.snapshot.index)
         state.machine.advance(core.last_applied)
         self.applier = Applier(core, state.machine, ports, self.handle)
         self.syncs = JournalSyncs(
@@ -160,11 +160,11 @@ class Engine:
         self.deadlines = Deadlines(self.applier, self._propose_for_leases, clock)
         self._first_commands = FirstCommands(core, self.applier, self.proposals, settings, hooks)
 
-        self.fitness = FitnessMonitor(core, self.syncs, hooks, settings.placement)
+        self.health = HealthMonitor(core, self.syncs, hooks, settings.placement)
         self.changes = MembershipChanges(
-            core, self.applier, self.proposals, self.fitness, hooks, self._check_accepts_writes
+            core, self.applier, self.proposals, self.health, hooks, self._check_accepts_writes
         )
-        self.transfer = Transfer(core, self.fitness, self.syncs.timer)
+        self.transfer = Transfer(core, self.health, self.syncs.timer)
         self.agreement = Agreement(core, self.applier)
 
         snapshots = LocalSnapshots(core, state.store, ports, hooks, latest=state.snapshot)
@@ -202,24 +202,25 @@ class Engine:
             self._advance()
 
     def tick(self) -> None:
-        """Runs the timers for elections, heartbeats and retries. Call it about every 20 ms, or see `rest`."""
-        self._rest_s = 0.0
+        """Runs the timers for elections, heartbeats and retries. Call it about every 20 ms, or see
+        `postpone_tick`."""
+        self._tick_delay_s = 0.0
         self.handle(self._on_tick)
 
-    def rest(self) -> float:
+    def postpone_tick(self) -> float:
         """Returns how long the next tick can wait: until a timer is due, or 0 while any work needs ticks.
 
         Requests advance with messages and syncs, and need a tick only for their deadlines. A tick costs more
         than a read, so they get no others.
 
-        A request, a handover or a change of role shortens the rest with `Hooks.on_wake`, because each sets a
+        A request, a handover or a change of role shortens the delay with `Hooks.on_wake`, because each sets a
         timer that may be due earlier. Other work, such as a snapshot, can wait for that tick.
         """
         if self._needs_ticks():
             return 0.0
-        longest_s = self.proposals.next_timer_s() if self._has_requests() else REST_S_MAX
-        self._rest_s = min(self.core.next_timer_s(), self.deadlines.next_timer_s(), longest_s)
-        return self._rest_s
+        longest_s = self.proposals.next_timer_s() if self._has_requests() else TICK_DELAY_S_MAX
+        self._tick_delay_s = min(self.core.next_timer_s(), self.deadlines.next_timer_s(), longest_s)
+        return self._tick_delay_s
 
     def _needs_ticks(self) -> bool:
         return (
@@ -241,8 +242,8 @@ class Engine:
         )
 
     def _wake(self, within_s: float = 0.0) -> None:
-        if self._rest_s > within_s:
-            self._rest_s = within_s
+        if self._tick_delay_s > within_s:
+            self._tick_delay_s = within_s
             self._hooks.on_wake(within_s)
 
     def receive(self, peer: str, instance: str, message: Message) -> None:
@@ -344,7 +345,7 @@ class Engine:
     def change_membership(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
         """Appends a change, and returns the new membership, which is in effect at once.
 
-        `done` is called as in `propose`. If the change is refused, this raises a RaftkvError and changes
+        `done` is called as in `propose`. If the change is rejected, this raises a RaftkvError and changes
         nothing.
         """
         after = self.changes.begin(change, done, timeout_s)
@@ -409,7 +410,7 @@ class Engine:
         self._stopped = True
 
     def fail(self, error: BaseException) -> None:
-        """Stops the engine for good. A node that cannot trust its own data must not continue."""
+        """Stops the engine permanently. A node that cannot trust its own data must not continue."""
         if self._stopped:
             return
         self._stopped = True
@@ -447,9 +448,9 @@ class Engine:
         if self._stopped or self._draining:
             raise Draining(f"{self.name} is stopping and accepts no new writes")
         if not self.core.is_leader or self.transfer.to is not None:
-            raise self._refusal()
+            raise self._rejection()
 
-    def _refusal(self) -> RaftkvError:
+    def _rejection(self) -> RaftkvError:
         """Returns the error for a write to a member that doesn't lead, or that is handing over."""
         core, leader = self.core, self.core.leader
         if core.is_leader:
@@ -557,18 +558,18 @@ class Engine:
         self.reads.tick()
         self.transfer.expire()
         self.changes.departures.tick()
-        self.fitness.tick()
-        self.transfer.hand_over_if_unfit()
+        self.health.tick()
+        self.transfer.hand_over_if_unhealthy()
         self.transfer.hand_over_if_outranked()
-        if self.syncs.timer.needs_probe(is_urgent=self.fitness.expects_handover):
+        if self.syncs.timer.needs_probe(is_urgent=self.health.expects_handover):
             self.wal.repeat_term()  # a harmless write, whose sync shows whether a slow disk has recovered
 
     def _on_peer_connected(self, peer: str) -> None:
         """Whatever was sent on the previous connection may be lost, so each part that sends is told."""
         self._snapshot_sender.forget_offer(peer)
         self.catch_up.peer_connected(peer)
-        self.fitness.report_soon()
-        self.fitness.preferred.reconnected(peer)
+        self.health.report_soon()
+        self.health.preferred.reconnected(peer)
         self.forwarder.peer_connected(peer)
         self.core.peer_connected(peer)
 
@@ -597,9 +598,9 @@ class Engine:
             case SnapshotInstalled():
                 self._snapshot_sender.installed_by(peer)
                 self.core.receive(peer, instance, message)
-            case FitnessReport():
-                self.fitness.on_report(peer, message)
-                self._first_commands.limit_history(self.fitness.history_bytes_max())
+            case HealthReport():
+                self.health.on_report(peer, message)
+                self._first_commands.limit_history(self.health.history_bytes_max())
                 self._snapshot_sender.rescue_if_full(peer, message, self.applier.machine.image_bytes)
             case StateHash():
                 self.agreement.on_message(peer, message)
@@ -627,7 +628,7 @@ class Engine:
         if not core.is_leader:
             self.deadlines.restart(leads=False)
             self.transfer.to = None
-            self.proposals.reject_queued(self._refusal())
+            self.proposals.reject_queued(self._rejection())
 
     def _begin_leading(self) -> None:
         """Runs once per term, when the leader's no-op and so all earlier entries are applied."""

@@ -22,7 +22,7 @@ class EngineSettings:
     compaction: CompactionLimits = field(default_factory=CompactionLimits)
     # How much of the history of changes to keep. The leader logs its own, which then holds for all members.
     history: Window = HISTORY
-    lasting_history: Window | None = None  # for etcd's clients, if it differs
+    lasting_history: Window | None = None  # for etcd clients, if it differs
     # A leader rejects writes while this many, or this many bytes of them, wait for the next entry. Both
     # are above what the service admits by default for any number of tokens (`service/shares.py`), because it
     # shares its limits by token and these are not.
@@ -45,7 +45,7 @@ class InitialState:
 
     @property
     def membership(self) -> Membership | None:
-        """The snapshot's or else the founding membership, which is committed. None without a cluster."""
+        """The snapshot's or else the initial membership, which is committed. None without a cluster."""
         if not self.configurations:
             return None
         _, oldest = self.configurations[0]

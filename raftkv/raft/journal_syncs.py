@@ -138,18 +138,18 @@ class DurabilityGate:
 class SyncTimer:
     """Tells a slow disk from a single slow sync. Syncs never overlap, and `running` is true during one.
 
-    The durations of slow syncs add up, and `health/fitness.py` judges the sum. It returns to zero only after
-    several fast syncs in a row. Until then the disk is under suspicion, and is synced now and then even if
-    nothing was written. Such a sync is a *probe*.
+    The durations of slow syncs add up, and `health/assessment.py` judges the sum. It returns to zero only
+    after several fast syncs in a row. Until then the disk is under suspicion, and is synced now and then even
+    if nothing was written. Such a sync is a *probe*.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.running = False
         self._clock = clock
-        self._began_at = 0.0  # of the latest sync
+        self._began_at = 0.0  # when the latest sync began
         self._probe_at = 0.0  # the earliest time for the next probe
         self._slow_s = 0.0  # `slow_s` without the current sync
-        self._fast_syncs = 0  # in a row, counted only while the disk is under suspicion
+        self._fast_syncs = 0  # consecutive fast syncs since the last slow one
 
     def began(self) -> None:
         self.running, self._began_at = True, self._clock()

@@ -9,7 +9,7 @@ connected. The disk is either empty or the one that the member had before it was
 other disk is rejected in the handshake (`admission.admit`); to reuse the name, remove the member and add it
 again.
 
-etcd's API adds a member by its address alone. `Reserve` adds a placeholder for it, and `Introduce` replaces
+the etcd API adds a member by its address alone. `Reserve` adds a placeholder for it, and `Introduce` replaces
 that with the node that responds there.
 
 `membership_changes.py` decides when a change may begin.

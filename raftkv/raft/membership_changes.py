@@ -18,8 +18,8 @@ from raftkv.model import Membership, StoreList
 from raftkv.raft.applier import Applier
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.quorum import is_majority
-from raftkv.raft.health.fitness_monitor import FitnessMonitor
-from raftkv.raft.health.records import MemberRecord, tightest_voter
+from raftkv.raft.health.monitor import HealthMonitor
+from raftkv.raft.health.records import MemberRecord, voter_with_least_memory
 from raftkv.raft.membership import (
     Change,
     Promote,
@@ -50,7 +50,7 @@ class MembershipChanges:
         core: Core,
         applier: Applier,
         proposals: Proposals,
-        fitness: FitnessMonitor,
+        health: HealthMonitor,
         hooks: Hooks,
         check_leads: Callable[[], None],
     ) -> None:
@@ -58,7 +58,7 @@ class MembershipChanges:
         self._core = core
         self._applier = applier
         self._proposals = proposals
-        self._fitness = fitness
+        self._health = health
         self._hooks = hooks
         self._check_leads = check_leads
         self._logged = (0, False)  # The index of the membership last logged, and whether it was committed.
@@ -129,15 +129,15 @@ class MembershipChanges:
             return
         records = [
             MemberRecord(record.name, record.is_voter, responds=False) if record.name in lost else record
-            for record in self._fitness.records_for(after)
+            for record in self._health.records_for(after)
         ]
-        check_quorum(self._fitness.records_for(before), records)
+        check_quorum(self._health.records_for(before), records)
         if self._core.name not in after.voters:
             check_successor(records)
 
     def _check_can_vote(self, name: str) -> None:
         core = self._core
-        (learner,) = self._fitness.records_of([name])
+        (learner,) = self._health.records_of([name])
         if not learner.is_dependable:
             raise NotCaughtUp(
                 f"{name} has the log up to {core.match_index[name]} of {core.commit_index}, and as a voter "
@@ -146,7 +146,7 @@ class MembershipChanges:
             )
         # If the memory of the voters is full as well, nothing gets worse.
         data_bytes = self._applier.machine.bytes
-        tightest = tightest_voter(self._fitness.records_for(core.membership))
+        tightest = voter_with_least_memory(self._health.records_for(core.membership))
         if learner.is_full(data_bytes) and not (tightest is not None and tightest.is_full(data_bytes)):
             raise QuorumAtRisk(
                 f"{name} has no memory left, so as a voter it would stop all writes that add data: give it "

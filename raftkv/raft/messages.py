@@ -21,7 +21,7 @@ from raftkv.model import Membership
 NUMBER_MAX = (1 << 63) - 1  # terms, indexes and sequences are 64 bits on disk
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 NO_SEQUENCE: Final = 0  # A leader's numbers start at 1, so a response with this one confirms no message.
-NO_READ_INDEX: Final = -1  # In a `ReadIndexReply`, it refuses the request.
+NO_READ_INDEX: Final = -1  # In a `ReadIndexReply`, it rejects the request.
 
 # The types of log entries, by the first byte of the payload. The numbers are PySyncObj's `_COMMAND_TYPE`.
 COMMANDS = b"\x00"  # followed by a batch of operations; see `kv.command.encode_entry`
@@ -197,22 +197,22 @@ class StateHash(_Message, frozen=True, tag="sh"):
     hash: bytes
 
 
-class FitnessReport(_Message, frozen=True, tag="ft"):
-    """What the sender says about itself to every member. Level 6; see `health/fitness_monitor.py`."""
+class HealthReport(_Message, frozen=True, tag="ft"):
+    """What the sender says about itself to every member. Level 6; see `health/monitor.py`."""
 
-    reasons: tuple[str, ...]  # why it is unfit to lead
-    low_room_bytes: int | None = None  # the room on its disk, if that is low
-    room_bytes: int | None = None  # the same, low or not, when it had applied `applied_index`
+    reasons: tuple[str, ...]  # why it is unhealthy
+    low_headroom_bytes: int | None = None  # the disk space left after its next snapshot, if that is low
+    headroom_bytes: int | None = None  # the same, low or not, when it had applied `applied_index`
     applied_index: Number = 0
-    stores: Number = 0  # for this and the next, see `fitness.Condition`
+    stores: Number = 0  # for this and the next, see `assessment.Condition`
     space_bytes: int | None = None
-    symptoms: tuple[str, ...] = ()  # see `fitness.symptoms`
+    symptoms: tuple[str, ...] = ()  # see `assessment.symptoms`
     # Level 8 adds the rest, most of which `records.MemberRecord` describes. Older members ignore it, so it
     # does not wait for that level.
     stalled: str = ""
     data_bytes_max: Number | None = None
     idempotency_bytes_max: Number | None = None
-    history_bytes_max: Number | None = None  # see `fitness.Condition`
+    history_bytes_max: Number | None = None  # see `assessment.Condition`
     not_ready: str = ""
     unreached: tuple[str, ...] | None = None
     alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
@@ -230,10 +230,10 @@ class FitnessReport(_Message, frozen=True, tag="ft"):
     drilled_at: float | None = None
 
 
-class Marks(_Message, frozen=True, tag="mk"):
+class LogWatermarks(_Message, frozen=True, tag="mk"):
     """For each member's disk, a committed index that it has held (`node/rollback_detection.py`). Level 6."""
 
-    marks: dict[str, Number]
+    watermarks: dict[str, Number]
 
 
 class Removed(_Message, frozen=True, tag="rm"):
@@ -282,8 +282,8 @@ Message = (
     | ReadIndexReply
     | TimeoutNow
     | StateHash
-    | FitnessReport
-    | Marks
+    | HealthReport
+    | LogWatermarks
     | Removed
     | Forward
     | ForwardRejected

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from raftkv.errors import Fatal
 from raftkv.model import Member
-from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.assessment import Condition
 from raftkv.raft.messages import Message
 from raftkv.raft.requests.forwarding import ForwardedWrites
 
@@ -44,7 +44,7 @@ class Hooks:
     on_applied: Callable[[], None] = lambda: None
     # The role, the term or the leader has changed.
     on_role: Callable[[], None] = lambda: None
-    # The engine's rest ends early: it needs a tick within this many seconds.
+    # The engine has postponed its next tick, but now needs one within this many seconds.
     on_wake: Callable[[float], None] = lambda within_s: None
     # A new membership is in effect, or is committed.
     on_membership: Callable[[], None] = lambda: None
@@ -58,7 +58,7 @@ class Hooks:
     on_records: Callable[[], None] = lambda: None
     # The last index that is backed up. The journal keeps the entries after it.
     archived: Callable[[], int] = lambda: NO_ARCHIVE
-    # What the node observes about its fitness.
+    # What the node observes about its health.
     condition: Callable[[], Condition] = Condition
     # A member that the node knows of. The leader may have joined after this log's last entry.
     member_of: Callable[[str], Member | None] = lambda name: None

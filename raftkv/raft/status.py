@@ -18,7 +18,7 @@ from raftkv.backup.status import (
     ScrubStatus,
 )
 from raftkv.raft.core.quorum import Quorum
-from raftkv.raft.health.fitness import Defect
+from raftkv.raft.health.assessment import Defect
 from raftkv.raft.health.records import MemberRecord
 
 Role = Literal["leader", "follower", "candidate", "learner"]
@@ -216,7 +216,7 @@ class NodeStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class DiskHeadroom:
     """What is left on a node's disk after its next snapshot. `inodes` is None if there is no limit."""
 
     bytes: int

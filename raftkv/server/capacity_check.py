@@ -1,6 +1,6 @@
 """The background job that measures disk and memory, and passes the result to those who act on it.
 
-`Capacity` rejects writes that add data while either is low. `HistoryCut` and `OutcomeExpiry` free space, and
+`Capacity` rejects writes that add data while either is low. `HistoryTrim` and `OutcomeExpiry` free space, and
 compaction is told when memory is tight. The job runs ten times as often while a limit is near.
 """
 
@@ -12,10 +12,10 @@ from functools import partial
 from typing import Final
 
 from raftkv.config.load import Config
-from raftkv.disk.history_cut import HistoryCut
+from raftkv.disk.history_trim import HistoryTrim
 from raftkv.disk.space import DiskSpace
 from raftkv.node.raft_node import RaftNode
-from raftkv.raft.health.records import tightest_voter
+from raftkv.raft.health.records import voter_with_least_memory
 from raftkv.service import resources
 from raftkv.service.capacity import is_dispensable, memory_of
 from raftkv.service.kv_service import KVService
@@ -24,7 +24,7 @@ from raftkv.service.resources import Reading
 CAPACITY_POLL_S: Final = 1.0
 TIGHT_POLL_S: Final = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
 # Tiny keys fill the memory long before the quota. A full node still accepts overwrites and deletes, whose old
-# records stay in the history and in a running snapshot, so `--memory-bytes-max` leaves room for those.
+# records stay in the history and in a running snapshot, so `--memory-bytes-max` leaves headroom for those.
 RESERVED_BYTES_PER_KEY: Final = 16
 
 
@@ -37,9 +37,9 @@ class CapacityCheck:
         self._data_dir = config.data_dir
         self._memory_bytes_max = config.limits.memory_bytes_max
         self._measured_space: DiskSpace | None = None  # None until the disk has been measured once
-        self.data_bytes_max: int | None = None  # that this node's memory holds, by the latest reading
+        self.data_bytes_max: int | None = None  # how much data fits in memory, by the latest reading
         self._read_at = (0, 0)  # the journal's position and the applied index at the last `read_followers`
-        self._history_cut = HistoryCut(service.writes.write_own)
+        self._history_trim = HistoryTrim(service.writes.write_own)
 
     async def run(self) -> float:
         """Returns the seconds until the next check. A hung disk blocks only an executor thread."""
@@ -47,11 +47,11 @@ class CapacityCheck:
         await self._measure(space)
         capacity.quota.update(service.machine.bytes)
         if space is not None:
-            self._history_cut.check(
+            self._history_trim.check(
                 capacity.reading.taken_at,
                 service.machine,
                 leads=service.leads,
-                delay_s=capacity.disks.cut_delay_s(space),
+                delay_s=capacity.disks.trim_delay_s(space),
                 spare_bytes=space.usage().spare_history_bytes,
             )
         service.outcome_expiry.check(self._raft.log_time_ms())
@@ -63,7 +63,8 @@ class CapacityCheck:
     async def _measure(self, space: DiskSpace | None) -> None:
         """Gives `Capacity` a new reading. `space` is None until the node has joined a cluster."""
         service, capacity = self._service, self._service.capacity
-        state_bytes = service.machine.bytes  # Data that arrives during the reading must not count as room.
+        # Data that arrives during the reading must not count as headroom.
+        state_bytes = service.machine.bytes
         host = await asyncio.to_thread(
             resources.read, self._data_dir, memory_bytes_max=self._memory_bytes_max
         )
@@ -77,11 +78,11 @@ class CapacityCheck:
             memory_reserved=RESERVED_BYTES_PER_KEY * service.machine.keys if self._memory_bytes_max else 0,
             taken_at=asyncio.get_running_loop().time(),
         )
-        reading = reading_with(room=None)
+        reading = reading_with(headroom=None)
         try:
             if space is not None:
-                room = await space.measure(capacity.disks.room_bytes_min)
-                reading = _with_others(reading_with(room=room, space=space), space)
+                headroom = await space.measure(capacity.disks.headroom_bytes_min)
+                reading = _with_others(reading_with(headroom=headroom, space=space), space)
                 self._measured_space = space
         finally:  # a reserve that can't be kept must not turn off the other checks
             capacity.read(reading, memory_of(service.machine))
@@ -89,15 +90,15 @@ class CapacityCheck:
             service.writes.keys.long_lived.read_memory(capacity.spare_memory_bytes())
 
     def read_followers(self) -> None:
-        """Call this when the members' records were updated. A leader with a roomy disk checks only once a
+        """Call this when the members' records were updated. A leader with ample disk space checks only once a
         second, in which its followers could fill up."""
         capacity, machine, engine = self._service.capacity, self._service.machine, self._raft.engine
         if engine is None:
             return
-        records = engine.fitness.records if engine.core.is_leader else ()
+        records = engine.health.records if engine.core.is_leader else ()
         followers = [each for each in records if each.name != engine.name]
-        capacity.read_majority(is_dispensable=is_dispensable(engine.name, engine.fitness.records))
-        capacity.read_voter(tightest_voter(followers), machine.bytes)
+        capacity.read_majority(is_dispensable=is_dispensable(engine.name, engine.health.records))
+        capacity.read_voter(voter_with_least_memory(followers), machine.bytes)
         self._service.writes.keys.read_followers(followers)
         if self._measured_space is None:
             return
@@ -110,7 +111,7 @@ class CapacityCheck:
 
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:
     """Adds what the other members have reported about their disks. Returns `reading` if it has that."""
-    stage, room_bytes = space.others.followers_stage(), space.others.least_room_bytes()
-    if (stage, room_bytes) == (reading.followers_stage, reading.least_room_of_others):
+    stage, headroom_bytes = space.others.followers_stage(), space.others.least_headroom_bytes()
+    if (stage, headroom_bytes) == (reading.followers_stage, reading.least_headroom_of_others):
         return reading
-    return replace(reading, followers_stage=stage, least_room_of_others=room_bytes)
+    return replace(reading, followers_stage=stage, least_headroom_of_others=headroom_bytes)

@@ -39,7 +39,7 @@ class Failure(Enum):
     """What a failed probe says about the clients."""
 
     CERTAIN = auto()  # Every client would fail too.
-    TRANSIENT = auto()  # It may go away by itself, or may not affect clients.
+    TRANSIENT = auto()  # It may go away on its own, or may not affect clients.
     DISTRUST = auto()  # It means only that this node and the API don't accept each other's certificates.
 
 

@@ -33,7 +33,7 @@ from raftkv.server.systemd import exit_code_for_retry, host_is_booting, notify
 from raftkv.server.wiring import secrets_of
 from raftkv.service import resources
 from raftkv.system.build import SameVersionImports
-from raftkv.system.etcd_directory import refuse_unrestored
+from raftkv.system.etcd_directory import reject_unrestored
 
 log = logging.getLogger("raftkv.server")
 
@@ -73,7 +73,7 @@ def run(config: Config) -> int:
 
 
 def _collect_garbage(config: Config, loop: asyncio.AbstractEventLoop) -> None:
-    """Finalizers belong on the event loop. Stalling that is of no use against a neighbour."""
+    """Finalizers belong on the event loop. Stalling it is pointless if another process uses the memory."""
     if _memory_is_low(config, only_own=True):
         with suppress(RuntimeError):  # The loop is closed.
             loop.call_soon_threadsafe(gc.collect)
@@ -83,14 +83,14 @@ def _memory_is_low(config: Config, *, only_own: bool = False) -> bool:
     """Whether the node is close to rejecting writes for lack of memory."""
     limits = config.limits
     reading = resources.read(config.data_dir, memory_bytes_max=limits.memory_bytes_max)
-    available, excused = reading.memory_available, reading.memory_crowded_out if only_own else 0
-    return available is not None and available + excused < 2 * limits.memory_available_bytes_min
+    available, used_by_others = reading.memory_available, reading.memory_crowded_out if only_own else 0
+    return available is not None and available + used_by_others < 2 * limits.memory_available_bytes_min
 
 
 async def serve(config: Config) -> int:
     """Like `run`, but on the running loop and without configuring the log. Raises errors of startup."""
     if not (config.join or config.replace_lost):
-        refuse_unrestored(config.data_dir)
+        reject_unrestored(config.data_dir)
     server = NodeServer(
         config,
         open_files=raise_open_files_limit(),

@@ -38,9 +38,9 @@ from raftkv.http.app import ApiServer
 from raftkv.http.listeners import connections_within
 from raftkv.levels import WITH_TRANSFER_CANDIDATES
 from raftkv.net.tls.credentials import Security
-from raftkv.node.copies import refuse_originals_address
+from raftkv.node.copies import reject_address_of_original
 from raftkv.node.raft_node import RaftNode
-from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.assessment import Condition
 from raftkv.server.capacity_check import CapacityCheck
 from raftkv.server.client_url import OwnUrl
 from raftkv.server.logs import audit_to_file, hide_in_log
@@ -63,7 +63,7 @@ from raftkv.wire.responses import JSON, encode_json
 
 log = logging.getLogger("raftkv.server")
 
-SEE_OFF_S = 2.0  # for clients to move to other nodes
+CLIENT_MIGRATION_S = 2.0  # for clients to move to other nodes
 LEAVE_S = 4.0  # to finish accepted writes, transfer leadership and flush the backup
 API_CLOSE_S = 2.0  # for clients to receive the responses that are on their way
 
@@ -90,7 +90,9 @@ class NodeServer:
         on_fatal: Callable[[Fatal], None] = lambda error: None,
     ) -> None:
         """Reads the certificates and keys. Raises ConfigError."""
-        refuse_originals_address(config.data_dir, config.member, (config.api, config.raft, *config.extra_api))
+        reject_address_of_original(
+            config.data_dir, config.member, (config.api, config.raft, *config.extra_api)
+        )
         self.config = config
         self.security = security_of(config)
         self._issuers = issuers_of(config)
@@ -101,7 +103,7 @@ class NodeServer:
             on_fatal=self._fail,
             on_removed=self._stop_as_removed,
             on_records=self._records_updated,
-            surroundings=self._surroundings,
+            external_condition=self._external_condition,
             remote=open_store(config),
             credentials=self.security.peer,
         )
@@ -205,7 +207,7 @@ class NodeServer:
         self._drilled_at = None if drill is None else drill.succeeded_at or None
         return SHARE_ALARMS_S
 
-    def _surroundings(self) -> Condition:
+    def _external_condition(self) -> Condition:
         if self._service is None or self._capacity is None:
             return Condition()
         limits = self.config.limits
@@ -313,7 +315,7 @@ class NodeServer:
             async with asyncio.timeout(self.config.drain_removed_seconds):
                 await self._stop_requested.wait()
         await asyncio.sleep(self.config.drain_seconds)
-        await api.see_off(SEE_OFF_S)
+        await api.see_off(CLIENT_MIGRATION_S)
         service.drain()
         await self.raft.leave(timeout_s=LEAVE_S)
         try:
@@ -324,21 +326,21 @@ class NodeServer:
 
 
 def _condition_of(service: KVService, security: Security) -> Condition:
-    """Returns what the service and the certificates contribute to the node's fitness."""
+    """Returns what the service and the certificates contribute to the node's health."""
     capacity, state_bytes = service.capacity, service.machine.bytes
     return Condition(
         stopping=service.retiring,
-        lacks_room=list(capacity.own_shortages(state_bytes).values()),
-        low_room_bytes=capacity.disks.low_room_bytes,
-        successor_room_bytes_min=capacity.successor_room_bytes_min(state_bytes),
-        room_bytes=None if capacity.reading.room is None else capacity.disks.room_bytes,
+        shortages=list(capacity.own_shortages(state_bytes).values()),
+        low_headroom_bytes=capacity.disks.low_headroom_bytes,
+        successor_headroom_bytes_min=capacity.successor_headroom_bytes_min(state_bytes),
+        headroom_bytes=None if capacity.reading.headroom is None else capacity.disks.headroom_bytes,
         expired_api_certificates=() if security.api is None else security.api.expired_files(),
         expired_peer_certificates=() if security.peer is None else security.peer.expired_files(),
     )
 
 
 def _start_moving_values(service: KVService, raft: RaftNode) -> None:
-    """Moves values into the store and collects its garbage, whenever this node leads."""
+    """Moves values into the backup store and collects its garbage, whenever this node leads."""
 
     def restorable() -> Restorable:
         backup = raft.snapshots.backup

@@ -22,8 +22,8 @@ from raftkv.model import Member
 from raftkv.net.addresses import Address, both_families, parse_address
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
-from raftkv.node.copies import refuse_originals_address
-from raftkv.peers.identity import refuse_foreign_directory
+from raftkv.node.copies import reject_address_of_original
+from raftkv.peers.identity import reject_foreign_directory
 from raftkv.server.client_url import TIMEOUT_S, Failure, ProbeFailed, connect, describe, probe
 from raftkv.server.wiring import issuers_of, security_of
 
@@ -46,8 +46,8 @@ def check(config: Config, *, storage: bool = False) -> Findings:
     """
     security = security_of(config)
     with suppress(OSError):  # `_data_directory_errors` reports that
-        refuse_foreign_directory(config.data_dir)
-    refuse_originals_address(config.data_dir, config.member, (config.api, config.raft, *config.extra_api))
+        reject_foreign_directory(config.data_dir)
+    reject_address_of_original(config.data_dir, config.member, (config.api, config.raft, *config.extra_api))
     findings = Findings(list(_certificate_errors(security)), list(config.warnings))
     if storage or tries_this_machine(config):
         findings.errors += _data_directory_errors(config)
@@ -100,7 +100,7 @@ class _AddressCheck:
 
     def __init__(self, config: Config, security: Security, findings: Findings) -> None:
         self._config = config
-        self._credentials = security.api  # of the API port; None without TLS
+        self._credentials = security.api  # the API port's certificates; None without TLS
         self._findings = findings
         self._resolver = Resolver(wait_seconds_max=TIMEOUT_S)
         self._marker = f"raftkv check of {config.name} by process {os.getpid()}\n".encode()

@@ -59,7 +59,7 @@ def node_settings(config: Config) -> NodeSettings:
         data_dir=config.data_dir,
         members=config.members,
         joining=config.join,
-        refusals_ending_join=_refusals_ending_join(config),
+        fatal_join_rejections=_fatal_join_rejections(config),
         placement=Placement(
             zone=value_for(config.name, config.zone, ""),
             leader_priority=value_for(config.name, config.leader_priority, LEADER_PRIORITY),
@@ -195,7 +195,7 @@ def _peer_credentials(config: Config) -> Credentials | None:
     return Credentials("peer", files)
 
 
-def _refusals_ending_join(config: Config) -> tuple[str, ...]:
+def _fatal_join_rejections(config: Config) -> tuple[str, ...]:
     """With `--replace-lost`, a joining node doesn't wait for an operator to replace its lost member."""
     if not config.replace_lost:
         return ()
@@ -298,7 +298,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         response_bytes_max=limits.list_bytes_max + limits.etcd_value_bytes_max,
         exports_max=limits.exports_max,
         values=node.values,
-        # Without a quota, the marks follow from the one that the machine's memory would give.
+        # Without a quota, the offload thresholds derive from the quota that the machine's memory would give.
         marks=Marks.of(limits.quota_bytes or within_memory(resources.memory_limit())["quota_bytes"]),
         requires_token=config.auth == "tokens",
         has_peer_tls=config.peer_tls_cert is not None,

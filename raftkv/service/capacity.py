@@ -28,7 +28,7 @@ from collections.abc import Sequence
 
 from raftkv.disk.admission import FOLLOWERS_ARE_LOW, TIGHT_FACTOR, Disks, log_shortage
 from raftkv.disk.stages import Stage, clear_level
-from raftkv.errors import MemoryLow, NoRoom, Overloaded, QuotaExceeded
+from raftkv.errors import MemoryLow, OutOfSpace, Overloaded, QuotaExceeded
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.operation import Sizes
@@ -56,7 +56,7 @@ REUSABLE_SHARE_MAX = 0.75
 class Capacity:
     """Decides which writes there is space for, and explains why the others are rejected.
 
-    A quota or a minimum of 0 disables that check, except for the last `ROOM_BYTES_MIN` of the disk.
+    A quota or a minimum of 0 disables that check, except for the last `HEADROOM_BYTES_MIN` of the disk.
     Without `full_near_quota`, the quota raises no alarm until the data has reached it. With
     `quota_guards_memory`, the node has a memory limit that its quota was chosen for.
     """
@@ -76,7 +76,7 @@ class Capacity:
         self._own_memory = Memory()
         self._limiting_memory = self._memory  # the one of these two that the data must fit into
         self.memory_available_bytes_min = memory_available_bytes_min
-        self.refused = 0  # the writes that got a NoRoom error, for the metrics
+        self.refused = 0  # the writes that got a OutOfSpace error, for the metrics
         # While it is False, no limit can be reached before the next reading, so writes skip `fits`.
         self.bounded = quota_bytes > 0
         self.reading = Reading()  # the latest
@@ -145,12 +145,12 @@ class Capacity:
     def _stops_growth(self) -> bool:
         return self._limiting_memory.is_low or self.disks.stage >= Stage.RECLAIMING
 
-    def successor_room_bytes_min(self, state_bytes: int) -> int | None:
+    def successor_headroom_bytes_min(self, state_bytes: int) -> int | None:
         """Returns the room on disk that makes another member a better leader. Returns None unless this node's
         disk is LOW and nothing else is short."""
         if self._memory.is_low or self.quota.is_full(state_bytes):
             return None
-        return self.disks.successor_room_bytes_min()
+        return self.disks.successor_headroom_bytes_min()
 
     @property
     def memory_is_low(self) -> bool:
@@ -246,7 +246,7 @@ class Capacity:
 
     def reject(
         self, command: Command, machine: Machine, in_flight_bytes: int = 0, *, values_leave: bool = False
-    ) -> NoRoom | Overloaded:
+    ) -> OutOfSpace | Overloaded:
         """Records that a command did not fit, and returns its error: Overloaded if the obstacle goes away by
         itself. `values_leave` says that values are moving from memory to the store."""
         if values_leave and self.disks.stage < Stage.RECLAIMING:
@@ -271,7 +271,7 @@ class Capacity:
         self.refused += 1
         return error
 
-    def _reject_for_good(self, command: Command, machine: Machine, in_flight_bytes: int) -> NoRoom | None:
+    def _reject_for_good(self, command: Command, machine: Machine, in_flight_bytes: int) -> OutOfSpace | None:
         """Returns the error for a shortage that somebody must resolve, or None if it ends by itself."""
         if self._limiting_memory.is_low and self.disks.own_stage < Stage.LOW:
             return MemoryLow(self._describe_memory_shortage())

@@ -19,7 +19,7 @@ from functools import partial
 from raftkv.errors import CommitTimeout, Draining, NoSuchMember, NotReady, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, MakeHistoryLast
-from raftkv.kv.record import Key, cold_bytes
+from raftkv.kv.record import Key, offloaded_bytes
 from raftkv.levels import WITH_LASTING_HISTORY
 from raftkv.model import Applied
 from raftkv.raft.membership import Change, MembershipPlan
@@ -40,7 +40,7 @@ from raftkv.service.writes.idempotency import IdempotencyKeys, OutcomeExpiry
 from raftkv.system.clock import Deadline, deadline_in, now_s
 from raftkv.system.futures import outcome_of
 from raftkv.values.offload import NO_MARKS, Marks
-from raftkv.values.resolver import Resolver, has_cold_value
+from raftkv.values.resolver import Resolver, has_offloaded_value
 from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
@@ -165,7 +165,7 @@ class KVService:
                 (command,), done, deadline=deadline, size_bytes=size_bytes, owner=owner, forward=forward
             )
         )
-        if self.machine.objects.count and has_cold_value(applied.result):
+        if self.machine.objects.count and has_offloaded_value(applied.result):
             return await self.resolver.committed(applied, deadline)
         return applied
 
@@ -178,7 +178,7 @@ class KVService:
                 done(start, count, outcome)
                 return
             for at, applied in enumerate(outcome, start):
-                if has_cold_value(applied.result):
+                if has_offloaded_value(applied.result):
                     self.resolver.committed_soon(applied, partial(done, at, 1), deadline)
                 else:
                     done(at, 1, (applied,))
@@ -186,7 +186,9 @@ class KVService:
         return done if self.values is None else resolve
 
     def _has_cold_values(self, outcome: Sequence[Applied]) -> bool:
-        return self.machine.objects.count > 0 and any(has_cold_value(applied.result) for applied in outcome)
+        return self.machine.objects.count > 0 and any(
+            has_offloaded_value(applied.result) for applied in outcome
+        )
 
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
@@ -203,7 +205,7 @@ class KVService:
     def has_long_value(self, key: Key) -> bool:
         """Whether the value is so large that a read has to wait for its turn."""
         stored = self.machine.lookup(key)
-        return stored is not None and len(stored) + cold_bytes(stored) > LONG_BYTES
+        return stored is not None and len(stored) + offloaded_bytes(stored) > LONG_BYTES
 
     async def change_membership(self, change: Change, *, dry_run: bool, deadline: Deadline) -> MembershipPlan:
         """Changes the membership. `dry_run` runs the same checks but changes nothing.

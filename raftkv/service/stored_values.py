@@ -98,7 +98,7 @@ class StoredValues:
         log.info("values_in_store mode=%s store=%s", self._consensus.machine.objects.mode, self._store.url)
 
     async def turn_off(self, deadline: Deadline) -> None:
-        """Starts moving the values back into memory. Raises BadRequest or NoRoom if they don't fit."""
+        """Starts moving the values back into memory. Raises BadRequest or OutOfSpace if they don't fit."""
         if self._consensus.machine.rules_level >= WITH_STORED_VALUES:
             self._check_values_fit_in_memory()
             await self.propose(SetValueMode("draining"), deadline)

@@ -26,7 +26,7 @@ from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
 from raftkv.service.watchers import Roster
 from raftkv.values.cache import Values
-from raftkv.values.resolver import BATCH_BYTES, cold_references, filled_change
+from raftkv.values.resolver import BATCH_BYTES, filled_change, offloaded_references
 
 Range = tuple[Key, Key | None]  # start <= key < end; None: no end
 Revision = tuple[int, list[bytes]]  # a revision, and its changes as `Form.encode` returned them
@@ -250,7 +250,7 @@ class Feed:
         return [filled_change(change, values) for change in changes]
 
     def _cold(self, changes: Iterable[Change]) -> list[Reference]:
-        return cold_references([data for change in changes for data in self.form.records(change)])
+        return offloaded_references([data for change in changes for data in self.form.records(change)])
 
     def _cold_after(self, segment: Segment, revision: int) -> list[Reference]:
         """Returns what the next batches need, so that a watcher does not wait for the store at each

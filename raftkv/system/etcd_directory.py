@@ -16,7 +16,7 @@ def etcd_database(directory: Path) -> Path | None:
     return next((path for path in candidates if path.is_file()), None)
 
 
-def refuse_etcd_directory(directory: Path, *, for_one_node: bool = False) -> None:
+def reject_etcd_directory(directory: Path, *, for_one_node: bool = False) -> None:
     """Raises ConfigError. A new cluster there would look healthy, but have no keys and no authentication."""
     if (database := etcd_database(directory)) is None:
         return
@@ -33,8 +33,8 @@ def refuse_etcd_directory(directory: Path, *, for_one_node: bool = False) -> Non
     )
 
 
-def refuse_unrestored(directory: Path) -> None:
-    """Raises ConfigError if a node would found an empty cluster in place of an etcd that has data."""
+def reject_unrestored(directory: Path) -> None:
+    """Raises ConfigError if a node would bootstrap an empty cluster in place of an etcd that has data."""
     if not directory.name.endswith(SUFFIX) or (directory / "identity.json").exists():
         return
     if (database := etcd_database(directory.parent / directory.name.removesuffix(SUFFIX))) is not None:

@@ -1,6 +1,6 @@
 """Runs a node's background jobs, so that none of them can end unnoticed.
 
-An exception ends a bare task without a word, and the node then looks healthy while it no longer checks its
+An exception ends a bare task silently, and the node then looks healthy while it no longer checks its
 disk or collects garbage. So a job is written as one step, and the loop around it is here: a step that raises
 is logged, and tried again with backoff. A job handles the errors that it expects, such as a store that is
 down. Whatever reaches the supervisor is a fault of this node.
@@ -19,7 +19,7 @@ log = logging.getLogger("raftkv.node")
 
 BACKOFF_S_FIRST: Final = 0.1
 BACKOFF_S_MAX: Final = 5.0
-LASTING_S: Final = 3.0  # A job that has failed for this long will hardly recover by itself.
+LASTING_S: Final = 3.0  # A job that has failed for this long will hardly recover on its own.
 
 # Does one round of a job. Returns the seconds until the next round, or None if the job is finished.
 Step = Callable[[], Awaitable[float | None]]
@@ -40,7 +40,7 @@ class Supervisor:
 
     def __init__(self) -> None:
         self._tasks: list[asyncio.Task[None]] = []
-        self._failures: dict[str, _Failure] = {}  # of the jobs whose last step failed
+        self._failures: dict[str, _Failure] = {}  # has only the jobs whose last step failed
         self._stopped = False
 
     def repeat(self, job: str, step: Step) -> None:

@@ -1,6 +1,6 @@
 """Threads that work wherever an application runs raftkv: while the interpreter exits, and under gevent.
 
-`ThreadPoolExecutor`, and with it `asyncio.to_thread`, refuses work once the main thread has returned. That
+`ThreadPoolExecutor`, and with it `asyncio.to_thread`, rejects work once the main thread has returned. That
 includes every `atexit` handler.
 
 gevent's monkey patching turns threads into greenlets of one real thread, which can run only one asyncio

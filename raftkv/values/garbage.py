@@ -48,7 +48,7 @@ from raftkv.model import Result
 from raftkv.values.inventory import FIRST_NUMBER, BackupReferences
 from raftkv.values.objects import PART_BYTES, Objects
 from raftkv.values.pool import CALL_S
-from raftkv.values.resolver import cold_items
+from raftkv.values.resolver import offloaded_items
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
@@ -168,7 +168,7 @@ class Collector:
         needed: set[int] = set()
         with closing(self._machine().idempotency.results_with_references()) as batches:
             for results in batches:
-                needed.update(reference.object for reference in cold_items(results))
+                needed.update(reference.object for reference in offloaded_items(results))
                 await asyncio.sleep(0)
         numbers = [number for number in unused if number not in needed]
         for at in range(0, len(numbers), OBJECTS_AT_ONCE):

@@ -109,7 +109,7 @@ class Resolver:
     async def records(self, records: list[Record], deadline: Deadline, *, keep: bool = True) -> list[Record]:
         """Resolves the offloaded records. The marker of a deletion, too short for a record, is passed
         through."""
-        cold = cold_references(records)
+        cold = offloaded_references(records)
         if not cold:
             return records
         values = await self.fetch(cold, deadline, keep=keep)
@@ -118,12 +118,12 @@ class Resolver:
     async def changes(self, changes: list[Change], deadline: Deadline, *, previous: bool) -> list[Change]:
         """Resolves the new values, and with `previous` also the old ones."""
         shown = (each for change in changes for each in records_of(change, previous=previous))
-        values = await self.fetch(cold_references(shown), deadline)
+        values = await self.fetch(offloaded_references(shown), deadline)
         return [filled_change(each, values) for each in changes] if values else changes
 
     async def items(self, found: T, deadline: Deadline) -> T:
         """Resolves an item, or all items in a result or a sequence."""
-        cold = list(cold_items(found))
+        cold = list(offloaded_items(found))
         if not cold:
             return found
         resolved: T = _with_values(found, await self.fetch(cold, deadline))
@@ -198,7 +198,7 @@ def references(records: Iterable[Record]) -> list[Reference]:
     return [each for each in found if each is not None]
 
 
-def cold_references(records: Iterable[Record]) -> list[Reference]:
+def offloaded_references(records: Iterable[Record]) -> list[Reference]:
     return [each for each in references(records) if not each.large]
 
 
@@ -234,7 +234,7 @@ def batches(records: Iterable[Record]) -> Iterator[list[Record]]:
     size = 0
     for each in records:
         batch.append(each)
-        size += len(each) + record.cold_bytes(each)
+        size += len(each) + record.offloaded_bytes(each)
         if size >= BATCH_BYTES:
             yield batch
             batch, size = [], 0
@@ -242,13 +242,13 @@ def batches(records: Iterable[Record]) -> Iterator[list[Record]]:
         yield batch
 
 
-def has_cold_value(result: Result) -> bool:
+def has_offloaded_value(result: Result) -> bool:
     if type(result) is Written and result.previous is None:  # nearly every write
         return False
-    return next(cold_items(result), None) is not None
+    return next(offloaded_items(result), None) is not None
 
 
-def cold_items(found: Any) -> Iterator[Reference]:
+def offloaded_items(found: Any) -> Iterator[Reference]:
     """Yields the offloaded references in an item, a result or a sequence. It walks the fields of any result,
     so that a new operation needs no change here."""
     if type(found) is Item:
@@ -260,11 +260,11 @@ def cold_items(found: Any) -> Iterator[Reference]:
             if type(each) is Item and each.reference is None:
                 continue  # Most items of a long list are in memory, and a generator for each would be slow.
             if type(each) is Item or isinstance(each, _CONTAINERS):
-                yield from cold_items(each)
+                yield from offloaded_items(each)
 
 
 def _with_values(found: Any, values: Values) -> Any:
-    """Returns a copy in which the references that `cold_items` finds are resolved."""
+    """Returns a copy in which the references that `offloaded_items` finds are resolved."""
     if type(found) is Item:
         if found.reference is None or found.reference.large:
             return found

@@ -26,7 +26,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client, SyncClient, Unavailable, tls_context
 from raftkv.model import Identity
 from raftkv.peers.admission import AdmissionState
-from raftkv.peers.handshake import Dialer, Established, Refused, Send
+from raftkv.peers.handshake import Dialer, Established, Rejected, Send
 from raftkv.system.build import VERSION
 from tests.certificates import Certificates, old_tls
 from tests.cluster.commands import run_bytes
@@ -117,8 +117,8 @@ def call_raft(nodes: LocalCluster, context: ssl.SSLContext | None) -> str:
                 match event:
                     case Send():
                         link.sendall(event.data)
-                    case Refused():
-                        return event.refusal.code
+                    case Rejected():
+                        return event.rejection.code
                     case Established():
                         return "established"
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, ClassVar, Self
 
 from raftkv.kv import record
 from raftkv.kv.operations.increment import NotANumber
-from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, references
+from raftkv.kv.operations.operation import Arguments, Condition, Idempotency, KeyWrite, Settings, references
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
@@ -34,7 +34,7 @@ class Multiply(KeyWrite, frozen=True, tag="m"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
+    def of(cls, key: Key, condition: Condition | None, given: Arguments, settings: Settings) -> Self:
         return cls(key, given["factor"], condition)
 
     def write(

@@ -81,13 +81,13 @@ async def test_plain_http_and_old_tls_are_rejected_and_counted(
 ) -> None:
     api = node.api.security.api
     assert api is not None
-    before = api.refused
+    before = api.rejected
     async with Http("127.0.0.1", node.api.port).connect() as plain:
         plain.send(request("GET", "/v1/status"))
         assert await plain.closed()
     with pytest.raises(OSError):  # noqa: PT011  # the type depends on OpenSSL
         await Http("127.0.0.1", node.api.port, tls=old_tls())("GET", "/v1/status")
-    await until(lambda: api.refused == before + 2)
+    await until(lambda: api.rejected == before + 2)
     assert "plain HTTP on a port that speaks TLS" in caplog.text
     assert (await node.http("GET", "/livez")).status == 200
 

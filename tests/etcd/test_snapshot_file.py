@@ -32,7 +32,7 @@ from raftkv.kv.tokens import User
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.peers.identity import load_or_create
 from raftkv.server.main import serve
-from raftkv.system.etcd_directory import refuse_unrestored
+from raftkv.system.etcd_directory import reject_unrestored
 from raftkv.values.resolver import Resolver
 from tests.etcd.peers import Caller, real_etcd
 from tests.seeds import sample
@@ -292,7 +292,7 @@ async def test_a_node_does_not_found_a_cluster_beside_the_data_of_etcd(etcd_dire
     with pytest.raises(ConfigError, match="Restore a snapshot of it"):
         await serve(SimpleNamespace(join=False, replace_lost=False, data_dir=directory))
     load_or_create(directory, "n1")
-    refuse_unrestored(directory)
+    reject_unrestored(directory)
 
 
 @pytest.mark.parametrize("folder", ["", "member"])

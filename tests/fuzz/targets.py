@@ -34,7 +34,7 @@ from raftkv.kv.machine import Machine
 from raftkv.model import Member
 from raftkv.peers import forming, handshake, identity
 from raftkv.peers.frames import FrameError, Opener, Sealer
-from raftkv.peers.handshake import Acceptor, Dialer, Established, HandshakeFailed, HelloReply, Refused, Send
+from raftkv.peers.handshake import Acceptor, Dialer, Established, HandshakeFailed, HelloReply, Rejected, Send
 from raftkv.raft import membership, messages
 from raftkv.rest.keyspace.batch_lines import Line, parse_line, parse_lines
 from raftkv.rest.keyspace.transaction_body import parse_transaction
@@ -146,7 +146,7 @@ class _AuthenticatedPayloads:
         payload = payload[: handshake.STATEMENT_BYTES_MAX]
         with suppress(HandshakeFailed):
             events = end.feed(handshake._statement(getattr(keys, key), before, payload))
-            assert any(isinstance(event, Established | Refused) for event in events)
+            assert any(isinstance(event, Established | Rejected) for event in events)
 
 
 def run_hello(data: bytes) -> None:
@@ -455,7 +455,7 @@ def run_identity_payload(data: bytes) -> None:
 @cache
 def identity_samples() -> tuple[bytes, ...]:
     with tempfile.TemporaryDirectory() as directory:
-        stored = identity.load_or_create(Path(directory), "n1", draw=lambda: "ab" * 16)
+        stored = identity.load_or_create(Path(directory), "n1", generate=lambda: "ab" * 16)
         first = (Path(directory) / identity.FILE).read_bytes()
         identity.record_founding(Path(directory), stored, MEMBERSHIP)
         return first, (Path(directory) / identity.FILE).read_bytes()

@@ -59,7 +59,7 @@ def sample_range() -> bytes:
 
 
 def write_identity(directory: Path) -> identity.Stored:
-    stored = identity.load_or_create(directory, "n1", draw=lambda: "1a" * 16)
+    stored = identity.load_or_create(directory, "n1", generate=lambda: "1a" * 16)
     return identity.record_founding(directory, stored, FOUNDING)
 
 

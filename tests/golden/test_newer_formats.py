@@ -45,7 +45,7 @@ def newer_greeting(_: Path) -> None:
     acceptor(admission_state("n2")).feed(b"RAFTKV\x02D" + b"d" * 32)
 
 
-def raise_if_refused(refused: admission.Refusal | None) -> None:
+def raise_if_refused(refused: admission.Rejection | None) -> None:
     assert refused is not None
     raise ValueError(refused.reason)
 
@@ -140,7 +140,7 @@ def newer_command(_: Path) -> None:
 def newer_membership(tmp_path: Path) -> None:
     disk = MemoryDisk(random.Random(0))
     wal = Wal.open(disk)
-    startup.found(wal, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1))
+    startup.bootstrap(wal, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1))
     wal.close()
     (tmp_path / "snapshots").mkdir()
     startup.open_state(disk, lambda: DirectoryStore.open(tmp_path / "snapshots"))

@@ -37,7 +37,7 @@ from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
-from raftkv.model import FOUNDED_INDEX, StoreList
+from raftkv.model import BOOTSTRAP_INDEX, StoreList
 from raftkv.raft.snapshots.retention import CompactionLimits
 from tests.hooks import set_hooks
 from tests.sim.bucket import MemoryBucket
@@ -211,7 +211,7 @@ class BackupProcess(NodeProcess):
         self._world.scheduler.after(MAINTENANCE_S, self.owner, self._maintain_members)
 
     def _tick(self) -> None:
-        """Mirrors `node/store_duties.py`."""
+        """Mirrors `node/store_jobs.py`."""
         super()._tick()
         engine = self.engine
         leading = engine.core.leading
@@ -272,9 +272,9 @@ class Neighbour:
     def _work(self) -> None:
         if self._world.store.mounted and not self._world.store.full:
             self._store.identify(NEIGHBOUR, None)
-            newest = self._log.newest() or self._log.begin(None, FOUNDED_INDEX, 0)
+            newest = self._log.newest() or self._log.begin(None, BOOTSTRAP_INDEX, 0)
             entry = (1, b"\1" + b"%d" % newest.last)
-            self._entries = [*self._entries[: newest.last - FOUNDED_INDEX], entry]
+            self._entries = [*self._entries[: newest.last - BOOTSTRAP_INDEX], entry]
             self._log.add(newest, Addition([entry], (Clock(newest.last + 1, 0, 0),)))
         self._world.scheduler.after(1.0, None, self._work)
 
@@ -283,7 +283,7 @@ class Neighbour:
         stored = [
             entry
             for chain in self._store.catalogue(NEIGHBOUR).log
-            for part in self._log.walk(chain, FOUNDED_INDEX, newest)
+            for part in self._log.walk(chain, BOOTSTRAP_INDEX, newest)
             for entry in part.entries
         ]
         if stored != self._entries:
@@ -477,7 +477,7 @@ class BackupWorld(World):
                 self.counts["restores of a half-repaired log"] += 1
         last = self.invariants.last_committed
         for _ in range(RESTORES):
-            index = rng.randint(FOUNDED_INDEX + 1, last) if last > FOUNDED_INDEX else last
+            index = rng.randint(BOOTSTRAP_INDEX + 1, last) if last > BOOTSTRAP_INDEX else last
             match rng.randrange(3):
                 case 0:
                     restored = self._restore(Target(cluster=CLUSTER, to_index=index))
@@ -513,7 +513,7 @@ class BackupWorld(World):
             return None
         except SnapshotMissing as error:
             self.counts["no backup"] += 1
-            self._require(self.claimed <= FOUNDED_INDEX or bool(self.damaged), f"{target}: {error}")
+            self._require(self.claimed <= BOOTSTRAP_INDEX or bool(self.damaged), f"{target}: {error}")
             return None
         self.counts["restored"] += 1
         self._check_state(restored, str(target))
@@ -527,7 +527,7 @@ class BackupWorld(World):
         """Checks that the whole window is restorable, unless the log has a gap or an object was damaged."""
         spans = self.spans()
         log = BackupStore(self.store).catalogue(CLUSTER).log
-        if self.damaged or len(log) != 1 or self.claimed <= FOUNDED_INDEX:
+        if self.damaged or len(log) != 1 or self.claimed <= BOOTSTRAP_INDEX:
             return
         span = next((span for span in spans if span.begin.index <= self.claimed <= span.end.index), None)
         if span is None:
@@ -542,7 +542,7 @@ class BackupWorld(World):
         horizon_ms = times[-1][0] - int(WINDOW_S * 1000) if times else 0
         due = next((index for log_time_ms, index in times if log_time_ms > horizon_ms), 0)
         self._require(
-            span.begin.index <= max(due, FOUNDED_INDEX),
+            span.begin.index <= max(due, BOOTSTRAP_INDEX),
             f"entries from {due} on should be restorable: {spans}",
         )
         self.counts["windows checked"] += 1
@@ -550,7 +550,7 @@ class BackupWorld(World):
     def _has_any(self) -> bool:
         """Returns whether any state can be restored."""
         backup = BackupStore(self.store)
-        for index in range(FOUNDED_INDEX + 1, self.invariants.last_committed + 1):
+        for index in range(BOOTSTRAP_INDEX + 1, self.invariants.last_committed + 1):
             with contextlib.suppress(NotRestorable, SnapshotMissing):
                 recover(backup, Target(cluster=CLUSTER, to_index=index))
                 return True

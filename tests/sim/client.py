@@ -40,7 +40,7 @@ class Request:
     idempotency_key: bytes | None = None
 
 
-class Refused(Exception):
+class Rejected(Exception):
     """The request was not applied and never will be. `leader` is the node to retry on, if known."""
 
     def __init__(self, leader: str | None = None) -> None:
@@ -166,8 +166,8 @@ class Client:
             return
         request = self._current[0]
         reading = isinstance(request.call, Get)
-        if isinstance(result, Refused) or (reading and isinstance(result, Unknown)):
-            named = result.leader if isinstance(result, Refused) else None
+        if isinstance(result, Rejected) or (reading and isinstance(result, Unknown)):
+            named = result.leader if isinstance(result, Rejected) else None
             self._target = named or self._rng.choice(self._names)
             if self._stopping and not self._uncertain:
                 self._finish()  # It definitely had no effect, so it is left out of the history.

@@ -20,8 +20,8 @@ import msgspec
 
 from raftkv.errors import Fatal, RaftkvError
 from raftkv.model import Identity, Member, Membership
-from raftkv.node.startup import found
-from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
+from raftkv.node.startup import bootstrap
+from raftkv.peers.admission import AdmissionState, Hello, Rejection, check_admission
 from raftkv.peers.forming import (
     Action,
     Control,
@@ -32,14 +32,14 @@ from raftkv.peers.forming import (
     decode_control,
     encode_control,
 )
-from raftkv.peers.handshake import Refused as DoorShut
+from raftkv.peers.handshake import Rejected as DoorShut
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
 from raftkv.raft.snapshots.retention import LogPoint
 from raftkv.snapshot.codec import Manifest
 from tests.hooks import set_hooks
-from tests.sim.client import Refused, Request, Respond
+from tests.sim.client import Rejected, Request, Respond
 from tests.sim.disk import MemoryDisk
 from tests.sim.invariants import Entry, Violation
 from tests.sim.network import Handshake
@@ -128,7 +128,7 @@ class MemberProcess(NodeProcess):
             Identity(self.name, self.disk, ""),
             initial,
             founding=host.founding,
-            draw=lambda: f"{self._rng.getrandbits(128):032x}",
+            generate=lambda: f"{self._rng.getrandbits(128):032x}",
             joining=host.joining,
         )
         self._perform(self.forming.start())
@@ -152,7 +152,7 @@ class MemberProcess(NodeProcess):
 
         def persist() -> None:
             host.joined = action.joined
-            found(self._wal, action.membership)
+            bootstrap(self._wal, action.membership)
             host.founding = action.membership
 
         def persisted(result: Any) -> None:
@@ -222,7 +222,7 @@ class MemberProcess(NodeProcess):
                 f"{self.name} has {manifest.membership} in its snapshot {manifest.id}, not {expected}",
             )
 
-    def check_admission(self, hello: Hello) -> Refusal | None:
+    def check_admission(self, hello: Hello) -> Rejection | None:
         return check_admission(hello, self.admission_state)
 
     def _on_membership(self) -> None:
@@ -240,9 +240,9 @@ class MemberProcess(NodeProcess):
         if self.known.inbound_connected(hello):
             self._on_membership()
 
-    def refused(self, peer: str, refused: DoorShut) -> None:
-        self.known.refused(peer, refused)
-        if self.formed and self.known.refused_by_majority(self.forming.identity) is not None:
+    def rejected(self, peer: str, rejected: DoorShut) -> None:
+        self.known.rejected(peer, rejected)
+        if self.formed and self.known.rejected_by_majority(self.forming.identity) is not None:
             self._world.scheduler.after(0.0, None, self._world.exclude, self)
 
     def peer_connected(self, peer: str) -> None:
@@ -293,7 +293,7 @@ class MemberProcess(NodeProcess):
         if self.formed:
             super().submit(request, respond, timeout_s)
         else:
-            respond(Refused())
+            respond(Rejected())
 
     def campaign(self) -> None:
         if self.formed:
@@ -376,10 +376,10 @@ class MemberWorld(World):
                 return None
             own = dialer.admission_state.hello(target=acceptor.name, release="")
             other = acceptor.admission_state.hello(target=dialer.name, release="")
-            refusal = acceptor.check_admission(own)
-            if refusal is not None:
-                refused = DoorShut(other, refusal, by_peer=True)
-                self.scheduler.after(0.0, dialer.owner, dialer.refused, acceptor.name, refused)
+            rejection = acceptor.check_admission(own)
+            if rejection is not None:
+                rejected = DoorShut(other, rejection, by_peer=True)
+                self.scheduler.after(0.0, dialer.owner, dialer.rejected, acceptor.name, rejected)
                 return None
             if dialer.check_admission(other) is not None:
                 return None

@@ -190,7 +190,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "'append_entries' and message['term'] >= self.__raftCurrentTerm",
             "'append_entries'",
         ),
-        (follower.Follower, "_heed_or_reject", "if term != raft.term:", "if False:"),
+        (follower.Follower, "_follow_or_reject", "if term != raft.term:", "if False:"),
     ),
     _mutant(
         "vote-forgotten",
@@ -311,7 +311,8 @@ MUTANTS: tuple[Mutant, ...] = (
             compaction.Compaction,
             "_start",
             "job.start()",
-            "self._trimmer._release_most(index)\n    self._trimmer._drop(self._room_bytes)\n    job.start()",
+            "self._trimmer._release_most(index)\n    self._trimmer._drop(self._headroom_bytes)\n"
+            "    job.start()",
         ),
     ),
     _mutant(
@@ -455,7 +456,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "removed-node-keeps-running",
         "a removed node keeps running although a majority rejects it",
-        (known_members.KnownMembers, "refused_by_majority", ">= majority(len(others))", "< 0"),
+        (known_members.KnownMembers, "rejected_by_majority", ">= majority(len(others))", "< 0"),
         members=True,
     ),
     _mutant(

@@ -40,7 +40,7 @@ from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import Applied, Member, Membership
-from raftkv.node.startup import configurations_of, found, open_state
+from raftkv.node.startup import bootstrap, configurations_of, open_state
 from raftkv.raft import messages
 from raftkv.raft.core import flow_control, pysyncobj_adapter
 from raftkv.raft.core.election_timer import Timing
@@ -62,7 +62,7 @@ from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import CHUNK_RAW_BYTES
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns.linearizability import Append, CompareAndSet, Delete, Get, Increment, Put
-from tests.sim.client import Refused, Request, Respond, Unknown
+from tests.sim.client import Rejected, Request, Respond, Unknown
 from tests.sim.disk import Crash, MemoryDisk
 from tests.sim.invariants import Durable, Entry, Invariants, RaftState, Violation
 from tests.sim.scheduler import Owner
@@ -164,7 +164,7 @@ class NodeHost:
 
     def _form(self) -> None:
         wal = self.open_wal(self.journal_disk)
-        found(wal, membership(self._world.founders))
+        bootstrap(wal, membership(self._world.founders))
         wal.close()
 
     def open_wal(self, disk: Disk, keys: DiskKeys = NOT_ENCRYPTED, overflow: Overflow | None = None) -> Wal:
@@ -493,7 +493,7 @@ class NodeProcess:
             else:
                 self._write(request, caller, respond, timeout_s)
         except RaftkvError as error:
-            caller(Refused(error.leader if isinstance(error, NotLeader) else None))
+            caller(Rejected(error.leader if isinstance(error, NotLeader) else None))
 
     def _can_read_at_once(self) -> bool:
         able = self.engine.holds_read_lease()
@@ -516,7 +516,7 @@ class NodeProcess:
     def _read(self, key: bytes, respond: Respond, timeout_s: float) -> None:
         def done(error: RaftkvError | None) -> None:
             if error is not None:
-                respond(Refused())
+                respond(Rejected())
                 return
             item = self.engine.machine.get(key)
             respond(None if item is None else item.value)
@@ -532,7 +532,7 @@ class NodeProcess:
             if not isinstance(outcome, RaftkvError):
                 caller(result_of(outcome[0].result))
             elif outcome.outcome == "not_applied":
-                caller(Refused())
+                caller(Rejected())
             else:
                 caller(Unknown())
 

@@ -22,7 +22,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from tests.campaigns.linearizability import Append, CompareAndSet, Delete, Get, Increment, Put
-from tests.sim.client import Refused, Request, Respond, Unknown
+from tests.sim.client import Rejected, Request, Respond, Unknown
 from tests.sim.invariants import Durable, Entry, RaftState
 from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
@@ -254,7 +254,7 @@ class StockProcess:
     def submit(self, request: Request, respond: Respond, timeout_s: float) -> None:
         leader = self.core._getLeader()
         if not self.is_leader:
-            respond(Refused(None if leader is None else leader.id))
+            respond(Rejected(None if leader is None else leader.id))
             return
 
         def done(result: object, error: int) -> None:
@@ -263,7 +263,7 @@ class StockProcess:
             elif error in (FAIL_REASON.DISCARDED, FAIL_REASON.LEADER_CHANGED, FAIL_REASON.UNKNOWN_OUTCOME):
                 respond(Unknown())
             else:
-                respond(Refused(None))
+                respond(Rejected(None))
 
         with self._node_context():
             self.core._applyCommand(pickle.dumps((0, (request.key, request.call))), done, 0)

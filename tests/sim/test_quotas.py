@@ -19,7 +19,7 @@ MUTANTS = {
     "a transaction has one segment": Edit(QuotaTable, "charge_all", "key < bounds[following - 1] or ", ""),
     "a snapshot is not recounted": Edit(QuotaTable, "load", "account.used.add(used)", "pass"),
     "a copy counts from zero": Edit(QuotaTable, "copy_derived", "replace(account.used)", "Usage()"),
-    "one key too many": Edit(Account, "refusal", "used.keys + keys > quota.keys", "used.keys > quota.keys"),
+    "one key too many": Edit(Account, "rejection", "used.keys + keys > quota.keys", "used.keys > quota.keys"),
     "a refusal leaves a lease": Edit(Machine, "write", "self.leases.remove_if_unused(lease_of(new))", "pass"),
 }
 

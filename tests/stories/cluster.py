@@ -16,8 +16,8 @@ from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.levels import FIRST_LEVEL
 from raftkv.model import Applied, Identity, Member, Membership
-from raftkv.node.startup import found, open_state
-from raftkv.peers.admission import AdmissionState, Hello, Refusal, check_admission
+from raftkv.node.startup import bootstrap, open_state
+from raftkv.peers.admission import AdmissionState, Hello, Rejection, check_admission
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
 from raftkv.raft.engine_setup import EngineSettings
@@ -72,7 +72,7 @@ class Node:
     def form(self, founding: Membership) -> None:
         """The first entry of every member's log is the membership that founded the cluster."""
         wal = Wal.open(self.journal)
-        found(wal, founding)
+        bootstrap(wal, founding)
         wal.close()
         self.is_member = True
 
@@ -152,7 +152,7 @@ class Node:
     def membership(self) -> Membership | None:
         return None if self.engine is None else self.engine.core.committed_membership
 
-    def refuses(self, caller: Node) -> Refusal | None:
+    def refuses(self, caller: Node) -> Rejection | None:
         if self.engine is None:
             return None
         hello = Hello(

@@ -21,7 +21,7 @@ from raftkv.backup.restore.replay import apply_entry
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Increment, Put
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.snapshot.codec import Manifest, snapshot_id
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
@@ -66,7 +66,7 @@ class Source:
 
     def machine(self, index: int) -> Machine:
         machine = Machine()
-        machine.advance(FOUNDED_INDEX)
+        machine.advance(BOOTSTRAP_INDEX)
         for entry_index in range(2, index + 1):
             apply_entry(machine, entry_index, self.log[entry_index][1])
         return machine

@@ -16,7 +16,7 @@ import uvloop
 
 from raftkv.model import Identity, Member, Membership
 from raftkv.net.tls.credentials import Credentials
-from raftkv.peers.admission import AdmissionState, Hello, Refusal
+from raftkv.peers.admission import AdmissionState, Hello, Rejection
 from raftkv.peers.forming import Action, Control, Formed, Forming, Persist, SendControl
 from raftkv.peers.frames import FORM, Sealer
 from raftkv.peers.handshake import Dialer, Established, Send
@@ -74,7 +74,7 @@ class Node:
     controls: list[tuple[str, Control]] = field(default_factory=list)
     parts: set[str] = field(default_factory=set)  # peers whose long messages came in parts
     links: list[str] = field(default_factory=list)  # "+n2" connected, "-n2" disconnected
-    refusals: list[tuple[str, Refusal]] = field(default_factory=list)
+    rejections: list[tuple[str, Rejection]] = field(default_factory=list)
     gone: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
@@ -91,7 +91,7 @@ class Node:
                 on_control=lambda sender, control: self.controls.append((sender.name, control)),
                 on_connected=lambda peer: self.links.append(f"+{peer.name}"),
                 on_disconnected=lambda peer: self.links.append(f"-{peer}"),
-                on_refused=lambda peer, refused: self.refusals.append((peer, refused.refusal)),
+                on_rejected_by_peer=lambda peer, rejected: self.rejections.append((peer, rejected.rejection)),
                 on_segment=lambda peer, segment: self.segments.append((peer.name, segment)),
                 on_gone=self.gone.add,
             ),
@@ -201,14 +201,17 @@ class FormingNode(Node):
         assert self.admission_state is not None
         self.formed: Membership | None = None
         self.forming = Forming(
-            self.admission_state.identity, members, founding=self.founding, draw=lambda: os.urandom(16).hex()
+            self.admission_state.identity,
+            members,
+            founding=self.founding,
+            generate=lambda: os.urandom(16).hex(),
         )
         callbacks = Callbacks(
             on_message=self._on_message,
             on_control=lambda sender, control: self.act(self.forming.receive(sender, control)),
             on_connected=self._connected,
             on_disconnected=self.forming.peer_disconnected,
-            on_refused=lambda peer, refused: self.refusals.append((peer, refused.refusal)),
+            on_rejected_by_peer=lambda peer, rejected: self.rejections.append((peer, rejected.rejection)),
         )
         self.transport._context.callbacks = callbacks
         self.admission_state = AdmissionState(self.forming.identity, self.forming.membership, members)

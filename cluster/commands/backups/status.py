@@ -21,7 +21,7 @@ from raftkv.backup.older.markers import load_move, successor_of
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import History, clusters_in
 from raftkv.backup.restore.tokens import staleness_of
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.rest.schemas.snapshots import describe_backups
 from raftkv.system.phrases import byte_size, counted, phrase
 
@@ -116,7 +116,7 @@ def _print_spans(rows: list[tuple[object, ...]]) -> None:
 
 def _span_row(span: dict[str, Any]) -> tuple[object, ...]:
     begin, end = span["from"], span["to"]
-    first_revision = begin["revision"] or (1 if begin["index"] == FOUNDED_INDEX else "-")
+    first_revision = begin["revision"] or (1 if begin["index"] == BOOTSTRAP_INDEX else "-")
     return begin["time"] or "-", end["time"] or "-", first_revision, end["revision"] or "-"
 
 

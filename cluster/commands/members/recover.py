@@ -43,9 +43,9 @@ from raftkv.errors import BadRequest, ClusterReplaced, Fatal
 from raftkv.model import Member
 from raftkv.node.copies import Original
 from raftkv.node.in_place import old_data_in, put_back, set_aside
-from raftkv.node.restore import choose_revisions, refuse_unless_empty, restore
+from raftkv.node.restore import choose_revisions, require_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
-from raftkv.node.succession import draw_recovered_id, load_verdict
+from raftkv.node.succession import generate_recovered_id, load_verdict
 from raftkv.raft.core.quorum import majority
 from raftkv.system.phrases import counted, inflected, phrase
 from raftkv.values.objects import Objects
@@ -202,7 +202,7 @@ def recover(
     with exit_on_refusal(), _undone_if_rejected(data_dir) if in_place else nullcontext():
         if not in_place:
             for directory in directories.values():
-                refuse_unless_empty(directory)
+                require_empty(directory)
         keys = disk_keys()
         best = _choose_disk([read_salvaged(old_data_in(source), keys) for source in sources])
         machine = best.recovered.machine
@@ -217,7 +217,7 @@ def recover(
             ]
             objections = [] if assume_lost else [*_safer_alternatives(best, answers, directories.keys())]
             _confirm([*objections, *_unaccepted_loss(best, later, accept_loss)], strict=strict)
-        cluster = draw_recovered_id()
+        cluster = generate_recovered_id()
         if has_values(machine):
             _copy_values(best, cluster, values, keys.keys, source_url=values_from, is_copy=copy)
         choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")

@@ -49,7 +49,7 @@ from cluster.local.supervisor import (
 )
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
-from raftkv.system.etcd_directory import refuse_etcd_directory
+from raftkv.system.etcd_directory import reject_etcd_directory
 
 
 @click.command(
@@ -174,7 +174,7 @@ def up(
             snapshots = snapshots if ":" in snapshots or not snapshots else Path(snapshots).resolve().as_uri()
             SETTING_BY_NAME["snapshots"].parse(snapshots)
         if restore_from is None and not has_members(data_dir):
-            refuse_etcd_directory(data_dir)
+            reject_etcd_directory(data_dir)
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
     if detach and restore_from is None and has_members(data_dir) and supervisors_in(data_dir):

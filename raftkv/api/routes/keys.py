@@ -23,7 +23,7 @@ POSTED = {name: kind for name, kind in WRITES.items() if name not in ("put", "de
 OP = Parameter(
     "op",
     "choice",
-    "The operation: " + "; ".join(f"`{name}` {kind.does}" for name, kind in POSTED.items()) + ".",
+    "The operation: " + "; ".join(f"`{name}` {kind.summary}" for name, kind in POSTED.items()) + ".",
     choices=tuple(POSTED),
 )
 
@@ -31,7 +31,7 @@ OP = Parameter(
 def _in_query(*kinds: type[KeyWrites]) -> tuple[Parameter, ...]:
     """Returns the query parameters of these operations. The value is sent in the body instead."""
     return tuple(
-        dict.fromkeys(parameter for kind in kinds for parameter in kind.takes if parameter is not VALUE)
+        dict.fromkeys(parameter for kind in kinds for parameter in kind.parameters if parameter is not VALUE)
     )
 
 

@@ -13,7 +13,7 @@ from raftkv.backup.status import MoveStatus
 from raftkv.disk.stages import WARNING_BYTES, running_out_of
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.health.records import Alarm
-from raftkv.raft.status import NodeStatus, Room
+from raftkv.raft.status import DiskHeadroom, NodeStatus
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.system.units import readable_size
@@ -134,27 +134,27 @@ def _move_alarms(move: MoveStatus) -> Iterator[Alarm]:
         yield Alarm("store_moving", f"the cluster has moved to {move.store}, but {move.error or waiting}")
 
 
-def _disk_alarms(room: Room) -> Iterator[Alarm]:
-    resource = running_out_of(room)
+def _disk_alarms(headroom: DiskHeadroom) -> Iterator[Alarm]:
+    resource = running_out_of(headroom)
     if resource == "bytes":
         yield Alarm(
             "disk_low",
-            f"{readable_size(max(0, room.bytes))} of disk space will remain after the next snapshot, and "
+            f"{readable_size(max(0, headroom.bytes))} of disk space will remain after the next snapshot, and "
             f"the journal may need {readable_size(WARNING_BYTES)}. Free some space, enlarge the volume, or "
             "delete keys",
         )
     elif resource == "inodes":
-        assert room.inodes is not None
+        assert headroom.inodes is not None
         yield Alarm(
             "disk_low",
-            f"{max(0, room.inodes)} inodes will remain after the next snapshot. Delete files of other "
+            f"{max(0, headroom.inodes)} inodes will remain after the next snapshot. Delete files of other "
             "programs on the data directory's file system (see df -i)",
         )
 
 
 def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -> Iterator[Alarm]:
-    if capacity.reading.room is not None:
-        yield from _disk_alarms(capacity.reading.room)
+    if capacity.reading.headroom is not None:
+        yield from _disk_alarms(capacity.reading.headroom)
     if refusing := capacity.refusing(state_bytes):
         causes = list(refusing.values())
         if "disk" in refusing and outcome_bytes > max(state_bytes, OUTCOME_BYTES_MIN):

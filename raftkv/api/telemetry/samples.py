@@ -225,7 +225,7 @@ def tls_samples(security: Security) -> Iterable[Sample]:
             port.failures,
             port=port.use,
         )
-        yield _counter("tls_handshakes_refused", "Failed TLS handshakes.", port.refused, port=port.use)
+        yield _counter("tls_handshakes_refused", "Failed TLS handshakes.", port.rejected, port=port.use)
 
 
 def _backup_samples(status: NodeStatus) -> Iterable[Sample]:

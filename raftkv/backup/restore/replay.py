@@ -23,7 +23,7 @@ from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.command import decode_entry
 from raftkv.kv.machine import Machine
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.loader import load_machine
 from raftkv.system.phrases import byte_size, counted, phrase
@@ -77,7 +77,7 @@ class Replayer:
     def up_to_snapshot(self, index: int) -> Replay:
         """Reaches the state of the snapshot at `index` through the log before it."""
         before = [snapshot for snapshot in self._catalogue.snapshots if snapshot.index < index]
-        if not before and all(chain.first > FOUNDED_INDEX + 1 for chain in self._catalogue.log):
+        if not before and all(chain.first > BOOTSTRAP_INDEX + 1 for chain in self._catalogue.log):
             raise NotRestorable(
                 f"the backups begin with the snapshot at log entry {index}", [RestorePoint(index)]
             )
@@ -139,10 +139,10 @@ class Replayer:
             except SnapshotDamaged as error:
                 damage = str(error)
                 self._on_damage(damage)
-        if self._catalogue.log and self._catalogue.log[0].first == FOUNDED_INDEX + 1:
+        if self._catalogue.log and self._catalogue.log[0].first == BOOTSTRAP_INDEX + 1:
             self._report("replaying the log from its first entry")
             machine = Machine()
-            machine.advance(FOUNDED_INDEX)
+            machine.advance(BOOTSTRAP_INDEX)
             return _Choice(Base(machine, term=0, snapshot=None), damage)
         return _Choice(None, damage)
 
@@ -259,7 +259,7 @@ class Replay:
         # A range knows the terms of its entries and of the one before them. A replay from the bootstrap entry
         # has no snapshot, and so no term to compare.
         knows_last_term = log_range.head.first <= machine.applied_index + 1
-        if knows_last_term and machine.applied_index > FOUNDED_INDEX:
+        if knows_last_term and machine.applied_index > BOOTSTRAP_INDEX:
             self._check_same_history(log_range)
         self.ranges += 1
         for index, written in enumerate(log_range.times(), log_range.head.first):

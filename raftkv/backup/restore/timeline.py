@@ -35,7 +35,7 @@ from raftkv.backup.restore.moments import (
     without,
 )
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
-from raftkv.model import FOUNDED_INDEX, Membership
+from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.snapshot.codec import time_of
 
 
@@ -78,7 +78,7 @@ class Timeline:
 
     def last_membership(self) -> Membership | None:
         """Returns the newest membership in the readable part of the store."""
-        membership, index = None, FOUNDED_INDEX
+        membership, index = None, BOOTSTRAP_INDEX
         for upload in reversed(self.catalogue.snapshots):
             with suppress(SnapshotDamaged, SnapshotMissing):
                 membership, index = self.snapshots.manifest(upload.snapshot).membership, upload.index
@@ -142,7 +142,7 @@ class Timeline:
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
         """Returns the restorable spans, considering only damage that the catalogue has recorded."""
         snapshots = self.snapshot_points()
-        offered = spans(blocks, snapshots, FOUNDED_INDEX, self.catalogue.values_floor)
+        offered = spans(blocks, snapshots, BOOTSTRAP_INDEX, self.catalogue.values_floor)
         for hole in self.catalogue.without_values:
             offered = list(without(offered, hole, snapshots, blocks))
         return offered
@@ -157,7 +157,9 @@ class Timeline:
 
     def is_restorable(self, index: int) -> bool:
         """Next to a lost value this is more exact than the spans, which end where the time is known."""
-        readable = spans(self.all_blocks, self.snapshot_points(), FOUNDED_INDEX, self.catalogue.values_floor)
+        readable = spans(
+            self.all_blocks, self.snapshot_points(), BOOTSTRAP_INDEX, self.catalogue.values_floor
+        )
         return any(span.covers(index) for span in readable) and not self.lacks_values(index)
 
     def listed_points(self) -> list[RestorePoint]:

@@ -50,7 +50,7 @@ from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.worker import CONFLICTS_MAX, LONG_AGO, Failures, Run, Worker
 from raftkv.backup.status import LogArchiveStatus
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import BOOTSTRAP_INDEX
 
 log = logging.getLogger("raftkv.backup")
 
@@ -302,7 +302,7 @@ class LogShipper:
     def _record_end(self, leader: _Leader, newest: NewestRange | None, contiguous_from: int) -> None:
         if leader is not self._role:
             return  # Another leader may have written since.
-        is_complete = contiguous_from <= FOUNDED_INDEX + 1  # The bootstrap entry is never stored.
+        is_complete = contiguous_from <= BOOTSTRAP_INDEX + 1  # The bootstrap entry is never stored.
         self.gap = 0 if is_complete else contiguous_from - 1
         leader.stage, leader.newest = _Stage.READ, newest
         if newest is not None:

@@ -8,7 +8,7 @@ import msgspec
 
 from raftkv.backup.layout.ranges import COMMANDS
 from raftkv.kv.command import log_time_of
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import BOOTSTRAP_INDEX
 
 
 class Journal(Protocol):
@@ -54,7 +54,7 @@ class Position(msgspec.Struct, frozen=True):
     def log_time_at_start(self) -> int:
         """Returns a log time by which the journal's first entry was written: that of the first command. If it
         were too early, a restore to a time before the journal would end with an entry from after it."""
-        if self.first_index <= FOUNDED_INDEX:
+        if self.first_index <= BOOTSTRAP_INDEX:
             return 0
         payloads = (self.entry(index).payload for index in range(self.first_index + 1, self.last_index + 1))
         return next((log_time_of(each[1:]) for each in payloads if each[:1] == COMMANDS), self.log_time_ms)

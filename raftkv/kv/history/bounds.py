@@ -13,7 +13,7 @@ From level 5 on, there are three more:
 
     "level"      -> msgpack [protocol level, log time at which all leases last restarted]
     "compaction" -> msgpack of the `_Compaction` that clients have requested
-    "lasting"    -> msgpack [the `Window` for etcd's clients, whether it is in use]
+    "lasting"    -> msgpack [the `Window` for etcd clients, whether it is in use]
 
 From level 8 on, there is one more:
 
@@ -30,6 +30,10 @@ A restore creates a new cluster, which *adopts* a state that may be older than w
 revisions therefore jump to a number that grows with the clock, faster than a cluster writes. No revision or
 fencing token is reused, and a revision in the gap is recognized as rolled back. The target of the jump is a
 *point*, which stands for a thousand revisions.
+
+For example, a backup ends at revision 500, but clients have seen revision 520. If the restored cluster jumps
+to point 7, it continues from revision 7,000 and records `Gap(500, 7000)`. A watch that resumes at 520 is
+rejected, instead of silently missing the rollback.
 """
 
 from __future__ import annotations
@@ -115,7 +119,7 @@ class Bounds:
         self.table = Table()
         self._summaries = Summaries(self.table)
         self.window: Window | None = None  # None until the log has enabled the history
-        self.lasts = False  # the window for etcd's clients is in use
+        self.lasts = False  # the window for etcd clients is in use
         self.rules_level = 0  # see `Machine.rules_level`
         self.leases_since_ms = 0  # Every lease counts as renewed at this log time, if not later.
         self.floor = 0  # the oldest revision that can be read; it never falls
@@ -135,7 +139,7 @@ class Bounds:
             self._store_window(window)
 
     def make_lasting(self) -> None:
-        """Switches to the window for etcd's clients, for good. Does nothing if none was set."""
+        """Switches to the window for etcd clients, permanently. Does nothing if none was set."""
         stored = self.table.get(_LASTING)
         if stored is not None:
             self.lasts = True

@@ -98,12 +98,12 @@ class HistoryView:
     def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
         positions: list[bytes] = []
         records: list[bytes] = []
-        room = sys.maxsize if bytes_max is None else bytes_max
+        bytes_left = sys.maxsize if bytes_max is None else bytes_max
         for position, stored in self._pairs:
             positions.append(position)
             records.append(stored)
-            room -= len(position) + len(stored)
-            if room <= 0 or len(positions) >= count:
+            bytes_left -= len(position) + len(stored)
+            if bytes_left <= 0 or len(positions) >= count:
                 break
         return positions, records
 
@@ -173,7 +173,7 @@ class Loader:
         self._history = history
         self._missing = 0  # the records that were left out, less those that were supplied so far
         # The current records of the keys that are not among the items. A later change must delete each.
-        self._doomed: dict[Key, Record] = {}
+        self._deleted_later: dict[Key, Record] = {}
 
     def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:
         if not all(records):
@@ -199,13 +199,13 @@ class Loader:
         """
         olds: list[Record | None] = [None] * len(keys)
         news = list(records)
-        doomed = self._doomed
+        deleted_later = self._deleted_later
         count = 0  # the records that these changes supply, less those that they replace
         for at, block in enumerate(self._draft.locate_many(keys)):
             key, old_length, new = keys[at], old_lengths[at], news[at]
             held = block.get(key)  # the record from the key's previous change, or else the placeholder
-            if held is None:  # The key is not an item, so `doomed` takes the place of its block.
-                block, held = doomed, doomed.pop(key, key)
+            if held is None:  # The key is not an item, so `deleted_later` takes the place of its block.
+                block, held = deleted_later, deleted_later.pop(key, key)
             if old_length == _PREVIOUS:
                 olds[at] = held
                 count -= 1
@@ -221,13 +221,13 @@ class Loader:
             if len(new) >= HEAD_BYTES:  # `not is_gone(new)`
                 block[key] = new
                 count += 1
-            elif block is not doomed:
+            elif block is not deleted_later:
                 block[key] = key  # The item was deleted, so it waits for its record again.
         self._missing -= count
         return keys, olds, news
 
     def finish(self) -> None:
-        if self._missing or self._doomed:
+        if self._missing or self._deleted_later:
             raise ValueError("the history does not end with the records that the items leave out")
         self._draft.move_to(self._items)
 

@@ -8,7 +8,7 @@ keeps alive what was replaced or deleted. Changes are stored by column, in segme
 of it is dropped at once, in whole revisions. So the history depends only on the log, and not on whether a
 node replayed it or loaded a snapshot.
 
-etcd's clients expect the history to last until they compact it. Once one of them has written or watched, a
+etcd clients expect the history to last until they compact it. Once one of them has written or watched, a
 second, much larger window takes the place of the first (`lasts`).
 
 A single large write can overflow the whole window. Its changes then leave the history at once, but this node
@@ -158,7 +158,7 @@ class History(Bounds):
             self.free_some()
 
     def _summarize(self, intervals: Sequence[Key]) -> None:
-        if self.compacted_to >= self.floor:  # Nobody may go on from before a client's compaction.
+        if self.compacted_to >= self.floor:  # Nobody may continue from before a client's compaction.
             self._summaries.clear()
             return
         segments = _up_to(self._segments, self.floor)

@@ -1,4 +1,4 @@
-"""Remembers which keys the dropped changes had, so that a reader who has missed none of its own can go on.
+"""Remembers which keys the dropped changes had, so that a reader who has missed none of its own can continue.
 
 The history is one window for all clients, and one of them can fill it in a second. But a watch of other keys
 does not need those changes. It only needs proof that none of them was its own.
@@ -58,7 +58,8 @@ class Summaries:
         """Decodes the table's rows. Raises MsgspecError."""
         names, rows, _ = table.read(_ROW, prefix_end(_ROW), table.count)
         self._table = table
-        self._starts = [name.removeprefix(_ROW) for name in names]  # of the intervals, ascending from b""
+        # Each interval's lowest key, ascending from b"".
+        self._starts = [name.removeprefix(_ROW) for name in names]
         self._summaries = [msgspec.msgpack.decode(row, type=Summary) for row in rows]
 
     def last_within(self, start: Key, end: Key | None) -> int | None:

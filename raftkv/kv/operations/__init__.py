@@ -13,11 +13,11 @@ needs, and how much it can grow the data.
     locks.py        join and leave the queue of a lock
     queues.py       add, claim and finish the jobs of a work queue
     tokens.py       create and remove tokens and roles
-    users.py        users, key ranges and `auth enable`, for etcd's API
+    users.py        users, key ranges and `auth enable`, for the etcd API
     quotas.py       set and remove the quotas of prefixes and tokens
     outcomes.py     expire the outcomes of long-lived idempotency keys
     history.py      configure and compact the history
-    values/         move values into the store and back, and collect its garbage
+    values/         move values into the backup store and back, and collect its garbage
     forwarded.py    marks the commands that a follower has forwarded
 
 To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. One in

@@ -9,10 +9,10 @@ import msgspec
 from raftkv.kv import record
 from raftkv.kv.leases import NO_LEASE
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.leases import LeaseRefused, refusal
+from raftkv.kv.operations.leases import LeaseRefused, rejection
 from raftkv.kv.operations.operation import (
+    Arguments,
     Condition,
-    Given,
     Idempotency,
     KeyWrite,
     Settings,
@@ -24,7 +24,7 @@ from raftkv.kv.operations.parameter import TTL, VALUE, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_EXPIRING_COUNTERS
-from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Rejected, Result
 
 
 class Appended(Result, frozen=True, gc=False, tag="a"):
@@ -32,7 +32,7 @@ class Appended(Result, frozen=True, gc=False, tag="a"):
     length: int
 
 
-class ResultTooLarge(Refused, frozen=True, gc=False, tag="l"):
+class ResultTooLarge(Rejected, frozen=True, gc=False, tag="l"):
     """The value would become longer than the command's limit."""
 
     size: int
@@ -43,8 +43,8 @@ class Append(KeyWrite, frozen=True, tag="a"):
     """Extends a value. It carries `value_bytes_max`, so that every replica enforces the same limit."""
 
     name: ClassVar[str] = "append"
-    does: ClassVar[str] = "adds the body to the end of the value"
-    takes: ClassVar[tuple[Parameter, ...]] = (VALUE, TTL)
+    summary: ClassVar[str] = "adds the body to the end of the value"
+    parameters: ClassVar[tuple[Parameter, ...]] = (VALUE, TTL)
     result_type: ClassVar[type[Result]] = Appended
 
     key: Key
@@ -55,13 +55,13 @@ class Append(KeyWrite, frozen=True, tag="a"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Append:
-        fields = key, given["value"], settings.value_bytes_max, given["content_type"], condition
-        return ExpiringAppend(*fields, ttl_ms=given["ttl"]) if given["ttl"] else cls(*fields)
+    def of(cls, key: Key, condition: Condition | None, arguments: Arguments, settings: Settings) -> Append:
+        fields = key, arguments["value"], settings.value_bytes_max, arguments["content_type"], condition
+        return ExpiringAppend(*fields, ttl_ms=arguments["ttl"]) if arguments["ttl"] else cls(*fields)
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Appended | Refused:
+    ) -> Appended | Rejected:
         size = len(self.value) + (0 if old is None else record.value_length(old))
         if size > self.value_bytes_max:
             return ResultTooLarge(size, self.value_bytes_max)
@@ -80,12 +80,17 @@ class Append(KeyWrite, frozen=True, tag="a"):
         return NO_LEASE
 
     def needs(self, machine: Machine) -> list[Reference]:
-        """A value that would become too long is not needed, because its length is enough to refuse."""
-        room = self.value_bytes_max - len(self.value)
-        return [reference for reference in references([machine.lookup(self.key)]) if reference.length <= room]
+        """A value that would become too long is not needed, because its length is enough to reject the
+        write."""
+        bytes_left = self.value_bytes_max - len(self.value)
+        return [
+            reference
+            for reference in references([machine.lookup(self.key)])
+            if reference.length <= bytes_left
+        ]
 
     def growth(self, sizes: Sizes) -> int:
-        """A cold value comes back into memory."""
+        """An offloaded value comes back into memory."""
         return super().growth(sizes) + sum(reference.length for reference in self.needs(sizes.machine))
 
     def size_after(self, before: int | None) -> int:
@@ -110,4 +115,4 @@ class ExpiringAppend(Append, frozen=True, tag="at"):
     ttl_ms: int = 0
 
     def _new_lease(self, machine: Machine) -> int | LeaseRefused:
-        return refusal(machine, NO_LEASE, self.key) or machine.add_own_lease(self.ttl_ms)
+        return rejection(machine, NO_LEASE, self.key) or machine.add_own_lease(self.ttl_ms)

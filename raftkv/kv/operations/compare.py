@@ -98,8 +98,8 @@ class Extremes:
 
 
 def orders_values(compare: Compare | RangeCompare) -> bool:
-    """Whether it applies `<` or `>` to values. Only such a comparison needs the bytes of a cold value, since
-    the digest is enough to test equality."""
+    """Whether it applies `<` or `>` to values. Only such a comparison needs the bytes of an offloaded value,
+    since the digest is enough to test equality."""
     return compare.target == "value" and compare.operator in ("<", ">") and type(compare.value) is bytes
 
 
@@ -134,7 +134,7 @@ def holds_for(compare: Compare | RangeCompare, stored: Record | None, machine: M
         case "!=":
             return actual != expected
         case "<":
-            return actual < expected  # type: ignore[operator]  # of one type, as checked above
+            return actual < expected  # type: ignore[operator]  # Both have the same type, as checked above.
         case ">":
             return actual > expected  # type: ignore[operator]  # likewise
         case _:

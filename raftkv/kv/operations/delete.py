@@ -12,12 +12,12 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     ALL_KEYS,
     TOO_MUCH,
+    Arguments,
     Condition,
-    Given,
     Idempotency,
-    Incoming,
     KeyWrite,
     Operation,
+    PendingWrites,
     RangeOperation,
     Rights,
     Settings,
@@ -31,7 +31,8 @@ from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
 from raftkv.model import Item, Result
 
 PREVIOUS_BYTES_MAX: Final = 8 << 20  # the default size of a list page
-CREDITED_KEYS_MAX: Final = 2_000  # of a transaction's deleted ranges, since each is looked up on the loop
+# At most this many deleted keys offset a transaction's growth, because each is looked up on the event loop.
+CREDITED_KEYS_MAX: Final = 2_000
 
 
 class Deleted(Result, frozen=True, gc=False, tag="d"):
@@ -54,8 +55,8 @@ class RangeDeleted(Result, frozen=True, gc=False, tag="d*"):
 
 class Delete(KeyWrite, frozen=True, tag="d"):
     name: ClassVar[str] = "delete"
-    does: ClassVar[str] = "deletes the key"
-    takes: ClassVar[tuple[Parameter, ...]] = (PREV,)
+    summary: ClassVar[str] = "deletes the key"
+    parameters: ClassVar[tuple[Parameter, ...]] = (PREV,)
     result_type: ClassVar[type[Result]] = Deleted
 
     key: Key
@@ -64,8 +65,8 @@ class Delete(KeyWrite, frozen=True, tag="d"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
-        return cls(key, condition, given["prev"])
+    def of(cls, key: Key, condition: Condition | None, arguments: Arguments, settings: Settings) -> Self:
+        return cls(key, condition, arguments["prev"])
 
     def write(self, machine: Machine, block: StoredBlock, old: Record | None, revision: int) -> Deleted:
         if old is None:
@@ -102,7 +103,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
     """
 
     name: ClassVar[str] = "delete"
-    takes: ClassVar[tuple[Parameter, ...]] = (
+    parameters: ClassVar[tuple[Parameter, ...]] = (
         Parameter(
             "limit",
             "integer",
@@ -119,8 +120,8 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, start: Key, end: Key | None, given: Given, settings: Settings) -> Self:
-        return cls(start, end, given["limit"], given["prev"])
+    def of(cls, start: Key, end: Key | None, arguments: Arguments, settings: Settings) -> Self:
+        return cls(start, end, arguments["limit"], arguments["prev"])
 
     def apply(self, machine: Machine, revision: int) -> RangeDeleted:
         limit = self._keys_max(machine)
@@ -157,20 +158,20 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         keys = sizes.machine.items.read(self.start, self.end, count).keys
         return sum(Delete(key).growth(sizes) for key in keys)
 
-    def response_bytes(self, incoming: Incoming) -> int:
+    def response_bytes(self, pending: PendingWrites) -> int:
         if not self.return_previous:
             return 0
         if self.limit < ALL_KEYS:
-            return incoming.range_bytes(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
-        size = incoming.range_bytes(self.start, self.end, self.limit, None)
-        if incoming.machine.rules_level < WITH_UNLIMITED_KEYS and size >= PREVIOUS_BYTES_MAX:
+            return pending.range_bytes(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
+        size = pending.range_bytes(self.start, self.end, self.limit, None)
+        if pending.machine.rules_level < WITH_UNLIMITED_KEYS and size >= PREVIOUS_BYTES_MAX:
             return TOO_MUCH  # `apply` could stop early, although the whole range was requested.
         return size
 
-    def searched(self, machine: Machine) -> int:
+    def scanned_keys(self, machine: Machine) -> int:
         return min(max(self.limit, 0), machine.items.count_within(self.start, self.end))
 
-    range_keys = searched
+    range_keys = scanned_keys
 
     def as_requested(self) -> Self:
         return msgspec.structs.replace(self, limit=0)

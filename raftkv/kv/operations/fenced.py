@@ -15,14 +15,14 @@ import msgspec
 from raftkv.kv import operations
 from raftkv.kv.leases import LOCK_KEYS_MAX
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.operation import Idempotency, Incoming, Operation, Rights, Sizes
+from raftkv.kv.operations.operation import Idempotency, Operation, PendingWrites, Rights, Sizes
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key
 from raftkv.levels import WITH_LEASES
-from raftkv.model import Reference, Refused, Result
+from raftkv.model import Reference, Rejected, Result
 
 
-class LockLost(Refused, frozen=True, gc=False, tag="k!"):
+class LockLost(Rejected, frozen=True, gc=False, tag="k!"):
     """`holder` is the fencing token of the holder, or 0 if the lock is free or has too many keys to scan."""
 
     holder: int
@@ -60,8 +60,8 @@ class Fenced(Operation, frozen=True, tag="f"):
     def growth(self, sizes: Sizes) -> int:
         return self.command.growth(sizes)
 
-    def response_bytes(self, incoming: Incoming) -> int:
-        return self.command.response_bytes(incoming)
+    def response_bytes(self, pending: PendingWrites) -> int:
+        return self.command.response_bytes(pending)
 
     @property
     def only_reads(self) -> bool:

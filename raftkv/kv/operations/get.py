@@ -21,10 +21,10 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import (
     RANGE_KEYS_MAX,
     TOO_MUCH,
+    Arguments,
     Condition,
-    Given,
-    Incoming,
     KeyOperation,
+    PendingWrites,
     RangeOperation,
     Rights,
     Settings,
@@ -62,7 +62,7 @@ class Get(KeyOperation, frozen=True, tag="g"):
     name: ClassVar[str] = "get"
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
+    def of(cls, key: Key, condition: Condition | None, arguments: Arguments, settings: Settings) -> Self:
         return cls(key)
 
     def apply(self, machine: Machine, revision: int) -> Got:
@@ -71,8 +71,8 @@ class Get(KeyOperation, frozen=True, tag="g"):
     def permit(self, caller: Rights) -> None:
         caller.check_key("read", self.key)
 
-    def response_bytes(self, incoming: Incoming) -> int:
-        return incoming.key_bytes(self.key)
+    def response_bytes(self, pending: PendingWrites) -> int:
+        return pending.key_bytes(self.key)
 
     @property
     def only_reads(self) -> bool:
@@ -87,7 +87,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     """
 
     name: ClassVar[str] = "get"
-    takes: ClassVar[tuple[Parameter, ...]] = (
+    parameters: ClassVar[tuple[Parameter, ...]] = (
         Parameter("limit", "integer", "Maximum number of items to read.", minimum=1, limit="list_items_max"),
         Parameter("order", "choice", "The field to sort by.", choices=get_args(Order), default="key"),
         Parameter("descending", "boolean", "The highest first."),
@@ -103,15 +103,15 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     mod_revisions: tuple[int, int] = ANY_REVISION
 
     @classmethod
-    def of(cls, start: Key, end: Key | None, given: Given, settings: Settings) -> Self:
+    def of(cls, start: Key, end: Key | None, arguments: Arguments, settings: Settings) -> Self:
         return cls(
             start,
             end,
-            limit=given["limit"],
+            limit=arguments["limit"],
             bytes_max=settings.list_bytes_max,
-            order=given["order"],
-            descending=given["descending"],
-            keys_only=given["keys_only"],
+            order=arguments["order"],
+            descending=arguments["descending"],
+            keys_only=arguments["keys_only"],
         )
 
     def apply(self, machine: Machine, revision: int) -> GotRange:
@@ -120,7 +120,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
             count = items.count_within(start, end)
             return GotRange(self._first_items(items, min(max(self.limit, 0), count)), count)
         blocks = self.matching(items.blocks(start, end))
-        if self.order == "value" and machine.attached:  # Sorting needs the cold values in their records.
+        if self.order == "value" and machine.attached:  # Sorting needs the offloaded values in their records.
             blocks = [
                 {key: record.with_value(row, machine.value(row)) for key, row in block.items()}
                 for block in blocks
@@ -132,7 +132,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
         Only the node that responds needs them, and later entries should not wait for it. So many items are
         read only once they are used, provided that the totals of their blocks show that all of them fit.
-        Those totals leave out the values in the store.
+        Those totals leave out the values in the backup store.
         """
         start, end = self.start, self.end
         if count > _READ_AT_ONCE_MAX and items.extra_bytes is None:
@@ -153,11 +153,11 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         records = machine.items.read(self.start, self.end, machine.items.count).values
         return references(records)
 
-    def response_bytes(self, incoming: Incoming) -> int:
-        measure = partial(incoming.range_bytes, self.start, self.end, keys_only=self.keys_only)
+    def response_bytes(self, pending: PendingWrites) -> int:
+        measure = partial(pending.range_bytes, self.start, self.end, keys_only=self.keys_only)
         if self.takes_first_keys:
             return measure(self.limit, self.bytes_max)
-        items = incoming.machine.items
+        items = pending.machine.items
         whole = measure(items.count, self.bytes_max)
         if whole <= _ESTIMATED_BYTES_MAX or whole == TOO_MUCH:
             return whole
@@ -169,7 +169,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         blocks = self.matching(items.blocks(self.start, self.end))
         count = sum(map(len, blocks))
         is_worth_sorting = count <= RANGE_KEYS_MAX or self.limit < count  # or else it would leave out nothing
-        # Cold values are fetched only after this check, so their order is not known yet.
+        # Offloaded values are fetched only after this check, so their order is not known yet.
         can_sort = self.order != "value" or not any(references(block.values()) for block in blocks)
         if is_worth_sorting and can_sort:
             selected = self._fitting(*self.sorting.first(blocks))
@@ -181,7 +181,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     def only_reads(self) -> bool:
         return True
 
-    def searched(self, machine: Machine) -> int:
+    def scanned_keys(self, machine: Machine) -> int:
         return 0 if self.takes_first_keys else machine.items.count_within(self.start, self.end)
 
     def range_keys(self, machine: Machine) -> int:
@@ -218,7 +218,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
                 page = records[at : at + PAGE_RECORDS]
                 sizes = map(add, sizes, map(len, page))
                 if not Heads(page).are_plain:
-                    sizes = map(add, sizes, map(record.cold_bytes, page))
+                    sizes = map(add, sizes, map(record.offloaded_bytes, page))
             totals = list(accumulate(sizes, initial=size))
             size = totals[-1]
             if size >= self.bytes_max:

@@ -12,7 +12,7 @@ from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.operation import ClusterOperation, Idempotency
 from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HISTORY, WITH_LASTING_HISTORY, WITH_LOGGED_LEASES
-from raftkv.model import Refused, Result
+from raftkv.model import Rejected, Result
 
 
 class HistoryKept(Result, frozen=True, gc=False, tag="h"):
@@ -21,7 +21,7 @@ class HistoryKept(Result, frozen=True, gc=False, tag="h"):
     oldest: int
 
 
-class NotInHistory(Refused, frozen=True, gc=False, tag="o"):
+class NotInHistory(Rejected, frozen=True, gc=False, tag="o"):
     """`revision` can't be read. Those from `oldest` to `newest` can."""
 
     revision: int
@@ -48,7 +48,7 @@ class KeepHistory(ClusterOperation, frozen=True, tag="h"):
 
 
 class BeginTerm(KeepHistory, frozen=True, tag="H"):
-    """Replaces `KeepHistory` from level 5 on. `lasting` is the window for etcd's clients, if that differs.
+    """Replaces `KeepHistory` from level 5 on. `lasting` is the window for etcd clients, if that differs.
 
     `cluster_level` becomes `Machine.rules_level`. Leaders leave it at its default, even in a cluster of a
     higher level, because a later rule must not outlast a restore into a cluster of a lower level.
@@ -82,7 +82,7 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
 
 
 class MakeHistoryLast(ClusterOperation, frozen=True, tag="M"):
-    """A client of etcd's API has appeared, so the window for such clients applies from now on."""
+    """A client of the etcd API has appeared, so the window for such clients applies from now on."""
 
     since: ClassVar[int] = WITH_LASTING_HISTORY
 
@@ -123,7 +123,7 @@ class Compact(ClusterOperation, frozen=True, tag="c"):
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept | NotInHistory:
         history = machine.open_history
-        # A refused request is noted too: it shows that a client expected a longer history than was kept.
+        # A rejected request is noted too: it shows that a client expected a longer history than was kept.
         if 0 <= self.revision <= machine.revision:
             history.note_compactor(self.revision, machine.log_time_ms)
         if not can_compact(machine, self.revision):

@@ -8,17 +8,18 @@ from typing import ClassVar
 from raftkv.kv import record
 from raftkv.kv.leases import NO_LEASE
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.leases import LeaseRefused, refusal
-from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, references
+from raftkv.kv.operations.leases import LeaseRefused, rejection
+from raftkv.kv.operations.operation import Arguments, Condition, Idempotency, KeyWrite, Settings, references
 from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN, TTL, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_EXPIRING_COUNTERS
-from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Rejected, Result
 
-DIGITS_MAX = len(str(INTEGER_MIN))  # of a sum, with its sign
+DIGITS_MAX = len(str(INTEGER_MIN))  # the length of the longest sum, with its sign
 _INTEGER = re.compile(rb"-?[0-9]{1,32}")  # A stored number may have leading zeros.
-_INTEGER_BYTES_MAX = 33  # A longer value can't match, so it is refused without fetching it from the store.
+# A longer value can't match, so it is rejected without fetching it from the backup store.
+_INTEGER_BYTES_MAX = 33
 
 
 class Incremented(Result, frozen=True, gc=False, tag="i"):
@@ -26,7 +27,7 @@ class Incremented(Result, frozen=True, gc=False, tag="i"):
     value: int
 
 
-class NotANumber(Refused, frozen=True, gc=False, tag="n"):
+class NotANumber(Rejected, frozen=True, gc=False, tag="n"):
     """The value, or the sum, is not a decimal integer of 64 bits. `detail` says which."""
 
     detail: str
@@ -34,8 +35,8 @@ class NotANumber(Refused, frozen=True, gc=False, tag="n"):
 
 class Increment(KeyWrite, frozen=True, tag="i"):
     name: ClassVar[str] = "incr"
-    does: ClassVar[str] = "adds `by` to an integer value"
-    takes: ClassVar[tuple[Parameter, ...]] = (
+    summary: ClassVar[str] = "adds `by` to an integer value"
+    parameters: ClassVar[tuple[Parameter, ...]] = (
         Parameter("by", "integer", "Number to add.", minimum=INTEGER_MIN, default="1"),
         TTL,
     )
@@ -48,14 +49,14 @@ class Increment(KeyWrite, frozen=True, tag="i"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Increment:
-        if given["ttl"]:
-            return ExpiringIncrement(key, given["by"], condition, ttl_ms=given["ttl"])
-        return cls(key, given["by"], condition)
+    def of(cls, key: Key, condition: Condition | None, arguments: Arguments, settings: Settings) -> Increment:
+        if arguments["ttl"]:
+            return ExpiringIncrement(key, arguments["by"], condition, ttl_ms=arguments["ttl"])
+        return cls(key, arguments["by"], condition)
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Incremented | Refused:
+    ) -> Incremented | Rejected:
         current = 0
         if old is not None:
             size = record.value_length(old)
@@ -102,4 +103,4 @@ class ExpiringIncrement(Increment, frozen=True, tag="it"):
     ttl_ms: int = 0
 
     def _new_lease(self, machine: Machine) -> int | LeaseRefused:
-        return refusal(machine, NO_LEASE, self.key) or machine.add_own_lease(self.ttl_ms)
+        return rejection(machine, NO_LEASE, self.key) or machine.add_own_lease(self.ttl_ms)

@@ -14,7 +14,7 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import BeyondQuota
 from raftkv.kv.record import Key
 from raftkv.levels import WITH_LEASES, WITH_LOGGED_LEASES, WITH_QUOTAS, WITH_UNLIMITED_KEYS
-from raftkv.model import Refused, Result
+from raftkv.model import Rejected, Result
 
 
 class LeaseGranted(Result, frozen=True, gc=False, tag="l+"):
@@ -35,7 +35,7 @@ class LeasesRenewed(Result, frozen=True, gc=False, tag="l~"):
     ttls_ms: tuple[int, ...]
 
 
-class LeaseRefused(Refused, frozen=True, gc=False, tag="l!"):
+class LeaseRefused(Rejected, frozen=True, gc=False, tag="l!"):
     """`missing`: there is no such lease. `exists`: there is one with this id or, for an expiry, it has time
     left. `too_many`: the limit of leases, or of keys on this lease, is reached."""
 
@@ -50,7 +50,7 @@ class LeaseRefused(Refused, frozen=True, gc=False, tag="l!"):
         return self.reason == "missing"
 
 
-def refusal(machine: Machine, lease: int, key: Key) -> LeaseRefused | None:
+def rejection(machine: Machine, lease: int, key: Key) -> LeaseRefused | None:
     """Returns the reason why the key can't be attached to the lease, if any. 0 stands for a new lease."""
     leases = machine.leases
     if not lease:
@@ -80,7 +80,8 @@ def _gets_ttl(machine: Machine, key: Key) -> bool:
         return True
     if leases.count >= LEASES_MAX + reserve:
         return False
-    # A team is the innermost prefix with a quota, or else the top folder. One with so few keys is no cause.
+    # A team is the innermost prefix with a quota, or else the top folder. One with so few keys has not caused
+    # the shortage.
     accounts = machine.quotas.accounts_of(key)
     if accounts and accounts[-1].prefix:
         return accounts[-1].used.keys < reserve
@@ -97,7 +98,7 @@ class GrantLease(Operation, frozen=True, tag="l"):
     lease: int = 0
     idempotency: Idempotency | None = None
 
-    def apply(self, machine: Machine, revision: int) -> LeaseGranted | Refused:
+    def apply(self, machine: Machine, revision: int) -> LeaseGranted | Rejected:
         leases = machine.leases
         if self.lease and not is_id(self.lease):
             return LeaseRefused("missing")
@@ -105,7 +106,7 @@ class GrantLease(Operation, frozen=True, tag="l"):
             return LeaseRefused("too_many")
         if self.lease and leases.get(self.lease) is not None:
             return LeaseRefused("exists")
-        lease = self.lease or leases.draw(machine.applied_index)
+        lease = self.lease or leases.generate_id(machine.applied_index)
         machine.add_lease(lease, self.ttl_ms)
         return LeaseGranted(lease, self.ttl_ms)
 
@@ -123,7 +124,7 @@ class GrantOwnedLease(GrantLease, frozen=True, tag="lo"):
 
     owner: str = ""
 
-    def apply(self, machine: Machine, revision: int) -> LeaseGranted | Refused:
+    def apply(self, machine: Machine, revision: int) -> LeaseGranted | Rejected:
         leases, limit = machine.leases, machine.quotas.of_token(self.owner).leases
         if limit is not None and leases.get(self.lease) is None:  # A repeated grant learns that it exists.
             count = leases.charged.counts[self.owner] + 1

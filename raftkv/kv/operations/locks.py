@@ -16,11 +16,11 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, LeaseEnded, LeaseRefused
 from raftkv.kv.operations.operation import ClusterOperation, Idempotency, Operation, Rights
 from raftkv.kv.operations.put import LeasedPut, Written
-from raftkv.kv.quotas import WriteRefused
+from raftkv.kv.quotas import WriteRejected
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_LOCK_CLAIMS, WITH_QUOTAS, WITH_REPEATABLE_CLAIMS
-from raftkv.model import Refused
+from raftkv.model import Rejected
 
 NO_WAITER: Final = b""  # in place of a request's id: no request may abandon the claim
 
@@ -38,17 +38,17 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Written | Refused:
+    ) -> Written | Rejected:
         if not self.lease:
             return LeaseRefused("missing")
         if not self.ttl_ms or machine.leases.renew(self.lease, machine.log_time_ms):
             return self._claim(machine, block, old, revision)
         granted = self._grant().apply(machine, revision)
-        if isinstance(granted, Refused):
+        if isinstance(granted, Rejected):
             return granted
         try:
             return self._claim(machine, block, old, revision)
-        except WriteRefused:
+        except WriteRejected:
             machine.leases.remove(self.lease)
             raise
 
@@ -57,8 +57,8 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
 
     def _claim(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Written | Refused:
-        result: Written | Refused = Written(machine.revision, created=False)
+    ) -> Written | Rejected:
+        result: Written | Rejected = Written(machine.revision, created=False)
         if old is None:
             result = super().write(machine, block, old, revision)
         elif self.replaces and not record.has_value(old, self.value):
@@ -93,7 +93,7 @@ class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Written | Refused:
+    ) -> Written | Rejected:
         is_repeated = machine.leases.waiter(self.lease, self.key) == self.waiter
         result = super().write(machine, block, old, revision)
         if is_repeated:

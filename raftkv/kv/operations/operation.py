@@ -9,7 +9,7 @@ different times:
   state, and must be the same in every release. The tag and the order of the fields are the log's format.
 
 The estimates for a transaction must account for its earlier steps without applying them. `Sizes` and
-`Incoming` carry those effects from one step's estimate to the next.
+`PendingWrites` carry those effects from one step's estimate to the next.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from raftkv.kv import record
 from raftkv.kv.idempotency import Fingerprint
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations.parameter import Parameter
-from raftkv.kv.quotas import WriteRefused
+from raftkv.kv.quotas import WriteRejected
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
 from raftkv.kv.tokens import Token
 from raftkv.levels import FIRST_LEVEL, WITH_UNLIMITED_KEYS
-from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Rejected, Result
 
 # The most keys that a transaction's ranges may cover below level 5. That many take 5 to 50 ms.
 RANGE_KEYS_MAX: Final = 10_000
@@ -39,11 +39,11 @@ COUNTED_BYTES_MAX: Final = 256 << 20  # where counting the bytes of a large rang
 ALL_KEYS: Final = 1 << 62  # the limit of a range operation that has none
 TOO_MUCH: Final = 1 << 62  # a size in bytes that exceeds every response limit
 # The growth of a lease, a token or a role. The quota does not count their size. But they do take space, so a
-# node that has none left must refuse them.
+# node that has none left must reject them.
 NOMINAL_GROWTH: Final = 1
 
 KeyRole = Literal["read", "write"]
-Given = Mapping[str, Any]  # the parameters of a request, by name
+Arguments = Mapping[str, Any]  # the parameters of a request, by name
 
 
 class Rights(Protocol):
@@ -65,7 +65,7 @@ class Sizes(dict[Key, int | None]):
     """The size of each key with its value, or None if the key is absent, for `Operation.growth`.
 
     A size is read from the machine when it is first needed. A transaction's operations then update it in
-    turn, so that an earlier delete makes room for a later write.
+    turn, so that an earlier delete makes space for a later write.
     """
 
     def __init__(self, machine: Machine, outer: Sizes | None = None) -> None:
@@ -87,7 +87,7 @@ class Sizes(dict[Key, int | None]):
         return Sizes(self.machine, self)
 
 
-class Incoming(dict[Key, int]):
+class PendingWrites(dict[Key, int]):
     """The bytes that a transaction may have written to each key so far, for `Operation.response_bytes`.
 
     A read in a transaction also returns what earlier steps wrote, and the machine does not have that yet. So
@@ -107,7 +107,7 @@ class Incoming(dict[Key, int]):
     def key_bytes(self, key: Key) -> int:
         """Returns an upper bound on the key's size at this point of the transaction."""
         stored = self.machine.lookup(key)
-        return self.get(key, 0) + (0 if stored is None else len(stored) + record.cold_bytes(stored))
+        return self.get(key, 0) + (0 if stored is None else len(stored) + record.offloaded_bytes(stored))
 
     def range_bytes(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
@@ -162,12 +162,12 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
     the fields. Every command has a field `idempotency`."""
 
     name: ClassVar[str] = ""  # its name in requests; empty if it can't be requested by name
-    takes: ClassVar[tuple[Parameter, ...]] = ()  # its parameters other than keys
+    parameters: ClassVar[tuple[Parameter, ...]] = ()  # its parameters other than keys
     since: ClassVar[int] = FIRST_LEVEL  # the first protocol level that has it
 
     def apply(self, machine: Machine, revision: int) -> Result:
         """Applies the operation. A change of a key gets `revision`, which becomes the store's revision. It
-        never raises: a failure is a `Refused` result, and changes no key.
+        never raises: a failure is a `Rejected` result, and changes no key.
         """
         raise NotImplementedError
 
@@ -176,7 +176,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         raise NotImplementedError
 
     def needs(self, machine: Machine) -> Sequence[Reference]:
-        """Returns the values in the store whose bytes `apply` may use. Without them, the result is `Cold`."""
+        """Returns the values in the backup store whose bytes `apply` may use. Without them, the command has
+        no effect, and returns `Cold` to request them."""
         return ()
 
     def growth(self, sizes: Sizes) -> int:
@@ -184,8 +185,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         the operation frees space."""
         return 0
 
-    def response_bytes(self, incoming: Incoming) -> int:
-        """Returns an upper bound on the size of the returned items. Records its writes in `incoming`."""
+    def response_bytes(self, pending: PendingWrites) -> int:
+        """Returns an upper bound on the size of the returned items. Records its writes in `pending`."""
         return 0
 
     @property
@@ -193,8 +194,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         """Whether it changes nothing, and so needs no log entry."""
         return False
 
-    def searched(self, machine: Machine) -> int:
-        """Returns the number of keys in ranges that it deletes or must scan. Below level 5, `apply` refuses a
+    def scanned_keys(self, machine: Machine) -> int:
+        """Returns the number of keys in ranges that it deletes or must scan. Below level 5, `apply` rejects a
         transaction by this count, so unlike `range_keys` it must never change."""
         return 0
 
@@ -246,7 +247,7 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.revision is None or self.revision == (0 if old is None else record.mod_revision(old))
 
 
-class PreconditionFailed(Refused, frozen=True, gc=False, tag="c"):
+class PreconditionFailed(Rejected, frozen=True, gc=False, tag="c"):
     """`current` is the key's revision, or 0 if it doesn't exist."""
 
     current: int
@@ -258,8 +259,8 @@ class KeyOperation(Operation, frozen=True):
     key: Key
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
-        """Builds the operation from a request. `given` has a value for each parameter in `takes`."""
+    def of(cls, key: Key, condition: Condition | None, arguments: Arguments, settings: Settings) -> Self:
+        """Builds the operation from a request. `arguments` has a value for each parameter in `parameters`."""
         raise NotImplementedError
 
 
@@ -271,7 +272,7 @@ class RangeOperation(Operation, frozen=True):
     limit: int
 
     @classmethod
-    def of(cls, start: Key, end: Key | None, given: Given, settings: Settings) -> Self:
+    def of(cls, start: Key, end: Key | None, arguments: Arguments, settings: Settings) -> Self:
         """See `KeyOperation.of`."""
         raise NotImplementedError
 
@@ -279,7 +280,7 @@ class RangeOperation(Operation, frozen=True):
 class KeyWrite(KeyOperation, frozen=True):
     """A write of one key, which may have a condition."""
 
-    does: ClassVar[str]  # a short description for the OpenAPI document
+    summary: ClassVar[str]  # a short description for the OpenAPI document
     result_type: ClassVar[type[Result]]  # the type of its result on success
     reveals_value: ClassVar[bool] = False  # its result reveals the key's value
 
@@ -300,12 +301,13 @@ class KeyWrite(KeyOperation, frozen=True):
             return PreconditionFailed(0 if old is None else record.mod_revision(old))
         try:
             return self.write(machine, block, old, revision)
-        except WriteRefused as refused:
-            return refused.result
+        except WriteRejected as rejected:
+            return rejected.result
 
     def write(self, machine: Machine, block: StoredBlock, old: Record | None, revision: int) -> Result:
         """Does the write once the condition holds. `old` is the key's record, or None if it is absent.
-        `block` is for `Machine.write`, which may refuse. So change nothing else before calling that.
+        `block` is for `Machine.write`, which may reject the write. So change nothing else before calling
+        that.
         """
         raise NotImplementedError
 
@@ -314,9 +316,9 @@ class KeyWrite(KeyOperation, frozen=True):
         if self.reveals_value or self.return_previous:
             caller.check_key("read", self.key)
 
-    def response_bytes(self, incoming: Incoming) -> int:
-        size = incoming.key_bytes(self.key) if self.return_previous else 0
-        incoming.note(self.key, self.size_bytes)
+    def response_bytes(self, pending: PendingWrites) -> int:
+        size = pending.key_bytes(self.key) if self.return_previous else 0
+        pending.note(self.key, self.size_bytes)
         return size
 
     def growth(self, sizes: Sizes) -> int:
@@ -335,11 +337,11 @@ def size_of(key: Key, value: bytes, content_type: str) -> int:
 
 
 def may_need_values(command: Operation) -> bool:
-    """Whether this kind of command can have the result `Cold`. Those that can override `Operation.needs`."""
+    """Whether this kind of command can read offloaded values. Those that can override `Operation.needs`."""
     return type(command).needs is not Operation.needs
 
 
 def references(records: Iterable[Record | None]) -> list[Reference]:
-    """Returns where the records' values are in the store. Skips absent keys, and values in memory."""
+    """Returns where the records' values are in the backup store. Skips absent keys, and values in memory."""
     existing = filter(None, records)
     return [reference for reference in map(record.reference, existing) if reference is not None]

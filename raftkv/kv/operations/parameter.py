@@ -1,6 +1,6 @@
 """The parameters of an operation other than its key, given in a query string or a JSON body.
 
-Each operation lists its parameters in `takes`. The single-key route, transactions, batch lines and the
+Each operation lists its parameters in `parameters`. The single-key route, transactions, batch lines and the
 OpenAPI document all derive from that list.
 """
 

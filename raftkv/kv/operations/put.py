@@ -8,13 +8,13 @@ from typing import ClassVar
 from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.leases import refusal
-from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, size_of
+from raftkv.kv.operations.leases import rejection
+from raftkv.kv.operations.operation import Arguments, Condition, Idempotency, KeyWrite, Settings, size_of
 from raftkv.kv.operations.parameter import LEASE, PREV, TTL, VALUE, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_LEASES
-from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Refused, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Rejected, Result
 
 
 class Written(Result, frozen=True, gc=False, tag="w"):
@@ -27,8 +27,8 @@ class Written(Result, frozen=True, gc=False, tag="w"):
 
 class Put(KeyWrite, frozen=True, tag="p"):
     name: ClassVar[str] = "put"
-    does: ClassVar[str] = "writes the value"
-    takes: ClassVar[tuple[Parameter, ...]] = (VALUE, PREV, TTL, LEASE)
+    summary: ClassVar[str] = "writes the value"
+    parameters: ClassVar[tuple[Parameter, ...]] = (VALUE, PREV, TTL, LEASE)
     result_type: ClassVar[type[Result]] = Written
 
     key: Key
@@ -39,18 +39,18 @@ class Put(KeyWrite, frozen=True, tag="p"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Put:
-        value, content_type = given["value"], given["content_type"]
-        ttl_ms, lease = given["ttl"], given["lease"]
+    def of(cls, key: Key, condition: Condition | None, arguments: Arguments, settings: Settings) -> Put:
+        value, content_type = arguments["value"], arguments["content_type"]
+        ttl_ms, lease = arguments["ttl"], arguments["lease"]
         if not (ttl_ms or lease):
-            return Put(key, value, content_type, condition, given["prev"])
+            return Put(key, value, content_type, condition, arguments["prev"])
         if ttl_ms and lease:
             raise BadRequest("ttl and lease: cannot be combined")
-        return LeasedPut(key, value, content_type, condition, given["prev"], lease=lease, ttl_ms=ttl_ms)
+        return LeasedPut(key, value, content_type, condition, arguments["prev"], lease=lease, ttl_ms=ttl_ms)
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Written | Refused:
+    ) -> Written | Rejected:
         # This is `record.successor`, spelled out to save the most common write a call.
         key = self.key
         if old is None:
@@ -81,10 +81,10 @@ class LeasedPut(Put, frozen=True, tag="P"):
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
-    ) -> Written | Refused:
-        refused = refusal(machine, self.lease, self.key)
-        if refused is not None:
-            return refused
+    ) -> Written | Rejected:
+        rejected = rejection(machine, self.lease, self.key)
+        if rejected is not None:
+            return rejected
         lease = self.lease or machine.add_own_lease(self.ttl_ms)
         new = record.successor(old, revision, self.content_type, self.value, lease)
         machine.write(block, self.key, old, revision, new)

@@ -43,7 +43,7 @@ from raftkv.kv.queues import DIGITS_MAX, NUMBER_DIGITS, JobKeys, id_of, number_o
 from raftkv.kv.quotas import growth_of
 from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_QUEUES
-from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Refused, Result, Unsigned
+from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Rejected, Result, Unsigned
 
 ERROR_BYTES_MAX: Final = 6_000  # Workers store 1,000 characters, and an escape has up to six bytes.
 DELAY_MS_MIN: Final = 100  # the shortest TTL
@@ -78,7 +78,7 @@ class NoJobReady(Result, frozen=True, gc=False, tag="j0"):
     pass
 
 
-class NoSpaceForClaim(Refused, frozen=True, gc=False, tag="j#"):
+class NoSpaceForClaim(Rejected, frozen=True, gc=False, tag="j#"):
     """A limit is reached, and other jobs are using the allowance."""
 
 
@@ -87,7 +87,7 @@ class JobFinished(Result, frozen=True, gc=False, tag="j-"):
     state: Literal["completed", "ready", "delayed", "dead"]
 
 
-class ClaimLost(Refused, frozen=True, gc=False, tag="j!"):
+class ClaimLost(Rejected, frozen=True, gc=False, tag="j!"):
     """The lease and the fencing token don't hold a job of this queue."""
 
 
@@ -103,7 +103,7 @@ class AddJob(QueueOperation, frozen=True, tag="J+"):
     value: bytes
     idempotency: Idempotency | None = None
 
-    def apply(self, machine: Machine, revision: int) -> JobAdded | Refused:
+    def apply(self, machine: Machine, revision: int) -> JobAdded | Rejected:
         last_key = self.queue + b"/last"
         stored = machine.lookup(last_key)
         last = b"0" if stored is None else _short_value(stored, _COUNTER_BYTES_MAX)
@@ -116,8 +116,8 @@ class AddJob(QueueOperation, frozen=True, tag="J+"):
             machine, revision, job_key, self.value
         )
         changes = _changes(machine, revision, records)
-        if (refused := machine.quotas.refusal_of_all(changes)) is not None:
-            return refused
+        if (rejected := machine.quotas.rejection_of_all(changes)) is not None:
+            return rejected
         machine.write_unchecked(changes)
         return JobAdded(revision, job_id)
 
@@ -172,34 +172,34 @@ class WorkerOperation(QueueOperation, frozen=True, kw_only=True):
 
     def _store(
         self, machine: Machine, revision: int, records: _Records, small: _Records, share: int
-    ) -> Refused | None:
+    ) -> Rejected | None:
         """Writes all the records, or none. The `small` ones may be borrowed, as long as at most `share` keys
         of the allowance are in use afterwards."""
         quotas = machine.quotas
         changes = _changes(machine, revision, records | small)
-        refused = self._shortage(machine, changes)
-        if refused is not None or quotas.allowances:
+        rejected = self._shortage(machine, changes)
+        if rejected is not None or quotas.allowances:
             prefix, allowance = quotas.allowance_of(self.queue)
             borrowed = allowance.outstanding(machine.items)
             for _, key, old, new in changes:
                 borrowed.pop(key, None)
                 if (
-                    refused is not None
+                    rejected is not None
                     and key in small
                     and (quotas.is_borrowed(key, old) or len(new) > len(old or b""))
                 ):
                     borrowed[key] = record.create_revision(new)
-            if refused is not None:
+            if rejected is not None:
                 others = [change for change in changes if change[1] not in borrowed]
                 if size_in_keys(borrowed) > share or self._shortage(machine, others) is not None:
-                    return refused
+                    return rejected
             quotas.set_allowance(
                 prefix, Allowance(borrowed=borrowed, cursors=allowance.cursors) if borrowed else UNUSED
             )
         machine.write_unchecked(changes)
         return None
 
-    def _shortage(self, machine: Machine, changes: list[Changed]) -> Refused | None:
+    def _shortage(self, machine: Machine, changes: list[Changed]) -> Rejected | None:
         """Returns why the changes don't fit without the allowance. Borrowed keys count as absent."""
         quotas = machine.quotas
         if quotas.allowances:
@@ -209,7 +209,7 @@ class WorkerOperation(QueueOperation, frozen=True, kw_only=True):
             changes = [(at, key, old, new) for at, key, old, new in changes if old or new]
         if self.is_out_of_space and sum(growth_of(key, old, new)[1] for _, key, old, new in changes) > 0:
             return NoSpaceForClaim()
-        return quotas.refusal_of_all(changes)
+        return quotas.rejection_of_all(changes)
 
 
 class ClaimJob(WorkerOperation, frozen=True, tag="J>"):
@@ -223,7 +223,7 @@ class ClaimJob(WorkerOperation, frozen=True, tag="J>"):
     ttl_ms: Unsigned
     owner: str = ""
 
-    def apply(self, machine: Machine, revision: int) -> JobClaimed | NoJobReady | Refused:
+    def apply(self, machine: Machine, revision: int) -> JobClaimed | NoJobReady | Rejected:
         if not is_id(self.lease):
             return LeaseRefused("missing")
         if machine.leases.get(self.lease) is not None:
@@ -232,7 +232,7 @@ class ClaimJob(WorkerOperation, frozen=True, tag="J>"):
         if not ready:
             return NoJobReady()
         granted = GrantOwnedLease(self.ttl_ms, self.lease, owner=self.owner).apply(machine, revision)
-        if isinstance(granted, Refused):
+        if isinstance(granted, Rejected):
             return granted
         machine.leases.end_with_last_key(self.lease)
         claimed = self._claim(machine, revision, ready[0], is_counted=True)
@@ -293,7 +293,7 @@ class _FinishJob(WorkerOperation, frozen=True):
 
     token: int
 
-    def apply(self, machine: Machine, revision: int) -> JobFinished | Refused:
+    def apply(self, machine: Machine, revision: int) -> JobFinished | Rejected:
         claimed = self._claimed(machine)
         if claimed is None or claimed[1] != self.token:
             return ClaimLost()
@@ -306,13 +306,13 @@ class _FinishJob(WorkerOperation, frozen=True):
 
     def _finish(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records, job: Record
-    ) -> JobFinished | Refused:
+    ) -> JobFinished | Rejected:
         """`released` deletes the claim and its fence."""
         raise NotImplementedError
 
     def _complete(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records
-    ) -> JobFinished | Refused:
+    ) -> JobFinished | Rejected:
         deleted = dict.fromkeys((keys.job, keys.attempts, keys.error), DELETED) | released
         return self._store(machine, revision, deleted, {}, 0) or JobFinished(revision, "completed")
 
@@ -320,7 +320,7 @@ class _FinishJob(WorkerOperation, frozen=True):
 class CompleteJob(_FinishJob, frozen=True, tag="J-"):
     def _finish(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records, job: Record
-    ) -> JobFinished | Refused:
+    ) -> JobFinished | Rejected:
         return self._complete(machine, revision, keys, released)
 
     def permit(self, caller: Rights) -> None:
@@ -361,7 +361,7 @@ class _KeepJob(_FinishJob, frozen=True):
 
     def _make_dead_letter(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records, job: Record, attempts: int
-    ) -> JobFinished | Refused:
+    ) -> JobFinished | Rejected:
         """An offloaded job is moved by its reference, so this works while the store is unavailable."""
         moved = {keys.job: DELETED, keys.attempts: DELETED, keys.error: DELETED} | released
         if machine.lookup(keys.dead) is not None:  # A revert has brought back another job with this ID.
@@ -374,9 +374,9 @@ class _KeepJob(_FinishJob, frozen=True):
         moved[keys.dead] = dead if item.reference is None else record.with_reference(dead, item.reference)
         counted = _put(machine, revision, keys.attempts, b"%d" % attempts)
         if not self._store_with_error(machine, revision, keys, moved, counted, DEAD_LETTER_KEYS):
-            refused = self._store(machine, revision, moved, {}, 0)
-            if refused is not None:  # The dead letters have a quota of their own.
-                return refused
+            rejected = self._store(machine, revision, moved, {}, 0)
+            if rejected is not None:  # The dead letters have a quota of their own.
+                return rejected
         if item.reference is not None:  # The deletion of the job subtracts these bytes again.
             machine.objects.add_live_bytes(item.reference.object, item.reference.length)
         return JobFinished(revision, "dead")
@@ -391,7 +391,7 @@ class FailJob(_KeepJob, frozen=True, tag="J!"):
 
     def _finish(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records, job: Record
-    ) -> JobFinished | Refused:
+    ) -> JobFinished | Rejected:
         attempt = _attempt(machine, keys, self.token)
         if 0 < self.attempts_max <= attempt:
             result = self._make_dead_letter(machine, revision, keys, released, job, attempt)
@@ -423,7 +423,7 @@ class ReleaseJob(_KeepJob, frozen=True, tag="J<"):
 
     unless_repeated: bool = False
 
-    def apply(self, machine: Machine, revision: int) -> JobFinished | Refused:
+    def apply(self, machine: Machine, revision: int) -> JobFinished | Rejected:
         """A worker that has not received its job knows only the lease, and passes the token 0."""
         claimed = None if self.token else self._claimed(machine)
         return _FinishJob.apply(
@@ -432,7 +432,7 @@ class ReleaseJob(_KeepJob, frozen=True, tag="J<"):
 
     def _finish(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records, job: Record
-    ) -> JobFinished | Refused:
+    ) -> JobFinished | Rejected:
         if self.unless_repeated and machine.leases.waiter(self.lease, keys.claim) == _REPEATED:
             return ClaimLost()
         attempts = _attempt(machine, keys, self.token) - 1

@@ -17,14 +17,14 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import PREFIX_QUOTAS_MAX, PrefixQuota, TokenQuota
 from raftkv.kv.record import Key
 from raftkv.levels import WITH_QUOTAS
-from raftkv.model import Refused, Result
+from raftkv.model import Rejected, Result
 
 
 class QuotaChanged(Result, frozen=True, gc=False, tag="Q"):
     revision: int
 
 
-class QuotaRefused(Refused, frozen=True, gc=False, tag="Q!"):
+class QuotaRefused(Rejected, frozen=True, gc=False, tag="Q!"):
     """`too_many`: the limit of quotas is reached. `missing`: there is no such quota to remove."""
 
     reason: Literal["too_many", "missing"]

@@ -23,7 +23,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.users import UserCommand
 from raftkv.kv.tokens import PREFIX_ROLES, ROLES_MAX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
 from raftkv.levels import WITH_BOUNDED_HANDOVER, WITH_ROLES, WITH_TOKEN_HANDOVER
-from raftkv.model import Refused, Result
+from raftkv.model import Rejected, Result
 
 CIRCULAR_HANDOVER: Final = (
     "the new administrator would itself be revoked with the old one; have a permanent administrator create "
@@ -44,7 +44,7 @@ class TokensHandedOver(Result, frozen=True, gc=False, tag="k>"):
     count: int
 
 
-class TokenRefused(Refused, frozen=True, gc=False, tag="f"):
+class TokenRefused(Rejected, frozen=True, gc=False, tag="f"):
     reason: Literal[
         "exists",  # There is a token with this id, or the id is in the range of keys that roles use.
         "too_many",  # The limit on tokens is reached.
@@ -53,7 +53,7 @@ class TokenRefused(Refused, frozen=True, gc=False, tag="f"):
         "last_admin",  # Without this token, nobody could create tokens any more.
         "taken",  # The identity has a token already.
         "root",  # `auth enable` depends on this user or role.
-        "circular",  # The heir is the maker, or ends with it.
+        "circular",  # The successor is the creator, or ends with it.
     ]
 
 
@@ -61,7 +61,7 @@ class RoleChanged(Result, frozen=True, gc=False, tag="R"):
     revision: int
 
 
-class RoleRefused(Refused, frozen=True, gc=False, tag="R!"):
+class RoleRefused(Rejected, frozen=True, gc=False, tag="R!"):
     """`too_many`: the limit is reached. `missing`: there is no such role."""
 
     reason: Literal["too_many", "missing"]
@@ -148,25 +148,25 @@ class RevokeToken(Operation, frozen=True, tag="r"):
 
 
 class HandOverTokens(Operation, frozen=True, tag="k>"):
-    """Makes `heir` the creator of the tokens that `maker` has created, and that would end with it.
+    """Makes `successor` the creator of the tokens that `creator` has created, and that would end with it.
 
-    This can lift limits that they had through `maker`, so `TransferTokens` replaces it from level 10 on."""
+    This can lift limits that they had through `creator`, so `TransferTokens` replaces it from level 10 on."""
 
     since: ClassVar[int] = WITH_TOKEN_HANDOVER
 
-    maker: str
-    heir: str
+    creator: str
+    successor: str
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> TokensHandedOver | TokenRefused:
-        heir = machine.tokens.get(self.heir)
-        if heir is None or machine.tokens.get(self.maker) is None:
+        successor = machine.tokens.get(self.successor)
+        if successor is None or machine.tokens.get(self.creator) is None:
             return TokenRefused("missing")
         transfers = [
-            Transfer(token.id, heir.as_maker, token.expires_ms)
-            for token in machine.tokens.made_from(self.maker)
+            Transfer(token.id, successor.as_creator, token.expires_ms)
+            for token in machine.tokens.dependents_of(self.creator)
         ]
-        return TransferTokens(self.maker, self.heir, tuple(transfers)).apply(machine, revision)
+        return TransferTokens(self.creator, self.successor, tuple(transfers)).apply(machine, revision)
 
     def permit(self, caller: Rights) -> None:
         """The request handler checks the two tokens (`access/handover.py`)."""
@@ -187,26 +187,26 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
 
 
 class TransferTokens(Operation, frozen=True, tag="k}"):
-    """Hands the listed tokens from `maker` to `heir`. A token that `maker` has created since the leader
-    planned this stays with it, because nobody has checked it."""
+    """Hands the listed tokens from `creator` to `successor`. A token that `creator` has created since the
+    leader planned this stays with it, because nobody has checked it."""
 
     since: ClassVar[int] = WITH_BOUNDED_HANDOVER
 
-    maker: str
-    heir: str
+    creator: str
+    successor: str
     transfers: tuple[Transfer, ...]
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> TokensHandedOver | TokenRefused:
         tokens = machine.tokens
-        heir = tokens.get(self.heir)
-        if heir is None or tokens.get(self.maker) is None:
+        successor = tokens.get(self.successor)
+        if successor is None or tokens.get(self.creator) is None:
             return TokenRefused("missing")
-        dependents = tokens.made_from(self.maker)
-        if self.heir == self.maker or heir in dependents:
+        dependents = tokens.dependents_of(self.creator)
+        if self.successor == self.creator or successor in dependents:
             return TokenRefused("circular")
         transfers = {each.id: each for each in self.transfers}
-        created = [token for token in dependents if token.ends_with == self.maker and token.id in transfers]
+        created = [token for token in dependents if token.ends_with == self.creator and token.id in transfers]
         for token in created:
             tokens.set(transfers[token.id].applied_to(token))
         machine.revision = revision
@@ -234,7 +234,7 @@ class SetRole(ClusterOperation, frozen=True, tag="R"):
         return RoleChanged(revision)
 
     def growth(self, sizes: Sizes) -> int:
-        """Replacing a role needs no room, because taking rights away must work on a full node too. Sizes
+        """Replacing a role needs no space, because taking rights away must work on a full node too. Sizes
         can't tell that from widening: a narrower role may have more and longer prefixes."""
         return NOMINAL_GROWTH if sizes.machine.tokens.role(self.role.name) is None else 0
 

@@ -8,10 +8,10 @@ from typing import ClassVar, Self
 from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations.leases import LeaseRefused, refusal
+from raftkv.kv.operations.leases import LeaseRefused, rejection
 from raftkv.kv.operations.operation import (
+    Arguments,
     Condition,
-    Given,
     Idempotency,
     KeyWrite,
     PreconditionFailed,
@@ -29,10 +29,10 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     """Attaches the key to `lease`, or to a new lease with `ttl_ms`. If both are 0, the key never expires."""
 
     name: ClassVar[str] = "touch"
-    does: ClassVar[str] = (
+    summary: ClassVar[str] = (
         "sets the time to live of an existing key, or removes it if both `ttl` and `lease` are omitted"
     )
-    takes: ClassVar[tuple[Parameter, ...]] = (TTL, LEASE)
+    parameters: ClassVar[tuple[Parameter, ...]] = (TTL, LEASE)
     result_type: ClassVar[type[Result]] = Written
     since: ClassVar[int] = WITH_LEASES
 
@@ -43,21 +43,21 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     idempotency: Idempotency | None = None
 
     @classmethod
-    def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
-        if given["ttl"] and given["lease"]:
+    def of(cls, key: Key, condition: Condition | None, arguments: Arguments, settings: Settings) -> Self:
+        if arguments["ttl"] and arguments["lease"]:
             raise BadRequest("ttl and lease: cannot be combined")
-        return cls(key, given["lease"], given["ttl"], condition)
+        return cls(key, arguments["lease"], arguments["ttl"], condition)
 
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Written | PreconditionFailed | LeaseRefused:
         if old is None:
             return PreconditionFailed(current=0)
-        # At the limit of leases, releases before `WITH_ISOLATION` also refuse a touch that only removes the
+        # At the limit of leases, releases before `WITH_ISOLATION` also reject a touch that only removes the
         # TTL. That is needless, but all members must reach the same result.
-        refused = refusal(machine, self.lease, self.key)
-        if refused is not None and (self.lease or self.ttl_ms or not machine.open_history.isolates):
-            return refused
+        rejected = rejection(machine, self.lease, self.key)
+        if rejected is not None and (self.lease or self.ttl_ms or not machine.open_history.isolates):
+            return rejected
         lease = self.lease
         if self.ttl_ms and not lease:
             lease = machine.add_own_lease(self.ttl_ms)

@@ -3,7 +3,7 @@
 The two lists are the **branches**, and their operations are **steps**. A step may be another transaction.
 Applying a transaction has two phases. First the comparisons, also the nested ones, choose their branches, so
 they all see the state before the transaction. Then the chosen steps run in order, and each sees the writes
-of those before it. If a step is refused, all of them are undone.
+of those before it. If a step is rejected, all of them are undone.
 
 Permissions and costs are checked before the transaction enters the log, when its branch is not known yet. So
 permissions cover both branches, and a cost is that of the more expensive one.
@@ -27,9 +27,9 @@ from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.operation import (
     RANGE_KEYS_MAX,
     Idempotency,
-    Incoming,
     KeyOperation,
     Operation,
+    PendingWrites,
     Rights,
     Sizes,
     references,
@@ -37,7 +37,7 @@ from raftkv.kv.operations.operation import (
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Items
 from raftkv.levels import WITH_RANGES, WITH_UNLIMITED_KEYS
-from raftkv.model import Reference, Refused, Result
+from raftkv.model import Reference, Rejected, Result
 
 RESPONSE_BYTES_MAX: Final = 256 << 20  # the total size of the values that one transaction's ranges return
 VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default limit in releases of level 1: see `_as_requested`
@@ -46,7 +46,7 @@ VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default limit in releases of leve
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):
     """`responses` has one result per operation of the branch that ran, in order.
 
-    A branch in which an operation was `Refused`, for example as `NotANumber`, was not applied at all: the
+    A branch in which an operation was `Rejected`, for example as `NotANumber`, was not applied at all: the
     transaction's result is then that failure itself, not a `TransactionDone`.
     """
 
@@ -55,7 +55,7 @@ class TransactionDone(Result, frozen=True, gc=False, tag="t"):
     responses: tuple[Result, ...]
 
 
-class TooMuchToRead(Refused, frozen=True, gc=False, tag="m!"):
+class TooMuchToRead(Rejected, frozen=True, gc=False, tag="m!"):
     """The transaction would scan or delete more than `limit` keys, or return more than `limit` bytes."""
 
     what: Literal["keys", "bytes"]
@@ -69,12 +69,12 @@ class _Branch(msgspec.Struct, gc=False):
     steps: Sequence[operations.Step | _Branch]
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        """Stops at the first refusal. The caller then rolls back the steps before it."""
+        """Stops at the first rejection. The caller then rolls back the steps before it."""
         responses: list[Result] = []
-        size = 0  # of the responses. It is an upper bound, but only the exact size may refuse.
+        size = 0  # An upper bound on the responses' size. Only the exact size may cause a rejection.
         for step in self.steps:
             response = step.apply(machine, revision)
-            if isinstance(response, Refused):
+            if isinstance(response, Rejected):
                 return response
             responses.append(response)
             if type(response) is not Written:  # saves a call for the most common step
@@ -85,8 +85,8 @@ class _Branch(msgspec.Struct, gc=False):
                     return TooMuchToRead("bytes", RESPONSE_BYTES_MAX)
         return TransactionDone(self.succeeded, machine.revision, tuple(responses))
 
-    def response_bytes(self, incoming: Incoming) -> int:
-        return sum(step.response_bytes(incoming) for step in self.steps)
+    def response_bytes(self, pending: PendingWrites) -> int:
+        return sum(step.response_bytes(pending) for step in self.steps)
 
 
 class Transaction(Operation, frozen=True, tag="t"):
@@ -103,7 +103,7 @@ class Transaction(Operation, frozen=True, tag="t"):
 
     def apply(self, machine: Machine, revision: int) -> Result:
         level = machine.rules_level
-        if level < WITH_UNLIMITED_KEYS and self.searched(machine) > RANGE_KEYS_MAX:
+        if level < WITH_UNLIMITED_KEYS and self.scanned_keys(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
         succeeded = self.holds(machine)
         branch = self.success if succeeded else self.failure
@@ -155,12 +155,12 @@ class Transaction(Operation, frozen=True, tag="t"):
             sizes[key] = _smaller(after_success[key], after_failure[key])
         return max(success, failure)
 
-    def response_bytes(self, incoming: Incoming) -> int:
+    def response_bytes(self, pending: PendingWrites) -> int:
         success = failure = 0
         for step in self.success:
-            success += step.response_bytes(incoming)
+            success += step.response_bytes(pending)
         for step in self.failure:
-            failure += step.response_bytes(incoming)
+            failure += step.response_bytes(pending)
         return success if success > failure else failure
 
     @property
@@ -170,8 +170,10 @@ class Transaction(Operation, frozen=True, tag="t"):
                 return False
         return True
 
-    def searched(self, machine: Machine) -> int:
-        return max(sum(step.searched(machine) for step in branch) for branch in (self.success, self.failure))
+    def scanned_keys(self, machine: Machine) -> int:
+        return max(
+            sum(step.scanned_keys(machine) for step in branch) for branch in (self.success, self.failure)
+        )
 
     def range_keys(self, machine: Machine) -> int:
         success = failure = 0
@@ -226,10 +228,10 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
                 needed += references(records)
         return needed
 
-    def searched(self, machine: Machine) -> int:
+    def scanned_keys(self, machine: Machine) -> int:
         count = machine.items.count_within
         compared = sum(count(key_range.start, key_range.end) for key_range in self.ranges)
-        return compared + super().searched(machine)
+        return compared + super().scanned_keys(machine)
 
     def range_keys(self, machine: Machine) -> int:
         keys = super().range_keys(machine)
@@ -246,16 +248,16 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
 def bytes_read(command: Operation, machine: Machine) -> int:
     """Returns the size of the response to a command that only reads, and is about to run on this state.
 
-    It bypasses the log, so only the branch that it takes counts. Both do if it needs cold values, which are
-    not fetched yet, or if the level limits the keys that it may compare."""
-    incoming = Incoming(machine)
+    It bypasses the log, so only the branch that it takes counts. Both do if it needs offloaded values, which
+    are not fetched yet, or if the level limits the keys that it may compare."""
+    pending = PendingWrites(machine)
     if (
         isinstance(command, Transaction)
         and machine.rules_level >= WITH_UNLIMITED_KEYS
         and not command.needs(machine)
     ):
-        return command._branch(machine, command.holds(machine)).response_bytes(incoming)
-    return command.response_bytes(incoming)
+        return command._branch(machine, command.holds(machine)).response_bytes(pending)
+    return command.response_bytes(pending)
 
 
 def _as_requested(step: operations.Step) -> operations.Step:

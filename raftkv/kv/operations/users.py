@@ -28,7 +28,7 @@ from raftkv.kv.tokens import (
     User,
 )
 from raftkv.levels import WITH_USERS
-from raftkv.model import Refused, Result
+from raftkv.model import Rejected, Result
 
 Reason = Literal[
     "anonymous",
@@ -51,13 +51,13 @@ class AuthChanged(Result, frozen=True, gc=False, tag="U"):
     pass
 
 
-class AuthRefused(Refused, frozen=True, gc=False, tag="U!"):
+class AuthRefused(Rejected, frozen=True, gc=False, tag="U!"):
     reason: Reason
 
 
 class AuthCommand(ClusterOperation, frozen=True):
     """A change of users or roles. `anonymous` means that its request was admitted without a token. Such a
-    command is refused if `auth enable` got into the log before it."""
+    command is rejected if `auth enable` got into the log before it."""
 
     since: ClassVar[int] = WITH_USERS
 
@@ -132,7 +132,7 @@ class DeleteUser(AuthCommand, frozen=True, tag="U-"):
         user = tokens.user(self.user)
         if user is None:
             return "no_user"
-        for token in (*tokens.made_from(user.id), user):
+        for token in (*tokens.dependents_of(user.id), user):
             tokens.delete(token.id)
         _advance_revision(tokens)
         return None
@@ -253,7 +253,7 @@ class GrantPermission(AuthCommand, frozen=True, tag="UP+"):
         return None
 
     def growth(self, sizes: Sizes) -> int:
-        """Replacing a permission needs no room, since it may take rights away."""
+        """Replacing a permission needs no space, since it may take rights away."""
         role, new = sizes.machine.tokens.role(self.role), self.permission
         return 0 if role is not None and _has(role, new.key, new.range_end) else NOMINAL_GROWTH
 

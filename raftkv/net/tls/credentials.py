@@ -45,9 +45,9 @@ class Credentials:
         """Reads the files. Raises ConfigError."""
         self.use = use
         self.problem = ""  # why the current files were rejected; the older contexts stay in use
-        self.reloads = 0  # that succeeded
+        self.reloads = 0  # reloads that succeeded
         self.failures = 0  # reloads that were rejected
-        self.refused = 0  # handshakes on this port that failed
+        self.rejected = 0  # handshakes on this port that failed
         self.files = files
         self._changes = Changes(files.paths)
         self._loaded = files.load()
@@ -85,8 +85,8 @@ class Credentials:
         """Why other nodes would reject this certificate, or "" if no reason is known."""
         return self._loaded.expected_rejection
 
-    def count_refusal(self) -> None:
-        self.refused += 1
+    def count_rejection(self) -> None:
+        self.rejected += 1
 
     def poll(self, *, at_once: bool = False) -> Loaded | ConfigError | None:
         """Reloads the files if they have changed, and otherwise returns None. A certificate that is not yet
@@ -99,13 +99,13 @@ class Credentials:
             loaded = self.files.load()
         except ConfigError as error:
             return error
-        flaw = self._new_flaw(loaded)
-        if isinstance(flaw, _NotYetValid):
-            self._usable_from = flaw.usable_from
-        return loaded if flaw is None else flaw
+        problem = self._new_problem(loaded)
+        if isinstance(problem, _NotYetValid):
+            self._usable_from = problem.usable_from
+        return loaded if problem is None else problem
 
-    def _new_flaw(self, loaded: Loaded) -> ConfigError | None:
-        """Returns a flaw of the new files that those in use don't have."""
+    def _new_problem(self, loaded: Loaded) -> ConfigError | None:
+        """Returns a problem with the new files that those in use don't have."""
         if loaded.expected_rejection and not self._loaded.expected_rejection:
             return ConfigError(loaded.expected_rejection)
         now = datetime.now(UTC)

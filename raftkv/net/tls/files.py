@@ -1,7 +1,7 @@
 """Loads a port's certificate files into TLS contexts, and rejects files that could not work.
 
 A wrong certificate would otherwise show only as failed handshakes on other machines. So where the node knows
-the CA that others will use, it shakes hands with itself in memory first.
+the CA that others will use, it runs a handshake with itself in memory first.
 
 A context that verifies clients issues no session tickets, because a resumed session is not verified again.
 TLS 1.2 can resume without a ticket, and Python can't forbid that. So members speak TLS 1.3 with each other,
@@ -28,7 +28,7 @@ EXPIRES_SOON_SHARE = 0.25
 # OpenSSL's x509_vfy.h: the certificate is not yet valid, or has expired.
 X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
 X509_V_ERR_INVALID_PURPOSE = 26
-_FLIGHTS_MAX = 4  # of a handshake; TLS 1.3 has three
+_HANDSHAKE_ROUNDS_MAX = 4  # TLS 1.3 needs three.
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +232,7 @@ def _check_handshake(
     called = server.wrap_bio(server_in, server_out, server_side=True)
     calling = client.wrap_bio(client_in, client_out, server_hostname=host)
     try:
-        for _ in range(_FLIGHTS_MAX):
+        for _ in range(_HANDSHAKE_ROUNDS_MAX):
             for end in (calling, called):
                 with contextlib.suppress(ssl.SSLWantReadError):
                     end.do_handshake()

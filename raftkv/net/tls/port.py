@@ -117,7 +117,7 @@ class SecurePort:
         self._loop = asyncio.get_running_loop()
         self._handshakes = _Handshakes()
         self._ready: dict[asyncio.Future[None], None] = {}  # handshakes that are waiting to begin
-        self._grant_is_scheduled = False  # `_grant_turns` will run
+        self._grant_is_scheduled = False  # `_grant_permits` will run
         self._throttled_log = ThrottledLog(log)
         self._resume: asyncio.TimerHandle | None = None  # accepts again after running out of files
         self._loop.add_reader(listening, self._accept)
@@ -172,10 +172,10 @@ class SecurePort:
         if len(self._open) >= self._connections_max or self.handshakes >= self._handshakes_max:
             oldest = self._handshakes.next_to_evict()
             if oldest is None:
-                self._refused(address, "too many connections are open")
+                self._rejected(address, "too many connections are open")
                 connection.close()
                 return
-            self._refused(
+            self._rejected(
                 self._handshakes.addresses[oldest], "too many TLS handshakes in progress; closing the oldest"
             )
             self._handshakes.discard(oldest)
@@ -208,7 +208,7 @@ class SecurePort:
             if _has_hung_up(connection):
                 connection.close()
                 return
-            await self._wait_for_turn()
+            await self._wait_for_permit()
             await self._loop.connect_accepted_socket(
                 self._protocol_factory,
                 connection,
@@ -217,7 +217,7 @@ class SecurePort:
                 ssl_shutdown_timeout=self._shutdown_seconds_max,
             )
         except OSError as error:  # ssl.SSLError and a missed deadline are OSErrors too
-            self._refused(address, reason_of(error))
+            self._rejected(address, reason_of(error))
             connection.close()
 
     async def _first_bytes(self, connection: socket.socket) -> float:
@@ -233,29 +233,29 @@ class SecurePort:
             self._loop.remove_reader(connection)
         return max(until - self._loop.time(), SHORTEST_S)
 
-    async def _wait_for_turn(self) -> None:
+    async def _wait_for_permit(self) -> None:
         """Returns when a handshake may begin."""
-        turn: asyncio.Future[None] = self._loop.create_future()
-        self._ready[turn] = None
+        permit: asyncio.Future[None] = self._loop.create_future()
+        self._ready[permit] = None
         if not self._grant_is_scheduled:
             self._grant_is_scheduled = True
-            self._loop.call_soon(self._grant_turns)
+            self._loop.call_soon(self._grant_permits)
         try:
-            await turn
+            await permit
         finally:
-            self._ready.pop(turn, None)  # a connection that was closed meanwhile gives up its turn
+            self._ready.pop(permit, None)  # a connection that was closed meanwhile leaves the queue
 
-    def _grant_turns(self) -> None:
+    def _grant_permits(self) -> None:
         """Lets the next few handshakes begin, and runs again in the next iteration if more are waiting."""
-        for turn in list(islice(self._ready, HANDSHAKES_PER_ITERATION)):
-            del self._ready[turn]
-            wake(turn)
+        for permit in list(islice(self._ready, HANDSHAKES_PER_ITERATION)):
+            del self._ready[permit]
+            wake(permit)
         self._grant_is_scheduled = bool(self._ready)
         if self._grant_is_scheduled:
-            self._loop.call_soon(self._grant_turns)
+            self._loop.call_soon(self._grant_permits)
 
-    def _refused(self, address: str, reason: str) -> None:
-        self._credentials.count_refusal()
+    def _rejected(self, address: str, reason: str) -> None:
+        self._credentials.count_rejection()
         self._throttled_log.note(
             _host(address),
             'tls_refused use=%s address=%s reason="%s"',

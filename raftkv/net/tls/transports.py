@@ -45,7 +45,7 @@ def client_certificate(transport: asyncio.BaseTransport) -> tuple[tuple[str, ...
     return tuple(dict.fromkeys(names)), ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
-def bytes_taken(transport: asyncio.BaseTransport | None) -> int | None:
+def bytes_acknowledged(transport: asyncio.BaseTransport | None) -> int | None:
     """Returns how many bytes the peer has acknowledged, or None if nothing is in flight or the system doesn't
     report it, as on macOS. Without TLS it is always None, since the transport's write buffer shows the
     progress. With TLS that buffer is mostly empty, because the data waits in the layer below."""
@@ -76,6 +76,6 @@ def was_reset(transport: asyncio.BaseTransport) -> bool:
     return False
 
 
-def unsent_mark(transport: asyncio.WriteTransport) -> object:
+def send_progress(transport: asyncio.WriteTransport) -> object:
     """Returns a value that changes whenever the peer reads some of the pending data."""
-    return transport.get_write_buffer_size(), bytes_taken(transport)
+    return transport.get_write_buffer_size(), bytes_acknowledged(transport)

@@ -196,7 +196,7 @@ class Core(MemberState):
         return self.leader is not None and self.settled_index == self.last_index
 
     def next_timer_s(self) -> float:
-        """Returns the time until the next heartbeat or election. A leader's message draws a new election
+        """Returns the time until the next heartbeat or election. A leader's message picks a new election
         timeout, which may end before the current one."""
         if self.is_leader:
             return self.replication.next_heartbeat - self.clock()
@@ -239,7 +239,7 @@ class Core(MemberState):
     def _role_changed(self, previous: Role) -> None:
         self.election.role_changed()
         if self.is_leader:
-            self.replication.take_office()
+            self.replication.become_leader()
         elif previous == "leader":
             # Either it has lost its majority, or it has met a later term than that of its own entries.
             assert self.leader == self.name or self.term > self.last_term, f"two leaders in term {self.term}"

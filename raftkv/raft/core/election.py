@@ -27,7 +27,7 @@ class _Candidacy:
 class Election:
     """One member's part in elections, as a candidate and as a voter.
 
-    A timeout leads to a pre-vote, a majority of pre-votes to `campaign`, and a majority of votes to office.
+    A timeout leads to a pre-vote, a majority of pre-votes to `campaign`, and a majority of votes elects it.
     """
 
     def __init__(self, raft: MemberState) -> None:
@@ -36,13 +36,13 @@ class Election:
         # pre-votes for the next term while late votes can still win it the current one.
         self._pre_votes: set[str] | None = None  # Who would vote for it in the next term, including itself.
         self._candidacy: _Candidacy | None = None  # It ends when the term, role or membership changes.
-        self._merits: Mapping[str, tuple[int, ...]] = {}  # see `set_merits`
+        self._ranks: Mapping[str, tuple[int, ...]] = {}  # see `set_ranks`
         self._chosen: tuple[int, float] | None = None  # For which term an operator chose it, and when.
 
-    def set_merits(self, merits: Mapping[str, tuple[int, ...]], contenders: Collection[str]) -> None:
-        """Lets the voters with the highest merit campaign first. `contenders` are those that could succeed
+    def set_ranks(self, ranks: Mapping[str, tuple[int, ...]], contenders: Collection[str]) -> None:
+        """Lets the voters with the highest rank campaign first. `contenders` are those that could succeed
         the leader. No vote depends on this, so members that disagree lose only time."""
-        self._merits = merits
+        self._ranks = ranks
         name, timer = self._raft.name, self._raft.timer
         if any(self._outranks(other, name) for other in contenders):
             timer.window = LATE
@@ -50,10 +50,10 @@ class Election:
             timer.window = EARLY if any(self._outranks(name, other) for other in contenders) else ANY_TIME
 
     def _outranks(self, one: str, other: str) -> bool:
-        return self._merits.get(one, ()) > self._merits.get(other, ())
+        return self._ranks.get(one, ()) > self._ranks.get(other, ())
 
     def _precedes(self, one: str, other: str) -> bool:
-        """Orders the voters by merit, and then by name."""
+        """Orders the voters by rank, and then by name."""
         return self._outranks(one, other) or (one < other and not self._outranks(other, one))
 
     def tick(self, now: float) -> None:
@@ -82,9 +82,9 @@ class Election:
             return
         raft.step_down(raft.term)
         now = raft.clock()
-        # The remaining voters take turns.
-        turn = sum(voter != peer and self._precedes(voter, raft.name) for voter in raft.members.voters)
-        raft.timer.leader_gone(now, turn)
+        # The remaining voters campaign one after another.
+        position = sum(voter != peer and self._precedes(voter, raft.name) for voter in raft.members.voters)
+        raft.timer.leader_gone(now, position)
         self.tick(now)
 
     def _on_timeout(self) -> None:
@@ -126,11 +126,11 @@ class Election:
         peer_goes_first = self._pre_votes is None or self._precedes(peer, raft.name)
         if granted and peer_goes_first and peer in raft.connected:
             self._pre_votes = None
-            raft.timer.give_way(raft.clock())
+            raft.timer.pre_vote_granted(raft.clock())
         raft.send(peer, PreVoteReply(message.term, granted, raft.term), AT_ONCE)
 
     def _overtake(self, peer: str) -> None:
-        """Makes a lesser candidate give way, by a request that reaches it before this member's consent.
+        """Makes a lower-ranked candidate withdraw, by asking for its pre-vote before granting it ours.
 
         Members miss their leader at different moments, so this one may not have asked yet, or too early. It
         insists only in the first election, because it may be unable to win.

@@ -2,15 +2,15 @@
 
 The rule: **a member gives whomever it supports time to respond.** It supports the leader that it hears, or
 else the candidate that it has voted for, which may be itself. For the shortest election timeout it then
-refuses pre-votes, and after a random one it starts its own.
+rejects pre-votes, and after a random one it starts its own.
 
 Unless it follows a leader, the member's own syncs don't count as that time. So a voter with a slow disk keeps
-refusing pre-votes until its vote has left, and no new election can overtake one that only waits for disks.
+rejecting pre-votes until its vote has left, and no new election can overtake one that only waits for disks.
 
     event                            next state     the timer runs out
     the leader is heard              FOLLOWING      after a random timeout
     the member votes                 VOTED          likewise, but later with each election that fails
-    the leader's process has ended   LEADER_GONE    at the member's turn, and after each round of turns
+    the leader's process has ended   LEADER_GONE    after a short delay that is staggered by rank
     the timer runs out               SEARCHING      after a random timeout
 
 Only `is_promised` matters for safety, and only with read leases. It always uses the configured timeout.
@@ -24,13 +24,13 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 # Once the leader's process is gone, the voters start their pre-votes this share of a heartbeat apart.
-TURN_HEARTBEATS = 0.2
+STAGGER_HEARTBEATS = 0.2
 # Each failed election adds another longest timeout to the range of the next, up to this many in all.
 BACKOFF_MAX = 3
 
-# The part of the range of timeouts from which a follower draws. A preferred voter goes early, rather than the
-# others later than the range allows, so a preference makes no failover slower. It avoids the very start, when
-# the others may still support the leader. Later attempts use the whole range, in case it can't win.
+# The part of the range of timeouts from which a follower picks one. A preferred voter goes early, rather than
+# the others later than the range allows, so a preference makes no failover slower. It avoids the very start,
+# when the others may still support the leader. Later attempts use the whole range, in case it can't win.
 ANY_TIME, EARLY, LATE = (0.0, 1.0), (0.1, 0.3), (0.6, 1.0)
 
 
@@ -69,19 +69,19 @@ FOLLOWING, VOTED, LEADER_GONE, SEARCHING = TimerState
 
 
 class ElectionTimer:
-    """The timer of one member. Times are seconds on the engine's clock, and `rng` draws the timeouts."""
+    """The timer of one member. Times are seconds on the engine's clock, and `rng` picks the timeouts."""
 
     def __init__(self, timing: Timing, rng: random.Random, now: float) -> None:
         self.state = SEARCHING
-        # The verdict of the fitness monitor, which overwrites it at each assessment. Another reason to let
+        # The verdict of the health monitor, which overwrites it at each assessment. Another reason to let
         # others campaign first needs its own condition in `is_due`.
-        self.others_are_fitter = False
-        self.window = ANY_TIME  # `Election.set_merits` chooses it.
+        self.others_are_healthier = False
+        self.window = ANY_TIME  # `Election.set_ranks` chooses it.
         self.awake_since = now  # The process has run without a pause since then.
         self._timing = timing
         self._rng = rng
         self._since = now  # When the state was last entered, plus the time spent in syncs since.
-        self.deadline = now  # When the timer runs out, unless others are fitter.
+        self.deadline = now  # When the timer runs out, unless others are healthier.
         self._ticked_at = now
         self._leader_heard_at = -math.inf
         self._votes = 0  # How often the member has voted since there last was a leader.
@@ -99,21 +99,21 @@ class ElectionTimer:
         self._votes += 1
         self._enter(VOTED, now, backoff=min(self._votes, BACKOFF_MAX))
 
-    def leader_gone(self, now: float, turn: int) -> None:
-        """All voters learn this at once, so they take turns instead of waiting for a random time. `turn` is
-        the number of voters that go before this one."""
+    def leader_gone(self, now: float, position: int) -> None:
+        """All voters learn this at once, so they stagger their attempts instead of waiting for a random time.
+        `position` is the number of voters that go before this one."""
         self.state, self._since = LEADER_GONE, now
-        self.deadline = min(self.deadline, max(now, self._promised_until) + self._turns_s(turn))
+        self.deadline = min(self.deadline, max(now, self._promised_until) + self._stagger_s(position))
 
-    def give_way(self, now: float) -> None:
-        """The member has granted a pre-vote, so it takes no more turns."""
+    def pre_vote_granted(self, now: float) -> None:
+        """The member has granted a pre-vote, so it ends its staggered attempts."""
         if self.state is LEADER_GONE:
             self._enter(SEARCHING, now)
 
     def ran_out(self, now: float, voters: int) -> None:
-        """Sets the timer for the next attempt. Taking turns ends after one election timeout."""
+        """Sets the timer for the next attempt. Staggering ends after one election timeout."""
         if self.state is LEADER_GONE and now < self._since + self._timing.election_timeout_s_max:
-            self.deadline = now + self._turns_s(voters)  # The others may not have noticed yet.
+            self.deadline = now + self._stagger_s(voters)  # The others may not have noticed yet.
         else:
             self._enter(SEARCHING, now)
 
@@ -128,11 +128,11 @@ class ElectionTimer:
             self.deadline += stopped_s
 
     def is_due(self, now: float) -> bool:
-        """While other voters are fitter to lead, this timer runs out after theirs."""
-        return now >= self.deadline + (self._head_start_s if self.others_are_fitter else 0.0)
+        """While other voters are healthier to lead, this timer runs out after theirs."""
+        return now >= self.deadline + (self._head_start_s if self.others_are_healthier else 0.0)
 
     def supports_someone(self, now: float) -> bool:
-        """Returns whether the member must refuse a pre-vote."""
+        """Returns whether the member must reject a pre-vote."""
         is_recent = now < self._since + self._timing.election_timeout_s_min
         return (is_recent and self.state in (FOLLOWING, VOTED)) or self.is_promised(now)
 
@@ -160,8 +160,8 @@ class ElectionTimer:
             return 2 * timing.heartbeat_s
         return timing.election_timeout_s_max - timing.election_timeout_s_min + timing.heartbeat_s
 
-    def _turns_s(self, turns: int) -> float:
-        return turns * TURN_HEARTBEATS * self._timing.heartbeat_s
+    def _stagger_s(self, positions: int) -> float:
+        return positions * STAGGER_HEARTBEATS * self._timing.heartbeat_s
 
     def _enter(self, state: TimerState, now: float, backoff: int = 1) -> None:
         """The timeout is random, so that two members seldom campaign at the same time."""

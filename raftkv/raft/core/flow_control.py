@@ -194,7 +194,7 @@ class LinkWindow:
         self._queue_s = queue_s
         self._round_trip_s = round_trip_s
         self._idle_round_trip_s = 0.0
-        self._bytes_per_s = 0.0  # Of the latest delivery.
+        self._bytes_per_s = 0.0  # The rate of the latest delivery.
 
     def carried_bytes(self, seconds: float) -> int:
         """Estimates how much the link carries in this time."""

@@ -49,14 +49,14 @@ class Follower:
         """Handles a leader's message that names no log position. Returns False if its term is stale."""
         raft = self._raft
         raft.pysyncobj_follow(peer, term, commit_index=0)
-        if not self._heed_or_reject(peer, term, sequence):
+        if not self._follow_or_reject(peer, term, sequence):
             return False
         raft.send(peer, Echo(term, sequence, raft.timing.promise_ms), AT_ONCE)
         return True
 
     def on_commit(self, peer: str, message: Commit) -> None:
         self._raft.pysyncobj_follow(peer, message.term, guards.matching_commit_index(self._raft, message))
-        self._heed_or_reject(peer, message.term, NO_SEQUENCE)
+        self._follow_or_reject(peer, message.term, NO_SEQUENCE)
 
     def on_append_entries(self, peer: str, message: AppendEntries) -> None:
         """Appends the entries if the log matches before them. The guards narrow what PySyncObj sees, so
@@ -74,7 +74,7 @@ class Follower:
             commit_index=guards.verified_commit_index(message, verified_index),
             visible_index=verified_index,
         )
-        if not self._heed_or_reject(peer, term, sequence) or result is None:
+        if not self._follow_or_reject(peer, term, sequence) or result is None:
             return
         self._liveness.announced_ms = message.silent_ms
         self.leader_commit = LeaderCommit(term, message.commit_index, self._liveness.last_leader_contact)
@@ -105,7 +105,7 @@ class Follower:
         if peer == self._raft.leader:
             self.matched_term = None
 
-    def _heed_or_reject(self, peer: str, term: int, sequence: int) -> bool:
+    def _follow_or_reject(self, peer: str, term: int, sequence: int) -> bool:
         """Restarts the election timer and returns True if PySyncObj has followed `peer`. It ignores a
         stale leader, so that one is told our term here, which makes it step down."""
         raft = self._raft

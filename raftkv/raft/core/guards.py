@@ -13,7 +13,7 @@ The bugs are numbered as in `docs/pysyncobj.md`, which also lists the parts that
      8  A stored commit index is believed even if it lies beyond the end of the log.
     12  A large entry is pickled and split, and near multiples of 64 KiB it cannot be reassembled.
     13  Entries wait for the next heartbeat, and each acknowledgement resends those in flight.
-    14  A leader that is cut off stays in office for 30 seconds.
+    14  A leader that is cut off keeps leading for 30 seconds.
 """
 
 from __future__ import annotations

@@ -99,13 +99,13 @@ class RaftState:
     )  # fmt: skip
 
     term: int  # It never decreases, and no entry in the log has a higher one.
-    voted_for: str | None  # In `term`. Once set, it changes only together with the term.
+    voted_for: str | None  # The vote in `term`. Once set, it changes only together with the term.
     commit_index: int  # It never decreases while the process runs, and never exceeds the last index.
     last_applied: int  # At most `commit_index`.
     next_index: dict[str, int]  # On a leader, the first entry that each peer has not been sent.
     match_index: dict[str, int]  # On a leader, the last entry that each peer has acknowledged in this term.
     leader: str | None  # The leader of `term`, unless it is unknown or this member has given up on it.
-    noop_index: int  # Of the entry with which this member began its latest term as leader, or else 0.
+    noop_index: int  # The entry with which this member began its latest term as leader, or else 0.
 
 
 class AppendResult(msgspec.Struct, frozen=True, gc=False):
@@ -182,7 +182,8 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         self._poller = transport
 
     def pysyncobj_start_election(self, visible_index: int) -> None:
-        """Enters the next term, and votes for itself. A sole voter takes office, and commits, at once."""
+        """Enters the next term, and votes for itself. A sole voter becomes the leader, and commits, at
+        once."""
         self._SyncObj__raftElectionDeadline = -inf
         self.pysyncobj_tick(visible_index)
 
@@ -198,10 +199,10 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
                 "last_log_term": last_log_term,
             },
         )
-        return self._response is not None  # PySyncObj sends no refusal.
+        return self._response is not None  # PySyncObj sends no rejection.
 
     def pysyncobj_count_vote(self, voter: str, term: int) -> None:
-        """Counts a granted vote. With a majority, takes office and appends a no-op."""
+        """Counts a granted vote. With a majority, becomes the leader and appends a no-op."""
         self._SyncObj__onMessageReceived(voter, {"type": "response_vote", "term": term})
 
     def pysyncobj_follow(self, leader: str, term: int, commit_index: int) -> None:

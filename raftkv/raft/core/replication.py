@@ -47,7 +47,7 @@ class _SharedAppend(msgspec.Struct, frozen=True, gc=False):
 
 
 class Replication:
-    """The leader's side of the protocol. `take_office` resets it for each term in which the member leads.
+    """The leader's side of the protocol. `become_leader` resets it for each term in which the member leads.
 
     `offer_snapshot(peer, sequence)` takes over for a peer whose next entry has left memory, and must send it
     some message with that sequence number.
@@ -63,16 +63,16 @@ class Replication:
         self._liveness = liveness
         self._offer_snapshot = offer_snapshot
         self.progress: dict[str, Progress] = {}  # On a leader, one for each peer. Otherwise it is stale.
-        self.sequence = 0  # Of the latest message that followers echo. It never decreases.
+        self.sequence = 0  # Numbers the latest message that followers echo. It never decreases.
         self.timeout_now_sent = False  # A successor was told to campaign in this term, so no lease holds.
         self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.
         self.commit_due = False  # The commit index has advanced since it was last sent.
         self.next_heartbeat = 0.0  # When a broadcast is due even without new entries.
-        self._unechoed_sequence: int | None = None  # Of the latest broadcast whose entries need no echo.
+        self._unechoed_sequence: int | None = None  # The latest broadcast whose entries need no echo.
         self._last_append: _SharedAppend | None = None  # The latest message, which the next peer may share.
         self._missing: set[str] = set()  # The peers that were silent already when this term began.
 
-    def take_office(self) -> None:
+    def become_leader(self) -> None:
         """Forgets what an earlier term has left. PySyncObj fills `next_index` and `match_index` right
         after."""
         raft = self._raft
@@ -226,7 +226,7 @@ class Replication:
         self._replicate(peer)
 
     def send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
-        """Sends one AppendEntries, and returns whether the peer's window has room for another."""
+        """Sends one AppendEntries, and returns whether the peer's window has space for another."""
         raft = self._raft
         progress = self.progress[peer]
         probing = progress.state is PROBE

@@ -123,8 +123,8 @@ class Liveness:
         """Returns the last leader and those that did not respond to it, unless they have just been heard."""
         raft = self._raft
         oldest = raft.clock() - raft.timing.election_timeout_s_min
-        doubtful = (self.last_leader, *dict(self.announced_ms))
-        return {peer for peer in doubtful if raft.last_contact.get(peer, -math.inf) <= oldest}
+        suspects = (self.last_leader, *dict(self.announced_ms))
+        return {peer for peer in suspects if raft.last_contact.get(peer, -math.inf) <= oldest}
 
     def responding(self) -> set[str]:
         """Returns the members that respond to the leader or, without one, to this member."""

@@ -1,7 +1,7 @@
 """Groups the cluster's problems by their cause, for the console and the terminal. Pure.
 
 Members often raise the same alarm, and one failed backup store makes every job that uses it raise its own.
-That includes the mirror's job, which copies from the store, although the mirror itself is intact.
+That includes the mirror's job, which copies from the backup store, although the mirror itself is intact.
 """
 
 from __future__ import annotations

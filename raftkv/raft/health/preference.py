@@ -1,4 +1,4 @@
-"""Which of the fit voters should lead, and when a leader transfers leadership to it. Pure.
+"""Which of the healthy voters should lead, and when a leader transfers leadership to it. Pure.
 
 A voter's `Rank` is its `--leader-priority` and, among equals, whether it is near a majority. The rank changes
 no vote. It orders the campaigns after a failure (`core/election.py`) and the successors in a transfer, so the
@@ -108,7 +108,7 @@ class PreferredVoters:
 
 def displaces(rank: Rank, leader: Rank, chosen_s_ago: float | None) -> bool:
     """Whether a voter should take over from the leader, which an operator may have chosen. Only a priority
-    overrides that choice, because it is the operator's word too."""
+    overrides that choice, because the operator has set that too."""
     if chosen_s_ago is None:
         return rank > leader
     return rank.priority > leader.priority and chosen_s_ago >= CHOSEN_S - STEADY_S

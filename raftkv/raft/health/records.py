@@ -1,17 +1,17 @@
 """One record for each member: what it can do for the cluster now. Pure.
 
-That a member responds says little. Its heartbeats go on while its disk hangs, while it lacks minutes of the
-log, and while its memory runs out. So whatever depends on another member reads its record:
+That a member responds says little. Its heartbeats continue while its disk hangs, while it lacks minutes of
+the log, and while its memory runs out. So whatever depends on another member reads its record:
 
     question                                  answered by
     How many more voters may fail?            `quorum_of`
-    May any one zone fail?                    `vital_zones`
+    May any one zone fail?                    `critical_zones`
     Is this change of membership safe?        `check_quorum` in `raft/membership.py`
     Who may take over, or become a voter?     `MemberRecord.is_dependable`
-    May the data grow?                        `tightest_voter`, and for disks `disk/peer_rooms.py`
+    May the data grow?                        `voter_with_least_memory`, and `disk/peer_headroom.py`
     Is the cluster healthy?                   `verdict.py`
 
-`fitness_monitor.py` keeps the records, from the leader's measurements and each member's own reports. No rule
+`monitor.py` keeps the records, from the leader's measurements and each member's own reports. No rule
 of Raft reads them, so a wrong record can't lose a write.
 """
 
@@ -99,12 +99,12 @@ class MemberRecord:
 
     @property
     def is_dependable(self) -> bool:
-        """Whether writes would go on without delay if each of them needed this member."""
+        """Whether writes would continue without delay if each of them needed this member."""
         return self.stores and self.behind_s is None and "stopping" not in self.unfit
 
     @property
     def limits_memory(self) -> bool:
-        """Whether writes must fit into its memory; see `tightest_voter`."""
+        """Whether writes must fit into its memory; see `voter_with_least_memory`."""
         return self.is_voter and self.stores
 
     def is_full(self, data_bytes: int) -> bool:
@@ -133,7 +133,7 @@ def shared_settings(*, store: str, requires_token: bool, has_client_ca: bool) ->
 
 
 def quorum_of(records: Sequence[MemberRecord]) -> Quorum:
-    """Counts the voters. The tolerance is a promise: writes go on, whichever that many of them fail."""
+    """Counts the voters. The tolerance is a promise: writes continue, whichever that many of them fail."""
     voters = [record for record in records if record.is_voter]
     needed = majority(len(voters))
     tolerance = sum(voter.stores for voter in voters) - needed
@@ -149,7 +149,7 @@ def quorum_of(records: Sequence[MemberRecord]) -> Quorum:
     )
 
 
-def vital_zones(records: Sequence[MemberRecord]) -> list[str]:
+def critical_zones(records: Sequence[MemberRecord]) -> list[str]:
     """Returns the zones without which the other voters are no majority, even if all of them work."""
     zones = [record.zone for record in records if record.is_voter]
     return sorted({zone for zone in zones if zone and len(zones) - zones.count(zone) < majority(len(zones))})
@@ -183,7 +183,7 @@ def _failures_survived(voters: Sequence[MemberRecord], needed: int) -> int:
     return 0
 
 
-def tightest_voter(records: Iterable[MemberRecord]) -> MemberRecord | None:
+def voter_with_least_memory(records: Iterable[MemberRecord]) -> MemberRecord | None:
     """Returns the voter whose memory holds the least data, or None if none has said how much it holds.
 
     A full disk only makes a member wait, so a majority with free space is enough. But every member applies

@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.quorum import is_majority
-from raftkv.raft.health.fitness import severity
-from raftkv.raft.health.fitness_monitor import FitnessMonitor
+from raftkv.raft.health.assessment import severity
+from raftkv.raft.health.monitor import HealthMonitor
 from raftkv.raft.health.preference import Rank, rank_of
 from raftkv.raft.health.records import MemberRecord, are_linked
 from raftkv.raft.journal_syncs import SyncTimer
@@ -28,23 +28,23 @@ log = logging.getLogger("raftkv.raft")
 class _SuccessorRank(NamedTuple):
     """Ranks successors, the best one highest. Above all, it must be able to take over now."""
 
-    stores: bool
-    is_dependable: bool
+    stores: bool  # It persists log entries.
+    is_dependable: bool  # It has also caught up, and is not stopping.
     can_win: bool  # It is known to reach a majority. One that has yet to report only seems free of defects.
-    fitness: int  # the negated `severity` of its defects, so that 0 is best
+    health: int  # the negated `severity` of its defects, so that 0 is best
     followers: int  # how many members it reaches; the clients of the others would lose their service
     rank: Rank
     match_index: int
 
 
 class Transfer:
-    """Hands over on request, or to a fitter or preferred voter. A transfer ends when it expires, or when
+    """Hands over on request, or to a healthier or preferred voter. A transfer ends when it expires, or when
     the engine resets `to` because this member has stepped down or the successor is no longer a voter."""
 
-    def __init__(self, core: Core, fitness: FitnessMonitor, sync_timer: SyncTimer) -> None:
+    def __init__(self, core: Core, health: HealthMonitor, sync_timer: SyncTimer) -> None:
         self._core = core
         self._clock = core.clock
-        self._fitness = fitness
+        self._health = health
         self._sync_timer = sync_timer
         self.to: str | None = None  # the successor, or None if no transfer is in progress
         self._by_hand = False  # whether an operator has named the target of the latest transfer
@@ -59,7 +59,7 @@ class Transfer:
             return True  # That successor is campaigning already, and a second one could split the vote.
         successor = self._best_of(candidates)
         if successor is not None:
-            self._begin(successor, by_hand=to is not None and self._fitness.shares_placement)
+            self._begin(successor, by_hand=to is not None and self._health.shares_placement)
         return successor is not None
 
     def _begin(self, successor: str, *, by_hand: bool = False) -> None:
@@ -75,11 +75,11 @@ class Transfer:
         if not core.is_leader:
             return None
         voters = [peer for peer in candidates if peer in core.connected and peer in core.members.voters]
-        return max(voters, key=self._merit, default=None)
+        return max(voters, key=self._successor_rank, default=None)
 
-    def _merit(self, peer: str) -> _SuccessorRank:
+    def _successor_rank(self, peer: str) -> _SuccessorRank:
         record = self._record_of(peer)
-        linked = [each.name for each in self._fitness.records if each.responds and are_linked(record, each)]
+        linked = [each.name for each in self._health.records if each.responds and are_linked(record, each)]
         return _SuccessorRank(
             record.stores,
             record.is_dependable,
@@ -91,30 +91,30 @@ class Transfer:
         )
 
     def _record_of(self, peer: str) -> MemberRecord:
-        (record,) = self._fitness.records_of([peer])
+        (record,) = self._health.records_of([peer])
         return record
 
-    def hand_over_if_unfit(self) -> None:
-        """Starts a transfer if another voter is fitter to lead. Call it on every tick."""
-        core, fitness = self._core, self._fitness
+    def hand_over_if_unhealthy(self) -> None:
+        """Starts a transfer if another voter is healthier to lead. Call it on every tick."""
+        core, health = self._core, self._health
         if self.to is not None:
-            fitness.postpone_handover()  # Each attempt holds up the writes, so the next one waits too.
+            health.postpone_handover()  # Each attempt holds up the writes, so the next one waits too.
             return
         if not core.is_leader:
             return
-        candidates = [peer for peer in fitness.successors() if self._record_of(peer).is_dependable]
+        candidates = [peer for peer in health.successors() if self._record_of(peer).is_dependable]
         successor = self._best_of(candidates) if candidates else None
         if successor is not None:
             self._begin(successor)
-            fitness.postpone_handover()
-            reasons = ",".join(sorted(defect.reason for defect in fitness.defects))
+            health.postpone_handover()
+            reasons = ",".join(sorted(defect.reason for defect in health.defects))
             log.warning("stepping_aside node=%s reasons=%s next_leader=%s", core.name, reasons, successor)
-        elif not fitness.is_shared:
+        elif not health.is_shared:
             self._hand_over_if_disk_hangs()
 
     def hand_over_if_outranked(self) -> None:
         """Starts a transfer if a preferred voter has proved itself. Call it on every tick."""
-        core, preferred = self._core, self._fitness.preferred
+        core, preferred = self._core, self._health.preferred
         due = preferred.due(self._clock())
         # A new leader would cut off a removed member, which is still finishing its requests.
         if not due or self.to is not None or core.members.departing:
@@ -126,7 +126,7 @@ class Transfer:
             log.info("giving_way node=%s next_leader=%s", core.name, successor)
 
     def _hand_over_if_disk_hangs(self) -> None:
-        """While older members report no fitness, only a hung disk is a reason, since nothing commits then."""
+        """While older members report no health, only a hung disk is a reason, since nothing commits then."""
         hung_s = self._sync_timer.hung_s
         if hung_s and self.begin(to=None):
             log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self._core.name, hung_s, self.to)
@@ -134,7 +134,7 @@ class Transfer:
     def why_failed(self, to: str | None) -> str:
         """Explains to the client why this member still leads after `begin(to)`."""
         core = self._core
-        defects = None if to is None else self._fitness.reasons_of(to)
+        defects = None if to is None else self._health.reasons_of(to)
         cause = "it was not caught up or did not respond"
         if defects:
             cause = f"it is unhealthy ({', '.join(sorted(defects))})"

@@ -76,7 +76,7 @@ class FirstCommands:
             self.repeat()
 
     def _windows(self) -> tuple[Window, Window | None]:
-        """Returns the history's window, and that for etcd's clients if it differs."""
+        """Returns the history's window, and that for etcd clients if it differs."""
 
         def limited(window: Window) -> Window:
             return window._replace(bytes=min(window.bytes, self._history_bytes_max or window.bytes))

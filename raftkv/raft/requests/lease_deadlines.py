@@ -40,7 +40,7 @@ EXPIRIES_PER_TICK_MAX = 200  # each may delete thousands of keys
 RETRY_S = 0.1  # before an expiry that could not be proposed is tried again
 GRACE_S = 2.0
 # The time since the last entry is lost when the leader changes. Within these bounds, checkpoints keep that
-# loss below a tenth of the next lease to end, and below a quarter of the leader's time in office.
+# loss below a tenth of the next lease to end, and below a quarter of the time since the election.
 CHECKPOINT_S_MIN = 0.25
 CHECKPOINT_S_MAX = 10.0
 CHECKPOINTS_PER_TTL = 10
@@ -89,7 +89,7 @@ class Deadlines:
         leases are read over the next ticks, since there may be a million."""
         self._advance_clock()
         self._leads = leads
-        self._applier.machine.leases.news.clear()
+        self._applier.machine.leases.timer_updates.clear()
         self._ends.clear()
         self._queue.clear()
         self._ending.clear()
@@ -131,7 +131,7 @@ class Deadlines:
         """Updates the timers of the leases that were granted, renewed or ended."""
         if self._start.epoch != self._current_epoch():
             self.restart(leads=self._leads)
-        updates = self._applier.machine.leases.news
+        updates = self._applier.machine.leases.timer_updates
         if not updates:
             return
         self._advance_clock()
@@ -184,7 +184,7 @@ class Deadlines:
                 heapq.heappush(queue, (end, lease))
                 continue
             stored = self._applier.machine.leases.get(lease)
-            assert stored is not None, lease  # `news` would have reported its end
+            assert stored is not None, lease  # `timer_updates` would have reported its end
             try:
                 self._propose(encode(EndLease(lease, expired=True, granted=stored.granted)))
                 self._ending.add(lease)

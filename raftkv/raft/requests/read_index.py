@@ -38,7 +38,7 @@ BACKOFF_MAX = 2  # A request is tiny, so the pause between two repeats grows onl
 CLOCK_ERROR = 0.1  # the tolerated drift between two members' clocks
 
 ReadDone = Callable[[RaftkvError | None], None]
-IndexDone = Callable[[int], None]  # Sends a follower the read index, or `NO_READ_INDEX` as a refusal.
+IndexDone = Callable[[int], None]  # Sends a follower the read index, or `NO_READ_INDEX` as a rejection.
 
 
 class _Read:

@@ -41,9 +41,9 @@ log = logging.getLogger("raftkv.snapshot")
 
 RETRY_S = 10.0  # the pause after a failed snapshot, which usually means that the disk is full
 ENTRY_OVERHEAD_BYTES = 64  # roughly what the journal adds to an entry that has a frame of its own
-_AMPLE_ROOM_BYTES = sys.maxsize  # The room on a disk limits nothing until that is nearly full.
+_AMPLE_HEADROOM_BYTES = sys.maxsize  # The headroom on a disk limits nothing until that is nearly full.
 
-SHARE_MIN = 0.5  # of the limits; see `SnapshotSchedule`
+SHARE_MIN = 0.5  # No member's snapshot is due below this share of the limits; see `SnapshotSchedule`.
 # Reading one page blocks the event loop for about 0.1 ms.
 PAGE_RECORDS = 250
 # This leaves most of the CPU to clients: a million keys take 10 s.
@@ -107,7 +107,7 @@ class Compaction:
         self._forced_layout: Layout | None = None  # None: the cluster's protocol level decides the layout.
 
         # The node's resources, as it has last reported them.
-        self._room_bytes = _AMPLE_ROOM_BYTES
+        self._headroom_bytes = _AMPLE_HEADROOM_BYTES
         self._memory_is_tight = False
 
         # Statistics since startup.
@@ -153,7 +153,7 @@ class Compaction:
         """Continues the current snapshot, starts one if it is due, and trims the log."""
         schedule, now = self._schedule, self._core.clock()
         self._throttle.tick()
-        self._trimmer.tick(now, self._room_bytes)
+        self._trimmer.tick(now, self._headroom_bytes)
         if self.failures_in_row:  # A failed snapshot is repeated even if none is due.
             self.start_if_useful()
         if schedule.poll_idle(now):
@@ -164,7 +164,7 @@ class Compaction:
         if schedule.is_due(growth):
             self.start_if_useful()
         if schedule.allows_long_journal:  # Otherwise the next snapshot frees the memory soon enough.
-            self._trimmer.trim_memory(self._room_bytes)
+            self._trimmer.trim_memory(self._headroom_bytes)
 
     def request(self, done: _Done) -> None:
         """Requests a snapshot of the current state or a later one. `done` gets its manifest or the error."""
@@ -215,7 +215,7 @@ class Compaction:
             self._snapshots.set_latest(manifest)
             self._trimmer.snapshot_received()
             self.failures_in_row = 0  # It replaces the ones that failed, so there is nothing to retry.
-            self._snapshots.retain(SNAPSHOTS_KEPT, room_bytes=self._room_bytes)
+            self._snapshots.retain(SNAPSHOTS_KEPT, headroom_bytes=self._headroom_bytes)
 
     def suspend(self, when_idle: Callable[[], None]) -> None:
         """Starts no snapshot until `resume`. Calls `when_idle` as soon as none is being written."""
@@ -237,21 +237,21 @@ class Compaction:
     def keep_one_snapshot(self) -> None:
         """Deletes the older snapshots, to save space."""
         if self._snapshots.may_have_older:
-            self._snapshots.retain(1, room_bytes=self._room_bytes)
+            self._snapshots.retain(1, headroom_bytes=self._headroom_bytes)
 
-    def save_space(self, room_bytes: int, *, gain_bytes_min: int = 0) -> None:
-        """Frees space on a nearly full disk that has `room_bytes` left.
+    def save_space(self, headroom_bytes: int, *, gain_bytes_min: int = 0) -> None:
+        """Frees space on a nearly full disk that has `headroom_bytes` left.
 
         A snapshot starts if it would free `gain_bytes_min`, or regardless of the gain if the journal waits
         for space. Until `stop_saving_space`, fewer entries are kept for followers and the backup.
         """
-        self._room_bytes = room_bytes
-        self._trimmer.trim_disk(room_bytes)
+        self._headroom_bytes = headroom_bytes
+        self._trimmer.trim_disk(headroom_bytes)
         if self._gain_bytes() >= gain_bytes_min or self._full_journal.waits:
             self.start_if_useful()
 
     def stop_saving_space(self) -> None:
-        self._room_bytes = _AMPLE_ROOM_BYTES
+        self._headroom_bytes = _AMPLE_HEADROOM_BYTES
 
     def _gain_bytes(self) -> int:
         """Estimates what a new snapshot would free: the journal, and as much as the state has shrunk."""
@@ -263,7 +263,7 @@ class Compaction:
     def _is_urgent(self) -> bool:
         """Whether finishing the snapshot matters more than the CPU that it takes from clients."""
         assert self._attempt is not None
-        disk_is_tight = self._room_bytes < _AMPLE_ROOM_BYTES
+        disk_is_tight = self._headroom_bytes < _AMPLE_HEADROOM_BYTES
         if self._attempt.is_needed or self._memory_is_tight or disk_is_tight:
             return True
         return self._schedule.is_overdue(self._trimmer.growth())
@@ -297,7 +297,7 @@ class Compaction:
         assert term is not None, f"the entry at last_applied {index} is not in the log"
         started_at = core.clock()
         if self._schedule.allows_long_journal:  # Such a journal takes the disk space of one snapshot.
-            self._snapshots.retain(SNAPSHOTS_KEPT - 1, room_bytes=self._room_bytes)
+            self._snapshots.retain(SNAPSHOTS_KEPT - 1, headroom_bytes=self._headroom_bytes)
         membership = core.members.at(index)
         image = self._applier.machine.image(self._forced_layout or Layout.at(membership.level))
         self._applier.machine.open_history.note_snapshot_begun()
@@ -334,8 +334,8 @@ class Compaction:
         if self.manifest is not None and manifest.index < self.manifest.index:
             return  # A newer one has come from the leader meanwhile.
         self._snapshots.set_latest(manifest)
-        self._trimmer.snapshot_taken(end, self._room_bytes)
-        self._snapshots.retain(SNAPSHOTS_KEPT, room_bytes=self._room_bytes)
+        self._trimmer.snapshot_taken(end, self._headroom_bytes)
+        self._snapshots.retain(SNAPSHOTS_KEPT, headroom_bytes=self._headroom_bytes)
 
     def _handle_failure(self, error: BaseException, end: LogPoint) -> None:
         log.error("snapshot_failed node=%s error=%s", self._core.name, error)
@@ -361,8 +361,9 @@ class SnapshotSchedule:
       a snapshot at once, and every write would wait. Three voters have the shares 1, 5/6 and 2/3.
 
     A snapshot is due earlier if a restart would spend too long on the journal (`snapshot/replay_cost.py`).
-    After a bulk load that is true of all members at once, so they take turns, in the order of their names.
-    Each one estimates how long those before it need. It awaits no message, so no member can hold up another.
+    After a bulk load that is true of all members at once, so they stagger their snapshots, in the order of
+    their names. Each one estimates how long those before it need. It awaits no message, so no member can hold
+    up another.
     """
 
     def __init__(self, core: Core, applier: Applier, limits: CompactionLimits) -> None:
@@ -370,7 +371,7 @@ class SnapshotSchedule:
         self._applier = applier
         self._limits = limits
         self._idle = IdleDetector()
-        self._turn_at: float | None = None  # None unless this member waits for its turn
+        self._start_at: float | None = None  # None unless this member waits for the members before it
 
     def may_be_due(self, growth: LogSize) -> bool:
         """Whether the smallest share of the limits is reached. This is much cheaper than `is_due`."""
@@ -389,14 +390,14 @@ class SnapshotSchedule:
         return entries >= factor * self._limits.log_entries_max or size >= factor * self._limits.log_bytes_max
 
     def poll_idle(self, now: float) -> bool:
-        """Samples the rate of writes. Returns True at this member's turn after a quiet period, if a restart
-        would take at least as long to replay the journal as to load the state."""
+        """Samples the rate of writes. Returns True at this member's start time after a quiet period, if a
+        restart would take at least as long to replay the journal as to load the state."""
         is_idle = self._idle.was_idle(now, self._applier.machine.open_history.unsaved_writes)
-        if is_idle and self._turn_at is None and self._replay_in_loads >= 1:
-            self._turn_at = now + self._rank * self._turn_s
-        if self._turn_at is None or now < self._turn_at:
+        if is_idle and self._start_at is None and self._replay_in_loads >= 1:
+            self._start_at = now + self._rank * self._snapshot_duration_s
+        if self._start_at is None or now < self._start_at:
             return False
-        self._turn_at = None
+        self._start_at = None
         return self._replay_in_loads >= 1  # Another snapshot may have been taken meanwhile.
 
     @property
@@ -428,7 +429,7 @@ class SnapshotSchedule:
         return len([voter for voter in self._core.members.voters if voter < self._core.name])
 
     @property
-    def _turn_s(self) -> float:
+    def _snapshot_duration_s(self) -> float:
         """Roughly how long `_Throttle` makes a snapshot take."""
         machine = self._applier.machine
         ticks_for_keys = max(machine.keys / RECORDS_PER_TICK, machine.items.bytes / BYTES_PER_TICK)
@@ -493,7 +494,7 @@ class _Job:
         done: _Done,
     ) -> None:
         self.progress = 0.0  # the share of the records that has been read
-        self.read_bytes = 0  # of those records
+        self.read_bytes = 0  # the size of the records that have been read
         self._image = image
         self._writer = writer
         self._ports = ports

@@ -21,7 +21,7 @@ from raftkv.snapshot.codec import Manifest
 
 # Every part but the last of its chunk has this size. All releases agree on it, so requests don't name it.
 PART_BYTES_MAX = 256 << 10
-QUEUE_S = 0.2  # of parts that may wait for the link, so that a short stall at either end leaves it busy
+QUEUE_S = 0.2  # Parts may queue for this long, so that a short stall at either end leaves the link busy.
 # The silence before a probe doubles from the first value to the second.
 PROBE_S_MIN = 1.0
 PROBE_S_MAX = 8.0

@@ -111,7 +111,7 @@ class CatchUp:
         self._clock = core.clock
         self._fetch: _Fetch | None = None  # the transfer to this node; there is at most one
         self._failure: _Failure | None = None  # the last snapshot that could not be fetched
-        self._acknowledgement: _Acknowledgement | None = None  # of the last snapshot that was fetched
+        self._acknowledgement: _Acknowledgement | None = None  # confirms the last fetched snapshot
         self.installed = 0  # snapshots received from a leader since startup
 
     @property

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from raftkv.journal.record import PAYLOAD
 from raftkv.journal.wal import Wal
-from raftkv.model import FOUNDED_INDEX
+from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.raft.core.core import Core
 from raftkv.raft.ports import Hooks, Ports
 from raftkv.snapshot.codec import Manifest, encode_manifest
@@ -79,13 +79,13 @@ class LogPoint:
 
 class LogSize(NamedTuple):
     entries: int
-    bytes: int  # of their payloads
+    bytes: int  # the total size of their payloads
 
 
 class LogTrimmer:
     """Takes entries through the three steps.
 
-    `room_bytes` is what the disk has left. The entries that are kept for others may take half of it.
+    `headroom_bytes` is what the disk has left. The entries that are kept for others may take half of it.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class LogTrimmer:
         """Returns where the latest snapshot ends. That is remembered, because its entry may be evicted."""
         if self._cached_snapshot_end is None:
             latest = self._snapshots.latest
-            self._cached_snapshot_end = self.point_at(FOUNDED_INDEX if latest is None else latest.index)
+            self._cached_snapshot_end = self.point_at(BOOTSTRAP_INDEX if latest is None else latest.index)
         return self._cached_snapshot_end
 
     def continues_latest_snapshot(self) -> bool:
@@ -126,36 +126,36 @@ class LogTrimmer:
         last_index = self._core.last_index
         return LogSize(last_index - start.index, self._wal.memory.bytes_through(last_index) - start.offset)
 
-    def tick(self, now: float, room_bytes: int) -> None:
+    def tick(self, now: float, headroom_bytes: int) -> None:
         """Drops the released entries that the followers and the backup have received meanwhile."""
         if now >= self._next_drop_at and self._released_index > self._core.first_index:
             self._next_drop_at = now + DROP_INTERVAL_S
-            self._drop(room_bytes)
+            self._drop(headroom_bytes)
 
-    def snapshot_taken(self, end: LogPoint, room_bytes: int) -> None:
+    def snapshot_taken(self, end: LogPoint, headroom_bytes: int) -> None:
         """Drops most entries before `end`, up to which this member's latest snapshot covers the log."""
         self._cached_snapshot_end = end
         self._release_most(end.index)
-        self._drop(room_bytes)
+        self._drop(headroom_bytes)
 
     def snapshot_received(self) -> None:
         """The latest snapshot came from the leader. Its end is looked up later, once the log is aligned."""
         self._cached_snapshot_end = None
 
-    def trim_memory(self, room_bytes: int) -> None:
+    def trim_memory(self, headroom_bytes: int) -> None:
         """Keeps the log in memory within the limits while the journal grows beyond them."""
         start = self.point_at(max(self._trimmed_index, self.snapshot_end().index))
         if self._limits.are_reached(self.size_after(start), factor=1.0):
             self._trimmed_index = min(self._core.last_applied, self._wal.durable_index)
             self._release_most(self._trimmed_index)
-            self._drop(room_bytes)
+            self._drop(headroom_bytes)
 
-    def trim_disk(self, room_bytes: int) -> None:
+    def trim_disk(self, headroom_bytes: int) -> None:
         """Gives up the entries before the latest snapshot that were kept for followers which are away."""
         latest = self._snapshots.latest
         if latest is not None:  # A snapshot from the leader may be ahead of what is applied here.
             self._release(min(latest.index, self._core.last_applied, self._wal.durable_index))
-            self._drop(room_bytes)
+            self._drop(headroom_bytes)
 
     def _release(self, index: int) -> None:
         """Releases the entries before `index`, which must be applied."""
@@ -173,9 +173,9 @@ class LogTrimmer:
             kept_from -= 1
         self._release(kept_from)
 
-    def _drop(self, room_bytes: int) -> None:
+    def _drop(self, headroom_bytes: int) -> None:
         """Evicts and compacts as many of the released entries as possible."""
-        backlog_bytes_max = min(self._limits.backlog_bytes_max, max(0, room_bytes) // 2)
+        backlog_bytes_max = min(self._limits.backlog_bytes_max, max(0, headroom_bytes) // 2)
         self._evict(self._needed_index(), backlog_bytes_max)
         if self._snapshots.latest is not None:
             self._compact(self._snapshots.latest)
@@ -280,12 +280,13 @@ class LocalSnapshots:
             staying.add(self.latest.id)
         return sum(manifest.bytes for manifest in self.kept if manifest.id not in staying)
 
-    def retain(self, count: int, *, room_bytes: int) -> None:
+    def retain(self, count: int, *, headroom_bytes: int) -> None:
         """Deletes all but the newest `count` snapshots and those that are being read.
 
-        If the disk has no room left, the ones that followers fetch go too. They start over with the latest.
+        If the disk has no headroom left, the ones that followers fetch go too. They start over with the
+        latest.
         """
-        fetched = self.being_fetched() if room_bytes > 0 else ()
+        fetched = self.being_fetched() if headroom_bytes > 0 else ()
 
         def delete_and_list() -> list[Manifest]:
             self.store.retain(count, fetched)

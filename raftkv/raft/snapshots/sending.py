@@ -23,7 +23,7 @@ from raftkv.journal.wal import Wal
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.flow_control import PROBE
 from raftkv.raft.core.pysyncobj_adapter import APPEND_BYTES_MAX
-from raftkv.raft.messages import AT_ONCE, FitnessReport, Heartbeat, SnapshotFetch, SnapshotOffer, SnapshotPart
+from raftkv.raft.messages import AT_ONCE, HealthReport, Heartbeat, SnapshotFetch, SnapshotOffer, SnapshotPart
 from raftkv.raft.ports import Ports
 from raftkv.raft.snapshots import part_stream
 from raftkv.raft.snapshots.compaction import Compaction
@@ -145,7 +145,7 @@ class SnapshotSender:
         self.forget_offer(peer)
         self._snapshots.end_fetch(peer)
 
-    def rescue_if_full(self, peer: str, report: FitnessReport, image_bytes: int) -> None:
+    def rescue_if_full(self, peer: str, report: HealthReport, image_bytes: int) -> None:
         """Offers a snapshot to a follower that reports a disk too full for the log, if one fits there.
 
         With it, the follower skips the values that were written and deleted since it stopped. If only a new

@@ -175,7 +175,7 @@ def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token
         created_ms=now_ms,
         expires_ms=_capped_expiry_ms(_requested_expiry_ms(body, now_ms), caller),
         rate=body.rate,
-        created_by=caller.token.as_maker,
+        created_by=caller.token.as_creator,
     )
 
 
@@ -320,7 +320,7 @@ async def revoke_token(request: Request) -> Response:
     tokens = request.service.machine.tokens
     if tokens.get(token_id) is not None:  # This was a retry, and the name belongs to a new token by now.
         token_id = given
-    derived = tokens.made_from(token_id)
+    derived = tokens.dependents_of(token_id)
     dependents = [_described_token(each) for each in derived if request.caller.administers(each)]
     await _remove_derived(request, derived)  # last, because the caller's own token may be among them
     return json_response(
@@ -354,7 +354,7 @@ def _described_token(token: Token) -> schemas.Token:
         "grants": _described_grants(token.grants),
         "rate": token.rate,
         "created": _time_text(token.created_ms),
-        "created_by": token.maker or None,
+        "created_by": token.creator or None,
         "ends_with": token.ends_with or None,
         "expires": _time_text(token.expires_ms) if token.expires_ms else None,
         "identity": None,

@@ -134,7 +134,7 @@ class _Head(msgspec.Struct):
 def _line_body(name: str) -> type[msgspec.Struct]:
     """Returns a line's type: the operation's members, plus what a request has in its headers and query."""
     kind = ON_KEY[name]
-    members = list(members_of(kind.takes).values())
+    members = list(members_of(kind.parameters).values())
     if issubclass(kind, KeyWrite):
         members += [Member("if_revision", Number), Member("idempotency_key", Text)]
         members += [Member("lock", Text), Member("token", Number), Member("idempotency_ttl", Ttl)]

@@ -153,7 +153,10 @@ def key_operation(
     """Builds the operation `ON_KEY[name]` from its decoded JSON object."""
     kind = ON_KEY[name]
     return kind.of(
-        parse_key(payload, at, limits), condition, parse_arguments(payload, kind.takes, at, limits), limits
+        parse_key(payload, at, limits),
+        condition,
+        parse_arguments(payload, kind.parameters, at, limits),
+        limits,
     )
 
 

@@ -202,7 +202,7 @@ async def _receive_write(request: Request) -> bytes:
     operation = _operation(request.method, request.parsed)
     if not operation.takes_value:
         kind = operation.kind
-        example = "".join(f"&{each.name}={each.default}" for each in kind.takes if each.default)
+        example = "".join(f"&{each.name}={each.default}" for each in kind.parameters if each.default)
         posted = f"other arguments belong in the query, as in ?op={kind.name}{example}"
         await no_body(request, posted if request.method == "POST" else "send an empty body")
         return b""
@@ -257,8 +257,8 @@ class _Operation:
 @lru_cache(maxsize=256)
 def _operation(method: str, query: Query) -> _Operation:
     kind = _posted(query.values) if method == "POST" else WRITES[method.lower()]
-    arguments = {each.name: query.values.get(each.name, each.missing) for each in kind.takes}
-    return _Operation(kind, arguments, takes_value=VALUE in kind.takes)
+    arguments = {each.name: query.values.get(each.name, each.missing) for each in kind.parameters}
+    return _Operation(kind, arguments, takes_value=VALUE in kind.parameters)
 
 
 def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
@@ -271,8 +271,8 @@ def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
         )
     kind = POSTED[op]
     for other in POSTED.values():
-        for parameter in other.takes:
-            if parameter.name in query and parameter not in kind.takes:
+        for parameter in other.parameters:
+            if parameter.name in query and parameter not in kind.parameters:
                 raise BadRequest(
                     f"query parameter {parameter.name}: op={op} does not accept it; it requires "
                     f"op={other.name}"

@@ -222,7 +222,7 @@ def _check_preconditions(request: Request, put: Put) -> None:
 
 def _check_quota(request: Request, key: bytes, value_bytes: int) -> None:
     current = Reader(request).before_write(key)
-    if beyond := request.service.machine.quotas.refusal(key, current, value_bytes):
+    if beyond := request.service.machine.quotas.rejection(key, current, value_bytes):
         raise _early_refusal(beyond)
 
 

@@ -71,8 +71,8 @@ def _operation_body(name: str) -> type[msgspec.Struct]:
     """Returns the type of the operation's member in the body."""
     kind = ON_KEY[name]
     if name not in ON_RANGE:
-        return defstruct(f"{kind.__name__}Body", members_of(kind.takes).values(), bases=(KeyBody,))
-    members = members_of(ON_RANGE[name].takes) | members_of(kind.takes)
+        return defstruct(f"{kind.__name__}Body", members_of(kind.parameters).values(), bases=(KeyBody,))
+    members = members_of(ON_RANGE[name].parameters) | members_of(kind.parameters)
     return defstruct(f"{kind.__name__}Body", members.values(), bases=(_RangeBody,))
 
 
@@ -196,10 +196,10 @@ def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Lim
     if optional_bytes(payload, "key", at) is None:
         start, end = _range(payload, at, limits)
         ranged = ON_RANGE[name]
-        return ranged.of(start, end, parse_arguments(payload, ranged.takes, at, limits), limits)
-    for parameter in ON_RANGE[name].takes:
+        return ranged.of(start, end, parse_arguments(payload, ranged.parameters, at, limits), limits)
+    for parameter in ON_RANGE[name].parameters:
         is_given = getattr(payload, parameter.name) not in (UNSET, False, parameter.default)
-        if is_given and parameter not in ON_KEY[name].takes:
+        if is_given and parameter not in ON_KEY[name].parameters:
             raise BadRequest(
                 f"{at}.{parameter.name}: applies only to ranges; use it with prefix, or start and end"
             )

@@ -14,7 +14,7 @@ from raftkv.kv.history.changes import is_gone
 from raftkv.kv.history.history import Change
 from raftkv.kv.history.past import Past
 from raftkv.kv.machine import Machine
-from raftkv.kv.record import Key, Record, cold_bytes
+from raftkv.kv.record import Key, Record, offloaded_bytes
 from raftkv.kv.table import Table
 
 STEPS_AT_ONCE = 16  # segments of 1,024 changes each; about a millisecond
@@ -120,7 +120,7 @@ def _check_not_replaced(machine: Callable[[], Machine], original: Machine) -> No
 def size_of(change: Change) -> int:
     """Returns the bytes of both records. A cold value counts at the size that it has once it is fetched."""
     records = (stored for stored in (change.old, change.new) if stored is not None)
-    return sum(len(stored) + (0 if is_gone(stored) else cold_bytes(stored)) for stored in records)
+    return sum(len(stored) + (0 if is_gone(stored) else offloaded_bytes(stored)) for stored in records)
 
 
 async def latest_changes(

@@ -22,7 +22,7 @@ from raftkv.service.reads.scans import copy_of_items, read_transaction
 from raftkv.service.writes.admission import Admission
 from raftkv.service.writes.cold_writes import ColdWrites
 from raftkv.system.clock import Deadline
-from raftkv.values.resolver import Resolver, cold_references, filled
+from raftkv.values.resolver import Resolver, filled, offloaded_references
 
 
 class Queries:
@@ -43,7 +43,7 @@ class Queries:
 
         Raises StoreUnavailable or ValueLost."""
         stored = self._consensus.machine.lookup(key)
-        while stored is not None and (cold := cold_references((stored,))):
+        while stored is not None and (cold := offloaded_references((stored,))):
             values = await self._resolver.fetch(cold, deadline)
             stored = self._consensus.machine.lookup(key)  # It may have changed during the fetch.
             if stored is not None:

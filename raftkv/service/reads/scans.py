@@ -77,7 +77,7 @@ class Selection:
             return sizes
         records = self.records[part]
         if self.has_references:
-            sizes = map(add, sizes, (record.cold_bytes(data) if data else 0 for data in records))
+            sizes = map(add, sizes, (record.offloaded_bytes(data) if data else 0 for data in records))
         return map(add, sizes, map(len, records))
 
     async def resolved(self, resolver: Resolver, deadline: Deadline) -> Selection:

@@ -5,11 +5,11 @@ writes bound the node's memory when clients send faster than the cluster commits
 
     what is limited                                         error
     the number and size of the writes in flight             Overloaded
-    the quota, the disks and the memory (`capacity.py`)     NoRoom, or Overloaded if the shortage will pass
+    the quota, the disks and the memory (`capacity.py`)     OutOfSpace, or Overloaded if the shortage is brief
     the size of one response                                BadRequest
     the size of the responses to all writes in flight       Overloaded
     the stored outcomes of idempotency keys                 Overloaded
-    the outcomes of long-lived keys (`long_lived.py`)       NoRoom
+    the outcomes of long-lived keys (`long_lived.py`)       OutOfSpace
 
 A follower that forwards a write applies only the first check. Of several commands, only the leading ones are
 ever admitted, which keeps them in order. The limits on what is in flight are shared by token (`shares.py`).
@@ -28,7 +28,7 @@ from collections.abc import Callable, Sequence
 from raftkv.errors import Overloaded, RaftkvError, ResponseTooLarge
 from raftkv.kv.idempotency import terms_of
 from raftkv.kv.operations import Command, Idempotency, Put, RangeTransaction, RenewLeases
-from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming, Sizes
+from raftkv.kv.operations.operation import RANGE_KEYS_MAX, PendingWrites, Sizes
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.levels import WITH_UNLIMITED_KEYS
 from raftkv.model import Applied
@@ -152,8 +152,8 @@ class Admission:
             self._response_bytes.add(writes.owner, sign * writes.response_bytes)
 
     def _count_with_space(self, commands: Sequence[Command], size_bytes: int) -> int:
-        """Returns how many leading commands have space for their data. Raises Overloaded or NoRoom if none
-        has."""
+        """Returns how many leading commands have space for their data. Raises Overloaded or OutOfSpace if
+        none has."""
         count = self._capacity.fits(commands, self._consensus.machine, self.bytes_in_flight, size_bytes)
         if not count:
             raise self._lack_of_space(commands[0])  # An error in a local would form a cycle with this frame.
@@ -193,7 +193,7 @@ class Admission:
         for number, command in enumerate(commands):
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
-            size = command.response_bytes(Incoming(self._consensus.machine))
+            size = command.response_bytes(PendingWrites(self._consensus.machine))
             if not size:
                 continue
             room = self._response_bytes.room(owner, self.response_bytes_in_flight)

@@ -167,7 +167,7 @@ class Writes:
         new leader, it may also get a rejection that had to wait for the entries of earlier terms.
 
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
-        Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
+        Draining, OutOfSpace, BadRequest (not applied), or InFlight (unknown)."""
         # Cold values are handled by the node that has the client, so not again after forwarding.
         if origin is None and self._consensus.machine.objects.mode != "off":
             if not pipelined and any(map(may_need_values, commands)):

@@ -28,7 +28,7 @@ from raftkv.kv.idempotency import (
     is_sequence,
 )
 from raftkv.kv.operations import Command, Idempotency, RenewLeases
-from raftkv.kv.operations.operation import Incoming, Sizes
+from raftkv.kv.operations.operation import PendingWrites, Sizes
 from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, IdempotencyMismatch
 from raftkv.raft.health.records import MemberRecord
@@ -159,7 +159,7 @@ class IdempotencyKeys:
 
     def reserve_long_lived(self, commands: Sequence[Command], owner: str) -> int:
         """Returns how many leading commands have room for their long-lived outcomes, and keeps it for them
-        until `end`. Raises NoRoom if the first has none."""
+        until `end`. Raises OutOfSpace if the first has none."""
         count = self.long_lived.reserve(commands, owner, self.outcome_bytes_max)
         if not count:
             raise self.long_lived.refusal(owner, self.outcome_bytes_max, self._where)
@@ -315,7 +315,7 @@ class IdempotencyKeys:
             and outcomes.records < DELETES_CEILING * self.outcomes_max
         )
         only_deletes = command.growth(sizes) <= 0 and not any(sizes.values())
-        if not (has_room and only_deletes) or command.response_bytes(Incoming(machine)):
+        if not (has_room and only_deletes) or command.response_bytes(PendingWrites(machine)):
             return False
         if outcomes.adds_outcome(command.idempotency):
             self._deletes.note(owner, OUTCOME_BYTES)

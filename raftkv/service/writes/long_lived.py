@@ -14,12 +14,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftkv.errors import MemoryLow, NoRoom, QuotaExceeded, RaftkvError
+from raftkv.errors import MemoryLow, OutOfSpace, QuotaExceeded, RaftkvError
 from raftkv.kv.idempotency import terms_of
 from raftkv.kv.long_lived import Holding
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, ExpireOutcomes, Fenced, Idempotency, Transaction
-from raftkv.kv.operations.operation import Incoming
+from raftkv.kv.operations.operation import PendingWrites
 from raftkv.kv.operations.values import WithValues
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
@@ -35,7 +35,7 @@ def is_long_lived(command: Command) -> bool:
 
 def outcome_bytes(command: Command, machine: Machine) -> int:
     """Estimates the memory that the command's stored outcome will take."""
-    return OUTCOME_BYTES + STEP_BYTES * _steps(command) + command.response_bytes(Incoming(machine))
+    return OUTCOME_BYTES + STEP_BYTES * _steps(command) + command.response_bytes(PendingWrites(machine))
 
 
 class LongLivedRoom:
@@ -89,7 +89,7 @@ class LongLivedRoom:
                 if not self._reserved_bytes[owner]:
                     del self._reserved_bytes[owner]
 
-    def refusal(self, owner: str, bytes_max: int, where: str) -> NoRoom:
+    def refusal(self, owner: str, bytes_max: int, where: str) -> OutOfSpace:
         """It is no Overloaded, because waiting for a moment does not help."""
         stored = self._consensus.machine.idempotency.long_lived
         held = stored.holdings.get(owner, Holding()).bytes

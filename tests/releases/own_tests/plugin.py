@@ -39,7 +39,9 @@ TODAY_ROOT = Path(raftkv.__file__).resolve().parents[1]
 TEST_HANG_S = float(os.environ["TEST_HANG_S"])
 NODES = ExitStack()  # those of the current test
 # Today's names for the top-level names that a release's tests import.
-RENAMED: dict[str, str] = {}
+RENAMED: dict[str, str] = {
+    "FOUNDED_INDEX": "BOOTSTRAP_INDEX",
+}
 
 settings.register_profile(
     "release",

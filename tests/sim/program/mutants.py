@@ -14,7 +14,7 @@ from raftkv import budget
 from raftkv.api import scheduler
 from raftkv.backup.restore import restore_plan
 from raftkv.backup.shipping import log_shipper
-from raftkv.disk import history_cut
+from raftkv.disk import history_trim
 from raftkv.disk.space import DiskSpace
 from raftkv.etcd.services import keys, ranges, watch
 from raftkv.etcd.transport import grpc_streams
@@ -28,7 +28,7 @@ from raftkv.peers import inbound, transport
 from raftkv.peers.known_members import Moves
 from raftkv.raft import engine, journal_syncs, membership_changes
 from raftkv.raft.core import guards
-from raftkv.raft.health import fitness, fitness_monitor, records
+from raftkv.raft.health import assessment, monitor, records
 from raftkv.raft.requests import first_commands, forwarding, lease_deadlines, proposals, read_index
 from raftkv.raft.snapshots import compaction
 from raftkv.rest.keyspace import batch
@@ -61,7 +61,7 @@ def plot(*words: str) -> Callable[[Shape], bool]:
 ONLY_RESPONSES_COUNT = (
     Edit(records.MemberRecord, "stores", " and not self.stalled", ""),
     Edit(records.MemberRecord, "is_dependable", " and self.behind_s is None", ""),
-    Edit(fitness_monitor.FitnessMonitor, "_record", 'lacks_disk="no_room" in', 'lacks_disk="" in'),
+    Edit(monitor.HealthMonitor, "_record", 'lacks_disk="no_room" in', 'lacks_disk="" in'),
 )
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -365,19 +365,19 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "no-early-snapshot",
         "a node takes no early snapshot when its disk is nearly full",
-        (Edit(compaction.Compaction, "save_space", "self._trimmer.trim_disk(room_bytes)", "return"),),
+        (Edit(compaction.Compaction, "save_space", "self._trimmer.trim_disk(headroom_bytes)", "return"),),
         exposed_by=lambda shape: plot("fill")(shape) and shape.snapshot_entries_max > 1_000,
     ),
     Mutant(
         "deleted-values-keep-their-space",
         "the history is not cut when the disk is low",
-        (Edit(history_cut.HistoryCut, "check", "not leads", "True"),),
+        (Edit(history_trim.HistoryTrim, "check", "not leads", "True"),),
         exposed_by=lambda shape: plot("fill")(shape) and shape.limits.history_changes_max > 1_000,
     ),
     Mutant(
         "full-leader-stays",
         "a leader without room keeps its role",
-        (Edit(fitness, "_defects", "if condition.lacks_room:", "if False:"),),
+        (Edit(assessment, "_defects", "if condition.shortages:", "if False:"),),
         exposed_by=plot("low_disk", "leader"),
     ),
     Mutant(
@@ -391,8 +391,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader hands over to a member that is as unfit as itself",
         (
             Edit(
-                fitness_monitor.FitnessMonitor,
-                "_is_fitter",
+                monitor.HealthMonitor,
+                "_is_healthier",
                 "severity(reasons | (suspected & self._reasons)) < severity(self._reasons)",
                 "bool(self._reasons)",
             ),
@@ -435,7 +435,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "old-copy-votes",
         "members forget at a restart how far each other's logs have reached",
-        (Edit(rollback_detection.RollbackDetector, "__init__", "dict(marks)", "{}"),),
+        (Edit(rollback_detection.RollbackDetector, "__init__", "dict(watermarks)", "{}"),),
         exposed_by=plot("start_an_old_copy"),
     ),
     # --- what the cluster knows of its members ---

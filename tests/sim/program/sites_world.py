@@ -33,7 +33,7 @@ from raftkv.config.load import Config
 from raftkv.levels import WITH_PLACEMENT
 from raftkv.model import Member
 from raftkv.node import copies, restore, succession
-from raftkv.raft.health import fitness_monitor, preference
+from raftkv.raft.health import monitor, preference
 from raftkv.raft.health.transfer import Transfer
 from tests.model.checker import check
 from tests.model.history import Call, Violation
@@ -387,7 +387,7 @@ MUTANTS = (
     Mutant(
         "failover-by-name",
         "the voters campaign in the order of their names",
-        (Edit(fitness_monitor.FitnessMonitor, "_order_campaigns", "*rank_of(each)", "0"),),
+        (Edit(monitor.HealthMonitor, "_order_campaigns", "*rank_of(each)", "0"),),
     ),
     Mutant(
         "flapping-without-backoff",
@@ -399,7 +399,7 @@ MUTANTS = (
         "a favourite needs only its link to the leader",
         (
             Edit(
-                fitness_monitor.FitnessMonitor,
+                monitor.HealthMonitor,
                 "_eligible_preferred_voters",
                 "(each, self.records)",
                 "(each, [each])",
@@ -411,7 +411,7 @@ MUTANTS = (
         "a leader does not know that an operator chose it",
         (
             Edit(
-                fitness_monitor.FitnessMonitor,
+                monitor.HealthMonitor,
                 "_eligible_preferred_voters",
                 "core.election.chosen_s_ago",
                 "None",

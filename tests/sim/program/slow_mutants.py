@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from raftkv.peers import outbound, pings
 from raftkv.raft.core import election, election_timer, flow_control
-from raftkv.raft.health import fitness_monitor
+from raftkv.raft.health import monitor
 from raftkv.raft.requests import read_index
 from raftkv.raft.snapshots import part_stream
 from tests.sim import mutants
@@ -96,7 +96,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "flaky-store-moves-leader",
         "a leader hands over to a member whose latest probes of a flaky store were lucky",
-        (Edit(fitness_monitor.FitnessMonitor, "_suspected", "self._reports[peer].message.symptoms", ""),),
+        (Edit(monitor.HealthMonitor, "_suspected", "self._reports[peer].message.symptoms", ""),),
         exposed_by=lambda given: given.episode == "flaky_store",
         seed=8,
     ),

@@ -88,7 +88,7 @@ def _install_in_libraries() -> None:
     resources.disk_free = lambda path: _running().host.disk_free
     resources.memory_pools = _memory_pools
     resources.memory_resident = lambda root=None: 1 << 27
-    measures.disk_room = lambda path: (_running().host.disk_free, 1 << 40)
+    measures.disk_usage = lambda path: (_running().host.disk_free, 1 << 40)
 
 
 def _timed_upload(transfer: Callable[..., Any]) -> Callable[..., Any]:

@@ -54,7 +54,7 @@ SMALL: dict[str, tuple[float, ...]] = {
 SMALL_VOLUMES: dict[str, float] = {
     "RESERVE_FILE_BYTES": 2_048,
     "DELETES_ONLY_BYTES": 4 * 2_048,
-    "ROOM_BYTES_MIN": 6 * 2_048,
+    "HEADROOM_BYTES_MIN": 6 * 2_048,
     "KEPT_BYTES_MIN": 2_048,
     "SAVING_BYTES": 32_000,
 }

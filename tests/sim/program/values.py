@@ -30,7 +30,7 @@ from raftkv.service.writes import cold_writes
 from raftkv.values import garbage, offload
 from raftkv.values import objects as object_format
 from raftkv.values.objects import Objects, parse_part_name
-from raftkv.values.resolver import cold_items
+from raftkv.values.resolver import offloaded_items
 from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.history import Failure, Violation
 from tests.model.protocol import Attempt
@@ -198,7 +198,7 @@ class StoredValues:
         for segment in machine.history.after(machine.history.floor):
             records += (stored for stored in (*segment.olds, *segment.news) if stored and not is_gone(stored))
         references = set(filter(None, map(record.reference, records)))
-        references.update(cold_items(list(machine.idempotency.results_with_references())))
+        references.update(offloaded_items(list(machine.idempotency.results_with_references())))
         for reference in references - self._verified:
             self._verify(reference)
             self._world.counts["large value" if reference.large else "moved value"] += 1

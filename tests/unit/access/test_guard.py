@@ -46,7 +46,7 @@ from raftkv.kv.operations import (
     Transaction,
     users,
 )
-from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, IdentityToken, Permission, Role, Token
+from raftkv.kv.tokens import REVOKED_WITH_CREATOR, Grant, IdentityToken, Permission, Role, Token
 from raftkv.model import Applied
 from raftkv.server.logs import values_of
 from raftkv.system.clock import deadline_in
@@ -314,7 +314,7 @@ def test_ten_times_the_tokens_cost_ten_times_as_much(kind: str, monkeypatch: pyt
                 harness.run(users.AddUser(False, without_password(token_id, token_id, created_ms=0)))
             assert harness.guard.by_id(token_id).id == token_id
         for token_id in ids:
-            assert not harness.machine.tokens.made_from(token_id)
+            assert not harness.machine.tokens.dependents_of(token_id)
             harness.run(RevokeToken(token_id))
         return decode.call_count
 
@@ -368,7 +368,7 @@ async def test_cached_state_is_dropped_with_the_token(harness: Harness) -> None:
 def create_as(creator: SampleToken, *grants: tuple[str, bytes], **options: int) -> SampleToken:
     """Creates a token as a limited administrator does."""
     token = make_token(*grants, **options)
-    return SampleToken(token.text, replace(token.record, created_by=creator.record.id + ENDS_WITH_MAKER))
+    return SampleToken(token.text, replace(token.record, created_by=creator.record.id + REVOKED_WITH_CREATOR))
 
 
 async def test_token_ends_with_its_creator_and_shares_its_rate(harness: Harness) -> None:
@@ -387,7 +387,7 @@ async def test_token_ends_with_its_creator_and_shares_its_rate(harness: Harness)
     for caller in callers:
         with pytest.raises(RateLimited):
             caller.bucket.take(5.0)  # type: ignore[union-attr]
-    assert [token.id for token in harness.machine.tokens.made_from(creator.record.id)] == [
+    assert [token.id for token in harness.machine.tokens.dependents_of(creator.record.id)] == [
         child.record.id,
         grandchild.record.id,
     ]

@@ -14,7 +14,7 @@ from raftkv.backup.status import (
 )
 from raftkv.config.limits import Limits
 from raftkv.net.tls.credentials import Security
-from raftkv.raft.health.fitness import Defect
+from raftkv.raft.health.assessment import Defect
 from tests.contract.conftest import start_node
 
 HEALTHY = {

@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from raftkv.disk.history_cut import HistoryCut
+from raftkv.disk.history_trim import HistoryTrim
 from raftkv.disk.stages import KEPT_BYTES_MIN, Usage
 from raftkv.kv.operations import Delete, Put
 from raftkv.service.kv_service import KVService
@@ -34,7 +34,7 @@ async def test_a_cut_begins_after_its_delay_and_is_finished(delays_s: list[float
     for command in (Put(b"a", bytes(MIB // 2)), Delete(b"a")) * 10:
         await service.write(command, deadline=deadline_in(HANG_S))
     before = service.machine.history.bytes_kept
-    cut = HistoryCut(service.writes.write_own)
+    cut = HistoryTrim(service.writes.write_own)
     for now, delay_s in enumerate(delays_s + [inf] * 10):
         usage = Usage(history_bytes=service.machine.history.bytes_kept)
         cut.check(now, service.machine, leads=True, delay_s=delay_s, spare_bytes=usage.spare_history_bytes)

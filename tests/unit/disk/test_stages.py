@@ -7,24 +7,24 @@ from math import inf
 import pytest
 
 from raftkv.disk.stages import (
-    CUT_DELAY_S,
     RECLAIMING_S_MAX,
+    TRIM_DELAY_S,
     Disk,
     Shortage,
     Stage,
     Usage,
-    cut_delay_s,
     running_out_of,
     stage_of,
+    trim_delay_s,
 )
-from raftkv.raft.status import Room
+from raftkv.raft.status import DiskHeadroom
 
 MIB = 1 << 20
 AMPLE, SAVING, RECLAIMING, LOW, NO_INODES = Stage
 
 
 def disk(
-    room: int,
+    headroom: int,
     *,
     inodes: int | None = None,
     data: int = 80,
@@ -35,7 +35,7 @@ def disk(
 ) -> Disk:
     """The latest snapshot has 80 MiB of data and 10 of history."""
     sizes = (data + history, data, history, (90 - shared) // compression, 90 - shared, journal, shared)
-    return Disk(Room(room * MIB, inodes), 64 * MIB, Usage(*(size * MIB for size in sizes)))
+    return Disk(DiskHeadroom(headroom * MIB, inodes), 64 * MIB, Usage(*(size * MIB for size in sizes)))
 
 
 STAGES = {
@@ -74,14 +74,14 @@ def test_readings_give_a_stage(readings: Disk, shortage: Shortage | None, stage:
 
 CUTS = {
     "enough room": (disk(100), [], [], inf),
-    "a handover may still come": (disk(30), [], [], CUT_DELAY_S),
-    "a snapshot is enough": (disk(60, history=30, journal=50), [], [], CUT_DELAY_S),
+    "a handover may still come": (disk(30), [], [], TRIM_DELAY_S),
+    "a snapshot is enough": (disk(60, history=30, journal=50), [], [], TRIM_DELAY_S),
     "only the cut helps": (disk(60, history=30), [], [], 0),
     "the last megabytes": (disk(3), [], [], 0),
-    "it helps a follower": (disk(100), [62], [], CUT_DELAY_S),
+    "it helps a follower": (disk(100), [62], [], TRIM_DELAY_S),
     "it would not help the follower": (disk(100), [61], [], inf),
     "the follower lacks inodes": (disk(100), [900], [], inf),
-    "a full follower could then take a snapshot": (disk(100), [], [80], CUT_DELAY_S),
+    "a full follower could then take a snapshot": (disk(100), [], [80], TRIM_DELAY_S),
     "it still could not": (disk(100), [], [79], inf),
     "it can already": (disk(100), [], [90], inf),
 }
@@ -91,13 +91,15 @@ CUTS = {
 def test_the_history_is_cut_only_when_needed(
     readings: Disk, rooms: list[int], spaces: list[int], delay_s: float
 ) -> None:
-    others = [room * MIB for room in rooms], [space * MIB for space in spaces]
-    assert cut_delay_s(stage_of(readings), readings, *others) == delay_s
+    others = [headroom * MIB for headroom in rooms], [space * MIB for space in spaces]
+    assert trim_delay_s(stage_of(readings), readings, *others) == delay_s
 
 
 @pytest.mark.parametrize(
-    ("room", "inodes", "resource"),
+    ("headroom", "inodes", "resource"),
     [(256, None, None), (256, 64, None), (255, None, "bytes"), (256, 63, "inodes"), (255, 63, "bytes")],
 )
-def test_the_early_warning_names_what_runs_out(room: int, inodes: int | None, resource: str | None) -> None:
-    assert running_out_of(Room(room * MIB, inodes)) == resource
+def test_the_early_warning_names_what_runs_out(
+    headroom: int, inodes: int | None, resource: str | None
+) -> None:
+    assert running_out_of(DiskHeadroom(headroom * MIB, inodes)) == resource

@@ -40,7 +40,7 @@ CHOICES = {
     **dict.fromkeys(("return_previous", "descending", "keys_only", "expired", "replaces", "revokes"), FLAG),
     **dict.fromkeys(("enabled", "reads", "writes", "initial"), FLAG),
     **dict.fromkeys(("anonymous", "only_first", "no_password"), (False, False, False, True)),
-    **dict.fromkeys(("id", "owner", "maker", "heir", "token"), IDS),
+    **dict.fromkeys(("id", "owner", "creator", "successor", "token"), IDS),
     **dict.fromkeys(("name", "user", "role", "member", "issuer", "subject", "url"), NAMES),
     **dict.fromkeys(("salt", "hash", "bcrypt", "waiter"), (b"", b"x", b"y")),
     **dict.fromkeys(("cost", "password_cost"), ((1, 1, 1), (2, 1, 1))),

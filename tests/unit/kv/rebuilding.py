@@ -18,7 +18,7 @@ NOT_REPLICATED = {
     "Machine": {"_lock_holders", "attached", "awaits_swap", "ready_jobs"},
     "History": {"_segments", "_dropped", "_dropped_to", "_count", "_bytes", "_releaser"}
     | {"announced", "overflow", "unsaved_writes"},
-    "LeaseTable": {"noted", "news", "_drawn_index", "_drawn_number"},
+    "LeaseTable": {"noted", "timer_updates", "_last_id_index", "_last_id_number"},
     "ObjectTable": {"retired_index"},
     "TokenTable": {"version", "_index"},
 }

@@ -114,7 +114,7 @@ def test_only_a_delete_of_a_whole_range_makes_room_for_later_steps(log: Log) -> 
 
 
 def test_a_generated_lease_skips_an_id_that_a_client_has_chosen(log: Log) -> None:
-    taken = log.machine.copy().leases.draw(log.machine.applied_index + 2)
+    taken = log.machine.copy().leases.generate_id(log.machine.applied_index + 2)
     log(op.GrantLease(1, taken))
     assert log(op.GrantLease(2)).lease == taken + 1
 

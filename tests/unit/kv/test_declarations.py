@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.kv import operations as op
-from raftkv.kv.operations.operation import Incoming, Sizes
+from raftkv.kv.operations.operation import PendingWrites, Sizes
 from raftkv.kv.operations.values import WithValues
 from tests.unit.kv.logs import TOPICS, log_of
 from tests.unit.kv.test_operation_costs import Checks
@@ -78,7 +78,7 @@ def test_a_wrapper_declares_all_that_its_step_does(wrap) -> None:
         machine = log.machine
         costs = (
             max(0, command.growth(Sizes(machine))),
-            command.response_bytes(Incoming(machine)),
+            command.response_bytes(PendingWrites(machine)),
             command.range_keys(machine),
         )
         return (

@@ -10,7 +10,7 @@ from raftkv.kv import record, table
 from raftkv.kv.block_slices import BlockSlice
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, DeleteRange, GetRange, Put, RangeTransaction, Step, get, transaction
-from raftkv.kv.operations.operation import ALL_KEYS, Incoming
+from raftkv.kv.operations.operation import ALL_KEYS, PendingWrites
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
 from raftkv.model import Reference, Result
@@ -87,13 +87,13 @@ def test_only_the_exact_size_refuses_a_transaction(monkeypatch: pytest.MonkeyPat
 def test_values_in_the_store_count_toward_the_size() -> None:
     machine = started(keys=100)
     in_memory = machine.items.bytes
-    assert EVERYTHING.response_bytes(Incoming(machine)) == in_memory
+    assert EVERYTHING.response_bytes(PendingWrites(machine)) == in_memory
     assert machine.items.bytes_within(b"", None, 1 << 30) == in_memory
     apply(machine, SetValueMode("on"))
     number = apply(machine, ReserveObject(100_000, 60_000)).object
     apply(machine, PutReference(b"a", Reference(number, 0, 100_000, bytes(32), large=False)))
-    cold_bytes = record.cold_bytes(machine.lookup(b"a"))
-    assert cold_bytes > in_memory
-    assert machine.items.bytes_within(b"", None, 1 << 30) == machine.items.bytes + cold_bytes
-    (got,) = run(machine, GetRange(b"", None, ALL_KEYS, bytes_max=cold_bytes)).responses
+    offloaded_bytes = record.offloaded_bytes(machine.lookup(b"a"))
+    assert offloaded_bytes > in_memory
+    assert machine.items.bytes_within(b"", None, 1 << 30) == machine.items.bytes + offloaded_bytes
+    (got,) = run(machine, GetRange(b"", None, ALL_KEYS, bytes_max=offloaded_bytes)).responses
     assert [item.key for item in got.items] == [b"a"]

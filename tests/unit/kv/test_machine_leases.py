@@ -43,7 +43,7 @@ from raftkv.kv.operations.fenced import LockLost
 from raftkv.kv.operations.get import Got, GotRange
 from raftkv.kv.operations.increment import NotANumber
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted, LeaseRefused
-from raftkv.kv.operations.operation import TOO_MUCH, Incoming, PreconditionFailed
+from raftkv.kv.operations.operation import TOO_MUCH, PendingWrites, PreconditionFailed
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TooMuchToRead, TransactionDone
 from raftkv.kv.record import lease
@@ -142,7 +142,7 @@ def test_a_key_with_a_ttl_has_a_private_lease_that_ends_with_it(log: Log) -> Non
         log(removal)
         assert not log.machine.leases.count
         assert not log.machine.leases.keys.count
-    news = log.machine.leases.news
+    news = log.machine.leases.timer_updates
     assert {lease_id for lease_id, ttl in news if ttl} == {lease_id for lease_id, ttl in news if not ttl}
 
 
@@ -330,7 +330,7 @@ def test_an_oversized_response_is_rejected_without_reading_every_range(
     deletes = DeleteRange(b"p/", b"p0", 9, return_previous=True)
 
     def size_of(*steps: Step) -> int:
-        return Transaction((), steps, ()).response_bytes(Incoming(log.machine))
+        return Transaction((), steps, ()).response_bytes(PendingWrites(log.machine))
 
     assert size_of(whole_range, first, first) < size_of(first, deletes) < MIB
     monkeypatch.setattr(Table, "read", None)  # It must not be called.

@@ -43,7 +43,7 @@ def test_creating_and_revoking_each_advance_the_revision() -> None:
 def test_a_token_that_was_handed_over_ends_with_its_new_creator() -> None:
     machine = Machine()
     creator, successor, created = (make_token(name, "admin", b"a/") for name in "abc")
-    for token in (creator, successor, msgspec.structs.replace(created, created_by=creator.as_maker)):
+    for token in (creator, successor, msgspec.structs.replace(created, created_by=creator.as_creator)):
         machine.tokens.set(token)
     run(machine, HandOverTokens(creator.id, successor.id))
     assert machine.tokens.get(created.id).ends_with == successor.id

@@ -22,7 +22,7 @@ from raftkv.kv.operations.users import (
     SetPassword,
     SwitchAuth,
 )
-from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, Permission, Role, User
+from raftkv.kv.tokens import REVOKED_WITH_CREATOR, Grant, Permission, Role, User
 from tests.unit.kv.test_machine_tokens import make_token, run
 
 READ_A = Permission(b"a", b"", reads=True, writes=False)
@@ -137,7 +137,7 @@ def test_authentication_needs_the_user_root_with_the_role_root(machine: Machine)
 
 
 def test_a_deleted_user_takes_its_tokens_along(machine: Machine) -> None:
-    run(machine, CreateToken(replace(make_token("made"), created_by="alice" * 4 + ENDS_WITH_MAKER)))
+    run(machine, CreateToken(replace(make_token("made"), created_by="alice" * 4 + REVOKED_WITH_CREATOR)))
     run(machine, CreateToken(make_token("other")))
     run(machine, DeleteUser(False, "alice"))
 

@@ -38,7 +38,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.operations.fenced import Fenced
 from raftkv.kv.operations.leases import EndLease, GrantLease, RenewLeases
 from raftkv.kv.operations.locks import AbandonLock
-from raftkv.kv.operations.operation import ALL_KEYS, Incoming, Sizes
+from raftkv.kv.operations.operation import ALL_KEYS, PendingWrites, Sizes
 from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
 from raftkv.kv.operations.put import LeasedPut
 from raftkv.kv.operations.transaction import TooMuchToRead
@@ -128,11 +128,11 @@ def test_an_operation_asks_for_exactly_the_permissions_that_it_needs(command, ex
     ],
 )
 def test_the_cost_of_an_operation_is_the_keys_that_it_visits(log: Log, command, visited, searched) -> None:
-    assert (command.range_keys(log.machine), command.searched(log.machine)) == (visited, searched)
+    assert (command.range_keys(log.machine), command.scanned_keys(log.machine)) == (visited, searched)
 
 
 def test_a_range_counts_exactly_the_earlier_writes_within_it() -> None:
-    rng, incoming = random.Random(1), Incoming(Log().machine)
+    rng, incoming = random.Random(1), PendingWrites(Log().machine)
     for _ in range(300):
         start, end, *keys = (b"%d" % rng.randrange(200) for _ in range(rng.randint(2, 5)))
         for key in keys:
@@ -181,7 +181,7 @@ def test_a_compaction_visits_no_keys_and_its_changes_are_freed_in_steps(kind) ->
     ],
 )
 def test_the_size_of_a_response_is_known_before_it_is_built(log: Log, command, expected: int) -> None:
-    assert command.response_bytes(Incoming(log.machine)) == expected
+    assert command.response_bytes(PendingWrites(log.machine)) == expected
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
@@ -190,10 +190,10 @@ def test_a_response_counts_cold_values_however_many_keys_it_has(
 ) -> None:
     log.cold(b"c0", b"c1")
     read = Transaction((), (Put(b"c2", b"new"), GetRange(b"c", b"d", 9, 1 << 20, keys_only=keys_only)), ())
-    few = read.response_bytes(Incoming(log.machine))
+    few = read.response_bytes(PendingWrites(log.machine))
     monkeypatch.setattr("raftkv.kv.operations.operation.RANGE_KEYS_MAX", 1)
 
-    assert read.response_bytes(Incoming(log.machine)) == few
+    assert read.response_bytes(PendingWrites(log.machine)) == few
     assert few == 4 if keys_only else 2 * len(VALUE) < few < 3 * len(VALUE)
 
 
@@ -349,7 +349,7 @@ def test_a_response_counts_only_the_selected_items(
     machine.apply(1, 0, BeginTerm(1_000, 1 << 20, 10**9, 0))
     for number in range(10):
         machine.apply(2 + number, 0, Put(b"%d" % number, bytes(10_000 - number)))
-    incoming = Incoming(machine)
+    incoming = PendingWrites(machine)
     GetRange(b"", None, ALL_KEYS, ALL_KEYS).response_bytes(incoming)
     size_bytes = GetRange(b"", None, bytes_max=ALL_KEYS, **options).response_bytes(incoming)
     assert size_bytes == sum(1 + len(machine.lookup(b"%d" % number)) for number in selected)

@@ -14,7 +14,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Forwarded
 from raftkv.kv.usage import Usage
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch
-from raftkv.values.resolver import has_cold_value
+from raftkv.values.resolver import has_offloaded_value
 from tests.releases.history import RELEASES
 from tests.releases.stored_logs import FILE_NAME, describe, read_logs
 from tests.unit.kv.logs import TOPICS, log_of, shrink_steps
@@ -87,4 +87,4 @@ def test_every_field_of_a_result_survives_in_its_stored_outcome(topic: str, monk
         table.keep(table.lookup(name % number, fingerprint), fingerprint, result, 0)
         assert table.lookup(name % number, fingerprint) == Known(result, replayed=True)
     found = [result for batch in table.results_with_references() for result in batch]
-    assert sum(map(has_cold_value, found)) == sum(map(has_cold_value, results))
+    assert sum(map(has_offloaded_value, found)) == sum(map(has_offloaded_value, results))

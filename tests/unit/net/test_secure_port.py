@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.port import HANDSHAKES_PER_ITERATION, SecurePort, listening_socket
-from raftkv.net.tls.transports import bytes_taken
+from raftkv.net.tls.transports import bytes_acknowledged
 from tests.certificates import Certificates
 from tests.unit.raft_port import LOOPS, run, until
 
@@ -142,7 +142,7 @@ def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certif
                 flood.append(socket.create_connection(port.address))
                 flood[-1].sendall(b"\x16")
                 remaining = min(count, CONNECTIONS_MAX - 1)
-                await until(lambda evicted=count - remaining: port._credentials.refused == evicted)
+                await until(lambda evicted=count - remaining: port._credentials.rejected == evicted)
                 await until(
                     lambda remaining=remaining: (
                         sum(not connection.done() for connection in port._ready) == remaining
@@ -150,8 +150,8 @@ def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certif
                 )
             assert not any(connection.done() for connection in port._ready)
             another = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
-            await until(lambda: port._credentials.refused == CONNECTIONS_MAX + 1)
-        port._grant_turns()
+            await until(lambda: port._credentials.rejected == CONNECTIONS_MAX + 1)
+        port._grant_permits()
         reader, writer = await asyncio.open_connection(sock=slow, ssl=tls, server_hostname="127.0.0.1")
         writer.write(b"x")
         assert await reader.read(1) == b"x"
@@ -196,7 +196,7 @@ def test_a_just_closed_connection_has_no_bytes_in_flight(loop: str, certificates
         def sample(self) -> None:
             if next(iterations, None) is not None:
                 asyncio.get_running_loop().call_soon(self.sample)
-                in_flight.append(bytes_taken(self._transport))
+                in_flight.append(bytes_acknowledged(self._transport))
 
     async def main() -> None:
         port = open_secure_port(certificates, Closing)
@@ -220,7 +220,7 @@ def test_a_tcp_health_check_is_not_a_failed_handshake(
                 check.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
                 await until(lambda: port.handshakes == 1)
             await until(lambda: open_sockets(port) == 0)
-        assert (port._credentials.refused, caplog.text) == (0, "")
+        assert (port._credentials.rejected, caplog.text) == (0, "")
         with socket.create_connection(port.address) as client:
             client.send(b"\x16")
         await until(lambda: "the other end closed the connection" in caplog.text)

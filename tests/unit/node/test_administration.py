@@ -18,7 +18,7 @@ from raftkv.node.measures import Measures
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
 from raftkv.peers.known_members import KnownMembers
-from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.assessment import Condition
 from raftkv.raft.membership import Demote, Promote, Remove, Substitute
 from raftkv.raft.status import Divergence
 from tests.unit.client.virtual import virtual_runner
@@ -227,8 +227,8 @@ def test_only_a_defect_that_clients_would_notice_ends_readiness_while_it_lasts(b
 
 def test_a_node_adds_its_own_problems_to_those_of_its_surroundings(bench: Bench) -> None:
     node = bench.node
-    node._surroundings = lambda: Condition(room_bytes=5)
-    assert node._condition() == Condition(room_bytes=5, space_bytes=123, failing_jobs=[])
+    node._external_condition = lambda: Condition(headroom_bytes=5)
+    assert node._condition() == Condition(headroom_bytes=5, space_bytes=123, failing_jobs=[])
     node.supervisor = Mock(lasting_failures=lambda: {"job": "error"})
     node.engine.agreement.divergence = Divergence(7, "aa", "bb", "n9")
     node.drain()

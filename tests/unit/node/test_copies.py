@@ -5,7 +5,7 @@ import pytest
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.node import copies
-from raftkv.node.copies import FILE, Original, mark_as_copy, refuse_originals_address
+from raftkv.node.copies import FILE, Original, mark_as_copy, reject_address_of_original
 
 OLD = Member("n1", "kv1:8401", "https://kv1:8400")
 BESIDE = Member("n1", "kv1:8501", "https://kv1:8500")
@@ -42,29 +42,29 @@ def copy(tmp_path, hosts):
 )
 def test_a_copy_refuses_an_address_of_its_original_until_its_file_is_deleted(copy, own, listeners):
     with pytest.raises(ConfigError, match=f"take this node for n1 .* delete {copy / FILE}"):
-        refuse_originals_address(copy, own, listeners)
+        reject_address_of_original(copy, own, listeners)
     (copy / FILE).unlink()
-    refuse_originals_address(copy, own, listeners)
+    reject_address_of_original(copy, own, listeners)
 
 
 def test_a_copy_starts_on_other_ports_or_another_machine(copy):
-    refuse_originals_address(copy, BESIDE, [("0.0.0.0", 8500), ("::", 8501)])
-    refuse_originals_address(copy, Member("n1", "test:8401", "https://test:8400"), [("0.0.0.0", 8400)])
+    reject_address_of_original(copy, BESIDE, [("0.0.0.0", 8500), ("::", 8501)])
+    reject_address_of_original(copy, Member("n1", "test:8401", "https://test:8400"), [("0.0.0.0", 8400)])
 
 
 @pytest.mark.parametrize("listener", ["alias", "0.0.0.0", "::"])
 def test_a_copy_knows_its_originals_address_under_another_name(copy, hosts, listener):
     own = Member("n1", "test:8401", "https://test:8400")
     hosts.update(kv1="192.0.2.1", alias="127.0.0.1")
-    refuse_originals_address(copy, own, [(listener, 8400)])
+    reject_address_of_original(copy, own, [(listener, 8400)])
     hosts.update(kv1="127.0.0.1")
-    refuse_originals_address(copy, own, [(listener, 8500)])
+    reject_address_of_original(copy, own, [(listener, 8500)])
     with pytest.raises(ConfigError, match="take this node for n1"):
-        refuse_originals_address(copy, own, [(listener, 8400)])
+        reject_address_of_original(copy, own, [(listener, 8400)])
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff", b"{}", b"[" * 5000], ids=range(4))
 def test_a_damaged_file_is_not_guessed(copy, content):
     (copy / FILE).write_bytes(content)
     with pytest.raises(ConfigError, match="can't be read"):
-        refuse_originals_address(copy, BESIDE, [])
+        reject_address_of_original(copy, BESIDE, [])

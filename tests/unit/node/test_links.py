@@ -10,7 +10,7 @@ import pytest
 from raftkv.errors import DiskLost, IdentityRefused, NotAMember
 from raftkv.model import Member
 from raftkv.node import links
-from raftkv.peers.admission import Refusal
+from raftkv.peers.admission import Rejection
 from raftkv.peers.transport import Limits
 from tests.unit.core_bench import membership_of
 
@@ -31,10 +31,10 @@ def test_each_move_waits_a_while_for_the_requests_relayed_to_that_member(monkeyp
 
 def errors_after(code: str, known: Mock, forming: Mock, engine: Mock | None, **options) -> list[type]:
     fatals = []
-    refusals = links._Refusals(
+    rejections = links._Rejections(
         known, forming, limits=Limits(), engine=lambda: engine, on_fatal=fatals.append, **options
     )
-    refusals.on_refused("n2", SimpleNamespace(refusal=Refusal(code, "why")))
+    rejections.on_rejected_by_peer("n2", SimpleNamespace(rejection=Rejection(code, "why")))
     return list(map(type, fatals))
 
 
@@ -42,13 +42,13 @@ def errors_after(code: str, known: Mock, forming: Mock, engine: Mock | None, **o
 def test_a_joining_node_outlasts_all_refusals_but_those_that_end_its_join(code: str, error: type) -> None:
     for ending, expected in (((), []), (("other_cluster",), []), ((code,), [error])):
         assert (
-            errors_after(code, Mock(), Mock(membership=None), None, joining=True, ending_join=ending)
+            errors_after(code, Mock(), Mock(membership=None), None, joining=True, fatal_codes=ending)
             == expected
         )
 
 
 @pytest.mark.parametrize("code", ["unknown_name", "other_cluster", "empty_disk"])
 def test_a_majoritys_refusal_stops_a_member_that_has_joined_unless_it_reaches_a_leader(code: str) -> None:
-    known = Mock(reached={"n3"}, refused_by_majority=lambda _: (code, membership_of(("n2", "n3"))))
+    known = Mock(reached={"n3"}, rejected_by_majority=lambda _: (code, membership_of(("n2", "n3"))))
     for leader, expected in ((None, [IdentityRefused]), ("n2", [IdentityRefused]), ("n3", [])):
         assert errors_after(code, known, Mock(), Mock(core=Mock(leader=leader)), joining=True) == expected

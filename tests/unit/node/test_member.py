@@ -29,19 +29,19 @@ from raftkv.kv.history.bounds import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import Identity, Membership, Placement, StoreIdentity
-from raftkv.node import raft_node, store_duties
+from raftkv.node import raft_node, store_jobs
 from raftkv.node.copies import Original, mark_as_copy
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
-from raftkv.node.store_duties import StoreProbe, _EngineView
-from raftkv.peers.admission import DUPLICATE, AdmissionState, Refusal
+from raftkv.node.store_jobs import StoreProbe, _EngineView
+from raftkv.peers.admission import DUPLICATE, AdmissionState, Rejection
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.transport import Limits
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine_setup import EngineSettings
-from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.assessment import Condition
 from raftkv.raft.membership import Remove, changed
-from raftkv.raft.messages import Heartbeat, Marks, PreVote, Removed, RequestVote
+from raftkv.raft.messages import Heartbeat, LogWatermarks, PreVote, Removed, RequestVote
 from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.replicas.maintenance import MaintenanceSettings
 from raftkv.system.clock import deadline_in, now_s
@@ -235,19 +235,19 @@ async def test_a_node_stops_as_a_duplicate_only_on_proof_and_if_nobody_admits_it
     tmp_path: Path, fatals, monkeypatch, proven: bool, is_admitted: bool
 ) -> None:
     async with with_silent_peer(tmp_path, fatals) as (n1, _):
-        links, refusal = n1._links, Refusal(DUPLICATE, "it runs twice", proven)
+        links, refusal = n1._links, Rejection(DUPLICATE, "it runs twice", proven)
         if not is_admitted:
             links.known.outbound_disconnected("n2")
-        links._refusals._stop_if_duplicate("n3", refusal)
+        links._rejections._stop_if_duplicate("n3", refusal)
         assert not fatals
         monkeypatch.setattr("raftkv.node.links.now_s", lambda: now_s() + Limits().handshake_seconds_max + 1)
-        links._refusals._stop_if_duplicate("n3", refusal)
+        links._rejections._stop_if_duplicate("n3", refusal)
         assert bool(fatals) == (proven and not is_admitted)
 
 
 async def test_a_member_hears_its_mark_when_it_is_reached_again(tmp_path: Path, fatals) -> None:
     async with with_silent_peer(tmp_path, fatals) as (n1, n2):
-        marks = Marks({N2.instance: 9})
+        marks = LogWatermarks({N2.instance: 9})
         n1._links._on_message(N2, marks)
         n1._links.transport.set_members(())
         await until(lambda: not n1._links.known.reached)
@@ -258,7 +258,7 @@ async def test_a_member_hears_its_mark_when_it_is_reached_again(tmp_path: Path, 
 async def test_a_restart_does_not_help_an_older_copy_of_a_disk(tmp_path: Path, fatals) -> None:
     async with with_silent_peer(tmp_path, fatals) as (n1, n2):
         members = (*ALONE, n2.member)
-        n1._links._on_message(N2, Marks({instance_of("n1"): n1.last_index + 1}))
+        n1._links._on_message(N2, LogWatermarks({instance_of("n1"): n1.last_index + 1}))
         assert isinstance(fatals[0], JournalDamaged)
     with pytest.raises(JournalDamaged, match="older copy"):
         async with started(tmp_path, members):
@@ -295,8 +295,8 @@ async def test_a_copy_marks_both_of_its_stores_even_if_they_fail_at_first(
         if attempts.count(arguments) == 1:
             raise RaftkvError("the store is down")
 
-    monkeypatch.setattr(store_duties, "mark_copy", mark_copy)
-    monkeypatch.setattr(store_duties, "PROBE_RETRY_S", 0.01)
+    monkeypatch.setattr(store_jobs, "mark_copy", mark_copy)
+    monkeypatch.setattr(store_jobs, "PROBE_RETRY_S", 0.01)
     form(tmp_path, "n1", Membership("c" * 32, ALONE, (("n1", instance_of("n1")),)))
     mark_as_copy(tmp_path, Original("original", ()))
     store, mirror = (BackupStore(MemoryBucket(f"file:///{name}")) for name in ("store", "mirror"))
@@ -330,25 +330,25 @@ async def test_the_store_and_the_mirror_fail_and_recover_separately(tmp_path: Pa
         return lambda **_: next(remaining)  # An executor hands over an error as the result.
 
     clock = Mock(return_value=0)
-    monkeypatch.setattr(store_duties, "now_s", clock)
+    monkeypatch.setattr(store_jobs, "now_s", clock)
     store, mirror = (BackupStore(MemoryBucket(f"file:///{name}")) for name in ("store", "mirror"))
     store.probe = probe_with(True, RaftkvError("a"), RaftkvError("b"), True)
     mirror.probe = probe_with(RaftkvError("c"), RaftkvError("d"), True, True)
     settings = NodeSettings(
         "n1", tmp_path, ALONE, (), ("", 0), maintenance=MaintenanceSettings(mirror=mirror)
     )
-    duties = store_duties.StoreDuties(settings, store, Inline(), lambda: None)
+    duties = store_jobs.StoreJobs(settings, store, Inline(), lambda: None)
     for expected in ((0, "", 0, "c"), (1, "a", 1, "d"), (2, "b", 0, ""), (0, "", 0, "")):
         await duties._store_probe.step()
         await duties._mirror_probe.step()
-        found = duties.add_condition(Condition(room_bytes=5))
+        found = duties.add_condition(Condition(headroom_bytes=5))
         assert (
             found.store_silent_s,
             found.store_error,
             found.mirror_silent_s,
             found.mirror_error,
         ) == expected
-        assert (found.stores, found.room_bytes) == (2, 5)
+        assert (found.stores, found.headroom_bytes) == (2, 5)
         clock.return_value += 1
 
 
@@ -360,5 +360,5 @@ def test_a_start_with_fewer_stores_than_before_is_logged(caplog, before: int, no
     store, mirror = StoreIdentity("/store", "1"), StoreIdentity("/mirror", "2")
     membership = Membership("c", (), (), store=store if before else None, copies=(mirror,) * (before - 1))
     settings = Mock(maintenance=MaintenanceSettings(mirror=Mock() if now == 2 else None))
-    store_duties.warn_if_backups_stopped(membership, settings, has_store=now > 0)
+    store_jobs.warn_if_backups_stopped(membership, settings, has_store=now > 0)
     assert [each.url for each in (store, mirror) if each.url in caplog.text] == missing

@@ -202,5 +202,5 @@ def form(directory: Path, name: str, founding: Membership) -> None:
     identity.adopt(directory, name, founding)
     (directory / "journal").mkdir()
     wal = Wal.open(OsDisk(directory / "journal"))
-    startup.found(wal, founding)
+    startup.bootstrap(wal, founding)
     wal.close()

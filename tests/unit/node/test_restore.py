@@ -100,7 +100,7 @@ def test_a_non_empty_directory_is_rejected_and_nothing_is_written(source: Source
 
 def test_a_new_disk_counts_as_empty(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
-    restore.refuse_unless_empty(tmp_path)
+    restore.require_empty(tmp_path)
 
 
 def test_a_partial_restore_is_rejected_by_startup_and_by_the_next_restore(

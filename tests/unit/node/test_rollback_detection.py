@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftkv.errors import JournalDamaged
-from raftkv.levels import WITH_MARKS
-from raftkv.node.rollback_detection import FILE, RollbackDetector, binding_marks, load_marks
-from raftkv.raft.messages import Marks
+from raftkv.levels import WITH_LOG_WATERMARKS
+from raftkv.node.rollback_detection import FILE, RollbackDetector, enforced_watermarks, load_watermarks
+from raftkv.raft.messages import LogWatermarks
 from tests.unit.core_bench import membership_of
 from tests.unit.raft.health.test_fitness import Cluster
 from tests.unit.raft.test_engine import Node
@@ -22,25 +22,25 @@ class Inline:
         done(job())
 
 
-def detector_of(node: Node, directory: Path, sent: list[Marks]) -> RollbackDetector:
+def detector_of(node: Node, directory: Path, sent: list[LogWatermarks]) -> RollbackDetector:
     return RollbackDetector(
         node.engine.core, {}, directory, Inline(), lambda peer, message: sent.append(message)
     )
 
 
 def test_a_mark_covers_only_what_is_both_acknowledged_and_committed(tmp_path: Path) -> None:
-    cluster, sent = Cluster(WITH_MARKS), []
+    cluster, sent = Cluster(WITH_LOG_WATERMARKS), []
     committed = cluster.leader.engine.core.commit_index
     cluster.leader.held_lanes, cluster.cut = {"journal"}, {cluster.third.name}
     cluster.leader.put(b"a later leader may truncate this")
     cluster.settle()
     assert cluster.leader.engine.core.match_index[cluster.second.name] > committed
     detector_of(cluster.leader, tmp_path, sent).tick()
-    assert sent[0].marks == {node.instance: committed for node in cluster.nodes.values()}
+    assert sent[0].watermarks == {node.instance: committed for node in cluster.nodes.values()}
 
 
 def test_an_older_release_is_sent_no_marks(tmp_path: Path) -> None:
-    cluster, sent = Cluster(WITH_MARKS - 1), []
+    cluster, sent = Cluster(WITH_LOG_WATERMARKS - 1), []
     detector = detector_of(cluster.leader, tmp_path, sent)
     detector.tick()
     detector.tell(cluster.second.name)
@@ -48,36 +48,36 @@ def test_an_older_release_is_sent_no_marks(tmp_path: Path) -> None:
 
 
 def test_a_node_that_lacks_its_mark_stores_it_and_stops(tmp_path: Path) -> None:
-    node = Cluster(WITH_MARKS).second
+    node = Cluster(WITH_LOG_WATERMARKS).second
     core, detector = node.engine.core, detector_of(node, tmp_path, [])
-    detector.on_marks(Marks({node.instance: core.last_index}))
+    detector.on_watermarks(LogWatermarks({node.instance: core.last_index}))
     with pytest.raises(JournalDamaged, match="older copy"):
-        detector.on_marks(Marks({node.instance: core.last_index + 1}))
-    assert load_marks(tmp_path, core.membership.cluster) == {node.instance: core.last_index + 1}
-    assert load_marks(tmp_path, "another cluster") == {}
+        detector.on_watermarks(LogWatermarks({node.instance: core.last_index + 1}))
+    assert load_watermarks(tmp_path, core.membership.cluster) == {node.instance: core.last_index + 1}
+    assert load_watermarks(tmp_path, "another cluster") == {}
 
 
 def test_a_follower_stores_marks_without_waiting_for_a_tick(tmp_path: Path) -> None:
-    cluster = Cluster(WITH_MARKS)
+    cluster = Cluster(WITH_LOG_WATERMARKS)
     marks = {cluster.third.instance: cluster.third.engine.core.last_index}
-    detector_of(cluster.second, tmp_path, []).on_marks(Marks(marks))
-    assert load_marks(tmp_path, cluster.second.engine.membership.cluster) == marks
+    detector_of(cluster.second, tmp_path, []).on_watermarks(LogWatermarks(marks))
+    assert load_watermarks(tmp_path, cluster.second.engine.membership.cluster) == marks
 
 
 def test_a_damaged_file_is_ignored(tmp_path: Path) -> None:
-    cluster = Cluster(WITH_MARKS)
+    cluster = Cluster(WITH_LOG_WATERMARKS)
     detector_of(cluster.leader, tmp_path, []).tick()
     cluster_id, content = cluster.leader.engine.membership.cluster, (tmp_path / FILE).read_bytes()
-    assert load_marks(tmp_path, cluster_id)
+    assert load_watermarks(tmp_path, cluster_id)
     for at in range(len(content) - 1):
         for damaged in (content[:at], content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]):
             (tmp_path / FILE).write_bytes(damaged)
-            assert load_marks(tmp_path, cluster_id) == {}
+            assert load_watermarks(tmp_path, cluster_id) == {}
 
 
 def test_marks_bind_every_node_but_one_that_is_alone() -> None:
     own, alone = {"disk": 9}, membership_of(("n1",))
-    assert binding_marks(own, "disk", alone) == {}
-    assert binding_marks(own, "disk", membership_of(("n1",), learners=("n2",))) == own
+    assert enforced_watermarks(own, "disk", alone) == {}
+    assert enforced_watermarks(own, "disk", membership_of(("n1",), learners=("n2",))) == own
     grown = own | {"the disk of a later member": 9}
-    assert binding_marks(grown, "disk", alone) == grown
+    assert enforced_watermarks(grown, "disk", alone) == grown

@@ -16,7 +16,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import StoreIdentity
 from raftkv.node.salvage import read_salvaged
-from raftkv.node.startup import found, sync
+from raftkv.node.startup import bootstrap, sync
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import COMMANDS
 from raftkv.snapshot.directory import DirectoryStore
@@ -32,7 +32,7 @@ def open_journal(directory: Path) -> closing[Wal]:
 def directory(tmp_path: Path) -> Path:
     """Has entries 2 to 4 of term 1. Only the first is known to be committed."""
     with open_journal(tmp_path) as wal:
-        found(wal, membership_of(("n1",)))
+        bootstrap(wal, membership_of(("n1",)))
         wal.set_hard_state(5, None)
         for index in (2, 3, 4):
             wal.add(encode_entry(0, [encode(Put(b"a", b"%d" % index))], COMMANDS), index, 1)

@@ -17,7 +17,7 @@ from raftkv.kv.operations import Put
 from raftkv.model import Member, Membership
 from raftkv.node import startup
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.startup import found, open_state, reconcile_log, sync
+from raftkv.node.startup import bootstrap, open_state, reconcile_log, sync
 from raftkv.raft.engine_setup import InitialState
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import NO_OP
@@ -43,7 +43,7 @@ class Disks:
     def write_log(self, *terms: int) -> None:
         """Writes entry 1, followed by entries 2, 3, … with the given terms."""
         wal = Wal.open(self.journal)
-        found(wal, MEMBERSHIP)
+        bootstrap(wal, MEMBERSHIP)
         for index, term in enumerate(terms, 2):
             wal.set_hard_state(term, "n1")
             wal.add(b"\x01", index, term)

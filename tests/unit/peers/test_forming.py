@@ -65,7 +65,7 @@ class Process:
             disk.identity,
             simulation.members,
             founding=disk.founding,
-            draw=lambda: f"{simulation.random.getrandbits(128):032x}",
+            generate=lambda: f"{simulation.random.getrandbits(128):032x}",
         )
 
     def admission_state(self, initial: tuple[Member, ...]) -> AdmissionState:
@@ -83,7 +83,7 @@ class Simulation:
         self.random = random.Random(seed)
         self.members = members(count)
         self.names = [member.name for member in self.members]
-        self.refusals: set[tuple[str, str, str]] = set()
+        self.rejections: set[tuple[str, str, str]] = set()
         self.restart_rate = self.random.choice((0.001, 0.005, 0.02))
         self.instances = 0
         self.disks = {name: self.empty_disk(name) for name in self.names}
@@ -132,9 +132,9 @@ class Simulation:
             dialer_state.hello(target=target, release="0"),
             acceptor_state.hello(target=source, release="0"),
         )
-        refusal = admit(hello, acceptor_state.identity, acceptor_state.membership, self.members)
-        if refusal is not None:
-            self.refusals.add((source, refusal.code, hello.instance))
+        rejection = admit(hello, acceptor_state.identity, acceptor_state.membership, self.members)
+        if rejection is not None:
+            self.rejections.add((source, rejection.code, hello.instance))
             return
         connection = Connection(dialer, acceptor, hello, response)
         acceptor.accepted[source] = connection  # replaces the older one and its queue
@@ -265,7 +265,7 @@ class Simulation:
         one."""
         return {
             name
-            for name, code, instance in self.refusals
+            for name, code, instance in self.rejections
             if code == "empty_disk" and instance == self.disks[name].identity.instance
         }
 
@@ -327,7 +327,7 @@ def hello(name: str, *, instance: str = "", cluster: str = "") -> Hello:
 def forming(name: str, count: int = 3, founding: Membership | None = None) -> Forming:
     ids = iter(f"{i:032x}" for i in range(1000, 2000))
     return Forming(
-        Identity(name, name[-1] * 32, ""), members(count), founding=founding, draw=lambda: next(ids)
+        Identity(name, name[-1] * 32, ""), members(count), founding=founding, generate=lambda: next(ids)
     )
 
 
@@ -429,7 +429,7 @@ def test_only_the_coordinator_gets_a_reply() -> None:
 @pytest.mark.parametrize(("receiver", "sender"), [("e" * 32, "1" * 32), ("2" * 32, "e" * 32)])
 def test_membership_with_other_disks_is_ignored(receiver: str, sender: str) -> None:
     _, membership = formed_by_n1()
-    node = Forming(Identity("n2", receiver, ""), members(3), founding=None, draw=lambda: "0" * 32)
+    node = Forming(Identity("n2", receiver, ""), members(3), founding=None, generate=lambda: "0" * 32)
     assert node.receive(hello("n1", instance=sender), Found(membership)) == ()
 
 
@@ -469,7 +469,9 @@ def test_a_node_outside_its_own_members_is_a_configuration_error() -> None:
     with pytest.raises(ConfigError, match="n9"):
         forming("n9")
     with pytest.raises(ConfigError, match="duplicate"):
-        Forming(Identity("n1", "1" * 32, ""), members(2) + members(1), founding=None, draw=lambda: "0" * 32)
+        Forming(
+            Identity("n1", "1" * 32, ""), members(2) + members(1), founding=None, generate=lambda: "0" * 32
+        )
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv.model import Identity, Member, Membership, StoreIdentity
 from raftkv.net.addresses import ADDRESS_BYTES_MAX
-from raftkv.peers.admission import AdmissionState, Hello, Refusal, admit
+from raftkv.peers.admission import AdmissionState, Hello, Rejection, admit
 from raftkv.peers.handshake import (
     STATEMENT_BYTES_MAX,
     VERSION,
@@ -23,7 +23,7 @@ from raftkv.peers.handshake import (
     Event,
     HandshakeFailed,
     HelloReply,
-    Refused,
+    Rejected,
     Send,
 )
 from raftkv.raft.membership import MEMBERS_MAX
@@ -67,7 +67,7 @@ def sent(events: Iterable[Event]) -> bytes:
     return b"".join(event.data for event in events if isinstance(event, Send))
 
 
-def outcome(events: Iterable[Event]) -> Established | Refused | None:
+def outcome(events: Iterable[Event]) -> Established | Rejected | None:
     results = [event for event in events if not isinstance(event, Send)]
     assert len(results) <= 1
     return results[0] if results else None
@@ -75,7 +75,7 @@ def outcome(events: Iterable[Event]) -> Established | Refused | None:
 
 def converse(
     dialing: Dialer, accepting: Acceptor, *, piece_bytes: int = 1 << 20
-) -> tuple[Established | Refused | None, Established | Refused | None]:
+) -> tuple[Established | Rejected | None, Established | Rejected | None]:
     """Runs both ends to completion, splitting each message into pieces."""
     to_acceptor, to_dialer = dialing.greeting, b""
     dialer_events: list[Event] = []
@@ -127,14 +127,14 @@ def test_members_with_the_longest_addresses_can_greet_and_reject_each_other() ->
             for name in names[:2]
         ]
         for outcome in converse(dialer(ends[0], target=names[1]), acceptor(ends[1])):
-            assert isinstance(outcome, Refused if other_disk else Established)
+            assert isinstance(outcome, Rejected if other_disk else Established)
     ends = [
         AdmissionState(Identity(name, "1" * 32, ""), None, members[skip:])
         for skip, name in enumerate(names[:2])
     ]
     events, _ = converse(dialer(ends[0], target=names[1]), acceptor(ends[1]))
-    assert isinstance(events, Refused)
-    assert events.refusal.code == "unknown_name"
+    assert isinstance(events, Rejected)
+    assert events.rejection.code == "unknown_name"
 
 
 def test_the_secret_never_crosses_the_wire_and_keys_differ_by_connection() -> None:
@@ -248,16 +248,16 @@ def test_reflected_statement_is_rejected() -> None:
 def test_a_node_relayed_to_itself_is_rejected() -> None:
     """A man in the middle connects n1 to its own port, so both ends have the secret."""
     dialing, accepting = converse(dialer(admission_state("n1")), acceptor(admission_state("n1")))
-    assert isinstance(accepting, Refused)
-    assert accepting.refusal.code == "own_name"
-    assert isinstance(dialing, Refused)
+    assert isinstance(accepting, Rejected)
+    assert accepting.rejection.code == "own_name"
+    assert isinstance(dialing, Rejected)
 
 
 def test_a_node_relayed_to_another_member_is_rejected() -> None:
     dialing, accepting = converse(dialer(admission_state("n1"), target="n2"), acceptor(admission_state("n3")))
-    assert isinstance(accepting, Refused)
-    assert accepting.refusal.code == "wrong_target"
-    assert isinstance(dialing, Refused)
+    assert isinstance(accepting, Rejected)
+    assert accepting.rejection.code == "wrong_target"
+    assert isinstance(dialing, Rejected)
     assert dialing.by_peer
 
 
@@ -271,8 +271,8 @@ def test_dialer_accepts_only_the_member_that_it_dialed() -> None:
         check_admission=lambda hello: None,
     )
     dialing, _ = converse(dialer(admission_state("n1"), target="n2"), permissive)
-    assert isinstance(dialing, Refused)
-    assert dialing.refusal.code == "wrong_target"
+    assert isinstance(dialing, Rejected)
+    assert dialing.rejection.code == "wrong_target"
     assert not dialing.by_peer
 
 
@@ -422,8 +422,8 @@ def hello(name: str = "n2", *, instance: str = "", cluster: str = "", target: st
 
 
 def admission_verdict(peer: Hello, state: AdmissionState) -> str:
-    refusal = admit(peer, state.identity, state.membership, state.initial_members)
-    return refusal.code if refusal is not None else "admitted"
+    rejection = admit(peer, state.identity, state.membership, state.initial_members)
+    return rejection.code if rejection is not None else "admitted"
 
 
 @pytest.mark.parametrize(
@@ -447,11 +447,11 @@ def test_admission_rules(peer: Hello, unformed: str, formed: str) -> None:
 
 def test_member_list_mismatch_reports_both_lists() -> None:
     other = msgspec.structs.replace(hello(), members=(*MEMBERS[:2], Member("n3", "10.0.0.9:1", "http://x")))
-    refusal = admit(other, admission_state("n1").identity, None, MEMBERS)
-    assert refusal is not None
-    assert refusal.code == "other_members"
-    assert "10.0.0.9:1" in refusal.reason
-    assert "10.0.0.3:8401" in refusal.reason
+    rejection = admit(other, admission_state("n1").identity, None, MEMBERS)
+    assert rejection is not None
+    assert rejection.code == "other_members"
+    assert "10.0.0.9:1" in rejection.reason
+    assert "10.0.0.3:8401" in rejection.reason
 
 
 def test_the_order_of_the_members_on_the_command_line_does_not_matter() -> None:
@@ -471,12 +471,12 @@ def test_membership_wins_over_the_command_line() -> None:
 def test_rejection_reason_is_authenticated(target_formed: bool) -> None:
     wiped = admission_state("n1", instance="e" * 32) if target_formed else admission_state("n9")
     dialing, accepting = converse(dialer(wiped), acceptor(admission_state("n2", formed=target_formed)))
-    assert isinstance(dialing, Refused)
-    assert isinstance(accepting, Refused)
+    assert isinstance(dialing, Rejected)
+    assert isinstance(accepting, Rejected)
     assert dialing.by_peer
-    assert dialing.refusal == accepting.refusal
-    assert isinstance(dialing.refusal, Refusal)
-    assert ("re-admit" if target_formed else "same members") in dialing.refusal.reason
+    assert dialing.rejection == accepting.rejection
+    assert isinstance(dialing.rejection, Rejection)
+    assert ("re-admit" if target_formed else "same members") in dialing.rejection.reason
 
 
 def test_fifty_members_with_long_addresses_fit_into_a_hello() -> None:

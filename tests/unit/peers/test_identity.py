@@ -22,7 +22,7 @@ def new_instance() -> str:
 
 
 def created(directory: Path) -> Stored:
-    return load_or_create(directory, "n1", draw=new_instance)
+    return load_or_create(directory, "n1", generate=new_instance)
 
 
 def test_an_empty_disk_gets_an_instance_id_once(tmp_path: Path) -> None:

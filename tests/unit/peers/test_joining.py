@@ -11,7 +11,7 @@ from raftkv.errors import ConfigError, Fatal
 from raftkv.model import Identity, Member
 from raftkv.peers.admission import check_admission
 from raftkv.peers.forming import Confirmed, Formed, Forming, Found, Persist, Probe, Ready, SendControl
-from raftkv.peers.identity import Stored, begin_join, draw_id, load_or_create, reconcile
+from raftkv.peers.identity import Stored, begin_join, generate_id, load_or_create, reconcile
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, changed
 from raftkv.raft.protocol import PROTOCOL, PROTOCOL_MIN
@@ -23,8 +23,8 @@ BOUND = changed(ADDED, Bind("n4", JOINER.instance), term=1, index=3)
 
 
 def test_a_node_joins_once_the_cluster_has_committed_its_disk() -> None:
-    member = Forming(OWN, MEMBERS, founding=FOUNDING, draw=draw_id)
-    joiner = Forming(JOINER, (N4,), founding=None, draw=draw_id, joining=True)
+    member = Forming(OWN, MEMBERS, founding=FOUNDING, generate=generate_id)
+    joiner = Forming(JOINER, (N4,), founding=None, generate=generate_id, joining=True)
     n1, n4 = hello_of(MEMBERS[0]), hello_of(N4, cluster="")
     assert joiner.start() == joiner.peer_connected(n1) == joiner.receive(n1, Found(FOUNDING, ADDED)) == ()
     assert "raftkv member add n4" in joiner.waiting_for(str)[0]
@@ -42,7 +42,7 @@ def test_a_node_joins_once_the_cluster_has_committed_its_disk() -> None:
 @pytest.mark.parametrize("other", ["n1", "n5"], ids=["is asked", "would coordinate"])
 def test_a_joining_node_takes_no_part_in_a_bootstrap(other: str) -> None:
     peer = hello_of(Member(other, "other:1", ""), cluster="")
-    joiner = Forming(JOINER, (N4, peer.me), founding=None, draw=draw_id, joining=True)
+    joiner = Forming(JOINER, (N4, peer.me), founding=None, generate=generate_id, joining=True)
     assert joiner.peer_connected(peer) == joiner.receive(peer, Probe("round")) == ()
 
 
@@ -52,7 +52,7 @@ def test_a_founder_counts_only_while_its_connection_lasts_and_it_is_empty(event:
         [probe] = coordinator.peer_connected(peer)
         return coordinator.receive(peer, Ready(probe.control.round))
 
-    coordinator = Forming(Identity("n1", OWN.instance, ""), MEMBERS, founding=None, draw=draw_id)
+    coordinator = Forming(Identity("n1", OWN.instance, ""), MEMBERS, founding=None, generate=generate_id)
     n2, n3 = hello_of(MEMBERS[1], cluster="", protocol=3), hello_of(MEMBERS[2], cluster="", protocol=4)
     report_ready(n2)
     if event == "disconnects":
@@ -68,15 +68,15 @@ def test_a_joining_node_admits_only_a_cluster_that_has_added_it() -> None:
     joiner = KnownMembers((N4,), None, joining=True).admission_state(JOINER)
     for membership in (ADDED, BOUND):
         assert check_admission(hello_of(MEMBERS[0], target="n4", membership=membership), joiner) is None
-    refusal = check_admission(hello_of(MEMBERS[0], target="n4", membership=FOUNDING), joiner)
-    assert (refusal.code, "raftkv member add n4" in refusal.reason) == ("not_added", True)
+    rejection = check_admission(hello_of(MEMBERS[0], target="n4", membership=FOUNDING), joiner)
+    assert (rejection.code, "raftkv member add n4" in rejection.reason) == ("not_added", True)
 
     founder = known().admission_state(Identity("n1", OWN.instance, ""))
     for caller, callee in ((joiner, founder), (founder, joiner)):
-        refusal = check_admission(caller.hello(target=callee.identity.name, release="0"), callee)
-        assert refusal.code == "joining"
-        assert refusal.reason.startswith("n4 was started with --join")
-        assert "with n1" in refusal.reason
+        rejection = check_admission(caller.hello(target=callee.identity.name, release="0"), callee)
+        assert rejection.code == "joining"
+        assert rejection.reason.startswith("n4 was started with --join")
+        assert "with n1" in rejection.reason
 
 
 @pytest.mark.parametrize(
@@ -91,13 +91,13 @@ def test_a_joining_node_admits_only_a_cluster_that_has_added_it() -> None:
 )
 def test_a_member_needs_a_common_protocol_and_the_clusters_level(level, oldest, newest, code, behind) -> None:
     state = KnownMembers(MEMBERS, replace(FOUNDING, level=level), joining=False).admission_state(OWN)
-    refusal = check_admission(hello_of(MEMBERS[1], protocol_min=oldest, protocol=newest), state)
-    assert (refusal and refusal.code) == code
-    assert refusal is None or f"upgrade {behind}" in refusal.reason
+    rejection = check_admission(hello_of(MEMBERS[1], protocol_min=oldest, protocol=newest), state)
+    assert (rejection and rejection.code) == code
+    assert rejection is None or f"upgrade {behind}" in rejection.reason
 
 
 def test_after_a_crash_a_joiner_owns_only_the_journal_that_it_has_announced(tmp_path: Path) -> None:
-    empty = load_or_create(tmp_path, "n4", draw=lambda: JOINER.instance)
+    empty = load_or_create(tmp_path, "n4", generate=lambda: JOINER.instance)
     with pytest.raises(Fatal, match="different nodes"):
         reconcile(tmp_path, empty, FOUNDING)
     with pytest.raises(Fatal, match="that this node is joining"):

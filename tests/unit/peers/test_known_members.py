@@ -7,8 +7,8 @@ import pytest
 
 from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.admission import Hello, Refusal, check_admission
-from raftkv.peers.handshake import Refused
+from raftkv.peers.admission import Hello, Rejection, check_admission
+from raftkv.peers.handshake import Rejected
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, Introduce, Move, Raise, Redirect, Remove, Reserve, changed
 
@@ -71,9 +71,9 @@ def test_removed_member_is_not_admitted_by_its_stale_membership() -> None:
         "its removal is not committed yet"
     )
     members.learn(removed)
-    refusal = check_admission(greeting, members.admission_state(identity))
-    assert refusal is not None
-    assert refusal.code == "unknown_name"
+    rejection = check_admission(greeting, members.admission_state(identity))
+    assert rejection is not None
+    assert rejection.code == "unknown_name"
 
 
 def test_membership_claimed_by_one_peer_excludes_nobody() -> None:
@@ -86,7 +86,7 @@ def test_membership_claimed_by_one_peer_excludes_nobody() -> None:
         "it may have been added while this node was away"
     )
     members.inbound_connected(claim)
-    assert members.refused_by_majority(identity) is None
+    assert members.rejected_by_majority(identity) is None
     assert check_admission(hello("n2", "2" * 32, FOUNDING.cluster), members.admission_state(identity)) is None
     assert members.members == MEMBERS
     assert members.dialed == (*MEMBERS, outsider)
@@ -133,14 +133,14 @@ def test_a_member_gives_up_once_a_majority_of_the_others_rejects_it() -> None:
     members = known()
     identity = Identity("n1", "1" * 32, FOUNDING.cluster)
     without = changed(FOUNDING, Remove("n1"), term=1, index=2)
-    refusal = Refusal("unknown_name", "")
+    rejection = Rejection("unknown_name", "")
     informed = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=without)
-    members.refused("n2", Refused(informed, refusal, by_peer=True))
-    members.refused("n9", Refused(informed, refusal, by_peer=True))  # not a member in this node's log
-    members.refused("n3", Refused(hello("n3", "3" * 32), refusal, by_peer=True))  # its disk is empty
-    assert members.refused_by_majority(identity) is None
-    members.refused("n3", Refused(informed, refusal, by_peer=True))
-    assert members.refused_by_majority(identity) == ("unknown_name", without)
+    members.rejected("n2", Rejected(informed, rejection, by_peer=True))
+    members.rejected("n9", Rejected(informed, rejection, by_peer=True))  # not a member in this node's log
+    members.rejected("n3", Rejected(hello("n3", "3" * 32), rejection, by_peer=True))  # its disk is empty
+    assert members.rejected_by_majority(identity) is None
+    members.rejected("n3", Rejected(informed, rejection, by_peer=True))
+    assert members.rejected_by_majority(identity) == ("unknown_name", without)
 
 
 def test_readded_member_stays_before_a_majority_learns_of_it() -> None:
@@ -153,13 +153,13 @@ def test_readded_member_stays_before_a_majority_learns_of_it() -> None:
     members.inbound_connected(leader)
     for name, instance in (("n2", "2" * 32), ("n3", "3" * 32)):
         stale = msgspec.structs.replace(hello(name, instance, FOUNDING.cluster), membership=without)
-        members.refused(name, Refused(stale, Refusal("unknown_name", ""), by_peer=True))
-    assert members.refused_by_majority(identity) is None
+        members.rejected(name, Rejected(stale, Rejection("unknown_name", ""), by_peer=True))
+    assert members.rejected_by_majority(identity) is None
     later = changed(readded, Remove("n1"), term=1, index=4)
     for name, instance in (("n2", "2" * 32), ("n3", "3" * 32)):
         caught_up = msgspec.structs.replace(hello(name, instance, FOUNDING.cluster), membership=later)
-        members.refused(name, Refused(caught_up, Refusal("unknown_name", ""), by_peer=True))
-    assert members.refused_by_majority(identity) == ("unknown_name", later)
+        members.rejected(name, Rejected(caught_up, Rejection("unknown_name", ""), by_peer=True))
+    assert members.rejected_by_majority(identity) == ("unknown_name", later)
 
 
 def test_a_leader_records_its_own_new_address() -> None:
@@ -255,7 +255,9 @@ def test_only_a_node_that_waits_to_join_replaces_a_placeholder(joining: bool) ->
     members.effective = changed(current, Reserve("public:1"), term=1, index=3)
     [placeholder] = members.effective.learners
     assert members.reconcile(placeholder) is members.reconcile("unknown") is None
-    members.refused(placeholder, Refused(hello_of(N4, joining=joining), Refusal("wrong_target", ""), True))
+    members.rejected(
+        placeholder, Rejected(hello_of(N4, joining=joining), Rejection("wrong_target", ""), True)
+    )
     introduction = Introduce(placeholder, Member("n4", "public:1", N4.client_url))
     assert members.reconcile(placeholder) == (introduction if joining else None)
 
@@ -303,12 +305,12 @@ def test_a_member_whose_addition_is_not_committed_is_admitted() -> None:
 def test_an_outdated_refusal_stops_no_node(event: str) -> None:
     members = known()
     for member in MEMBERS[1:]:
-        refusal = Refused(hello_of(member, membership=FOUNDING), Refusal("unknown_name", ""), True)
-        members.refused(member.name, refusal)
-    assert members.refused_by_majority(OWN) == ("unknown_name", FOUNDING)
+        rejection = Rejected(hello_of(member, membership=FOUNDING), Rejection("unknown_name", ""), True)
+        members.rejected(member.name, rejection)
+    assert members.rejected_by_majority(OWN) == ("unknown_name", FOUNDING)
     if event == "connected":
         members.outbound_connected(hello_of(MEMBERS[1]))
     else:
         members.joined(added := changed(FOUNDING, Add(N4), term=1, index=2))
         assert members.committed == added
-    assert members.refused_by_majority(OWN) is None
+    assert members.rejected_by_majority(OWN) is None

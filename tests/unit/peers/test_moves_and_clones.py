@@ -70,11 +70,11 @@ async def test_a_clone_is_refused_while_the_member_responds() -> None:
         run_as_member(moved_clone, recorded, n1.member, moved_clone.member)
         run_as_member(exact_clone, recorded)
         for clone in (moved_clone, exact_clone):
-            await until(lambda clone=clone: any(refusal.proven for _, refusal in clone.refusals))
-            (_, first), *_, (_, refusal) = clone.refusals
+            await until(lambda clone=clone: any(rejection.proven for _, rejection in clone.rejections))
+            (_, first), *_, (_, rejection) = clone.rejections
             assert not first.proven, "the member had yet to respond"
-            assert refusal.code == DUPLICATE
-            assert "two processes claim to be n2" in refusal.reason
+            assert rejection.code == DUPLICATE
+            assert "two processes claim to be n2" in rejection.reason
         assert n2.links == ["+n1"]
 
 
@@ -87,7 +87,7 @@ async def test_the_member_at_the_recorded_address_displaces_a_clone_that_called_
         run_as_member(n2, recorded)
         run_as_member(n1, recorded)
         await connected(n1, n2)
-        await until(lambda: bool(clone.refusals))
+        await until(lambda: bool(clone.rejections))
         n2.transport.send("n1", Echo(1, 1))
         await until(lambda: n1.messages == [("n2", Echo(1, 1))])
 
@@ -106,7 +106,7 @@ async def test_a_restarted_member_is_no_clone_although_its_old_connections_stay_
         old.transport._connectors["n1"].stop()
         run_as_member(new, recorded, n1.member, new.member)
         await until(lambda: new.transport.connected("n1"))
-        assert not [refusal for _, refusal in new.refusals if refusal.proven]
+        assert not [rejection for _, rejection in new.rejections if rejection.proven]
 
 
 async def test_a_member_that_knows_no_pings_proves_its_life_by_a_handshake(
@@ -119,5 +119,5 @@ async def test_a_member_that_knows_no_pings_proves_its_life_by_a_handshake(
         run_as_member(n2, recorded)
         await connected(n1, n2)
         run_as_member(clone, recorded)
-        await until(lambda: any(refusal.proven for _, refusal in clone.refusals))
+        await until(lambda: any(rejection.proven for _, rejection in clone.rejections))
         assert n1.links == ["+n2", "-n2", "+n2"]

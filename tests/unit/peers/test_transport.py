@@ -248,13 +248,13 @@ def test_a_rejected_node_receives_the_reason_and_keeps_retrying(loop: str) -> No
                 Identity("n1", instance_of("n1"), formed.cluster), formed, members
             )
             n2.transport.set_members(members)
-            await until(lambda: bool(n2.refusals))
-            peer, refusal = n2.refusals[0]
-            assert (peer, refusal.code) == ("n1", "empty_disk")
-            assert refusal.reason in n2.transport.problem("n1")
+            await until(lambda: bool(n2.rejections))
+            peer, rejection = n2.rejections[0]
+            assert (peer, rejection.code) == ("n1", "empty_disk")
+            assert rejection.reason in n2.transport.problem("n1")
             before = n2.transport._connectors["n1"]._backoff._doublings
             await until(lambda: n2.transport._connectors["n1"]._backoff._doublings >= before + 3)
-            assert set(n2.refusals) == {("n1", refusal)}
+            assert set(n2.rejections) == {("n1", rejection)}
 
             n1.admission_state = AdmissionState(Identity("n1", instance_of("n1"), ""), None, members)
             await until(lambda: n2.transport.connected("n1"))
@@ -272,9 +272,9 @@ def test_an_address_of_the_wrong_member_is_reported(loop: str) -> None:
                     Identity(node.name, instance_of(node.name), ""), None, members
                 )
             n1.transport.set_members(members[:2])
-            await until(lambda: bool(n1.refusals))
-            assert n1.refusals[0][1].code == "wrong_target"
-            assert "dialed n2 but reached n3" in n1.refusals[0][1].reason
+            await until(lambda: bool(n1.rejections))
+            assert n1.rejections[0][1].code == "wrong_target"
+            assert "dialed n2 but reached n3" in n1.rejections[0][1].reason
 
     run(loop, main())
 
@@ -338,8 +338,8 @@ def test_a_removed_member_is_disconnected(loop: str) -> None:
                 Identity("n1", instance_of("n1"), alone.cluster), alone, members
             )
             n1.transport.set_members(alone.members)
-            await until(lambda: n1.links == ["+n2", "-n2"] and bool(n2.refusals))
-            assert n2.refusals[0][1].code == "unknown_name"
+            await until(lambda: n1.links == ["+n2", "-n2"] and bool(n2.rejections))
+            assert n2.rejections[0][1].code == "unknown_name"
             assert n1.transport.problem("n2") == "not a member"
 
     run(loop, main())
@@ -490,8 +490,8 @@ def test_a_node_with_an_empty_disk_is_notified_that_it_needs_readmission(
             empty = AdmissionState(Identity("n3", "f" * 32, ""), None, members)
             async with FormingNode("n3", limits=FAST_RECONNECT, port=port, admission_state=empty) as wiped:
                 wiped.form(members)
-                await until(lambda: {peer for peer, _ in wiped.refusals} == {"n1", "n2"})
-                assert {refusal.code for _, refusal in wiped.refusals} == {"empty_disk"}
+                await until(lambda: {peer for peer, _ in wiped.rejections} == {"n1", "n2"})
+                assert {rejection.code for _, rejection in wiped.rejections} == {"empty_disk"}
                 assert wiped.formed is None
                 assert any(
                     "refuses this node" in wait for wait in wiped.forming.waiting_for(wiped.transport.problem)

@@ -78,8 +78,8 @@ def test_any_bit_flip_is_detected() -> None:
 def test_frames_cannot_be_reordered_replayed_or_dropped(order: tuple[int, ...]) -> None:
     items = [b"same", b"same", b"other"] if order == (1, 0, 2) else [b"zero", b"one", b"two"]
     frames = seal_all(items)
-    payloads, refused = open_all(b"".join(frames[i] for i in order))
-    assert refused
+    payloads, rejected = open_all(b"".join(frames[i] for i in order))
+    assert rejected
     assert payloads == items[: len(payloads)]
 
 

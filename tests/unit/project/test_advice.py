@@ -50,7 +50,7 @@ def fatal_codes() -> set[str]:
 
 def refusal_codes() -> set[str]:
     sources = (Path(module.__file__).read_text() for module in (admission, context, handshake))
-    return {code for source in sources for code in re.findall(r'\bRefusal\(\s*"(\w+)"', source)} | {
+    return {code for source in sources for code in re.findall(r'\bRejection\(\s*"(\w+)"', source)} | {
         admission.DUPLICATE
     }
 

@@ -31,7 +31,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
-from raftkv.node.startup import found
+from raftkv.node.startup import bootstrap
 from raftkv.raft import applier, journal_syncs
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine import Engine
@@ -76,7 +76,7 @@ class Node:
         self.journal_disk = MemoryDisk(random.Random(1))
         wal = Wal.open(self.journal_disk, bench.segment_bytes)
         founding = membership_of(bench.names, level=bench.level)
-        found(wal, founding)
+        bootstrap(wal, founding)
         self.disk = MemoryDisk(random.Random(2))
         self.store = DirectoryStore(self.disk, clock=bench.clock)
         self.engine = Engine(

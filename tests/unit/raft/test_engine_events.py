@@ -16,7 +16,7 @@ from raftkv.levels import (
     WITH_HASHED_RANGES,
     WITH_LOGGED_LEASES,
 )
-from raftkv.model import FOUNDED_INDEX, Member
+from raftkv.model import BOOTSTRAP_INDEX, Member
 from raftkv.raft import applier
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.health.transfer import Transfer
@@ -49,7 +49,7 @@ def test_a_cluster_of_a_newer_release_is_refused() -> None:
 def test_a_new_member_starts_from_its_founding_and_waits_before_it_campaigns() -> None:
     node = Trio().nodes["n1"]
     node.engine.tick()
-    assert (node.engine.machine.applied_index, node.engine.core.role) == (FOUNDED_INDEX, "follower")
+    assert (node.engine.machine.applied_index, node.engine.core.role) == (BOOTSTRAP_INDEX, "follower")
 
 
 def test_the_node_hears_of_each_new_role_and_membership_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -179,7 +179,7 @@ def test_a_learner_is_no_successor() -> None:
     bench = Bench(learners=("n4",))
     bench.lead()
     transfer = Transfer(bench.core, mock.MagicMock(), mock.Mock())
-    transfer._merit = lambda peer: 0
+    transfer._successor_rank = lambda peer: 0
     assert [transfer.begin(name) for name in ("n4", "n2")] == [False, True]
 
 

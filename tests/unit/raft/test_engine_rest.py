@@ -11,7 +11,7 @@ from raftkv.kv.history import history
 from raftkv.kv.history.bounds import Window
 from raftkv.kv.operations import Compact, GrantLease, Put
 from raftkv.raft.core.election_timer import Timing
-from raftkv.raft.engine import REST_S_MAX
+from raftkv.raft.engine import TICK_DELAY_S_MAX
 from raftkv.raft.requests.lease_deadlines import STEP_S_MAX
 from raftkv.raft.requests.proposals import EXPIRE_S
 from tests.hooks import set_hooks
@@ -38,7 +38,7 @@ def tick_after_a_heartbeat(trio: Trio) -> None:
 def test_a_leader_rests_until_its_next_heartbeat() -> None:
     trio, leader, _ = idle()
     for _ in range(2):
-        rest_s = leader.engine.rest()
+        rest_s = leader.engine.postpone_tick()
         trio.clock.now += rest_s + 1e-6
         leader.engine.tick()
         assert leader.outbox
@@ -48,9 +48,9 @@ def test_a_leader_rests_until_its_next_heartbeat() -> None:
 
 def test_a_follower_rests_until_its_election_at_the_latest() -> None:
     trio, _, follower = idle()
-    assert follower.engine.rest() == REST_S_MAX < STEP_S_MAX
+    assert follower.engine.postpone_tick() == TICK_DELAY_S_MAX < STEP_S_MAX
     deadline = follower.engine.core.timer.deadline
-    while rest_s := follower.engine.rest():
+    while rest_s := follower.engine.postpone_tick():
         trio.clock.now += rest_s + 1e-6
         follower.engine.tick()
     assert follower.engine.core.role == "candidate"
@@ -59,7 +59,7 @@ def test_a_follower_rests_until_its_election_at_the_latest() -> None:
 
 def test_a_rest_is_no_longer_than_the_shortest_election_timeout() -> None:
     _, _, follower = idle(Timing(election_timeout_s_min=0.1, election_timeout_s_max=1.0, heartbeat_s=0.02))
-    assert 0 < follower.engine.rest() <= 0.1
+    assert 0 < follower.engine.postpone_tick() <= 0.1
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_work_shortens_a_rest_to_what_it_needs(work: str, within_s: float) -> No
     tick_after_a_heartbeat(trio)
     engine = (leader if work in ("write", "transfer") else follower).engine
     set_hooks(engine, on_wake=(wake := mock.Mock()))
-    assert engine.rest() > 0
+    assert engine.postpone_tick() > 0
     {
         "write": lambda: engine.propose([PUT], lambda _: None),
         "forward": lambda: engine.forward(PUT, "", lambda _: None, 0.1),
@@ -80,9 +80,9 @@ def test_work_shortens_a_rest_to_what_it_needs(work: str, within_s: float) -> No
         "leader_gone": lambda: engine.peer_gone(leader.name),
     }[work]()
     wake.assert_called_once_with(within_s)
-    assert engine.rest() == pytest.approx(within_s)
+    assert engine.postpone_tick() == pytest.approx(within_s)
     trio.wait(0.3)
-    assert engine.rest() > 0
+    assert engine.postpone_tick() > 0
 
 
 def test_only_an_entry_that_outlasts_a_rest_gets_every_tick() -> None:
@@ -91,13 +91,13 @@ def test_only_an_entry_that_outlasts_a_rest_gets_every_tick() -> None:
     leader.engine.propose([PUT], lambda _: None)
     trio.settle()
     tick_after_a_heartbeat(trio)
-    assert leader.engine.rest() == pytest.approx(EXPIRE_S)
+    assert leader.engine.postpone_tick() == pytest.approx(EXPIRE_S)
     tick_after_a_heartbeat(trio)
-    assert leader.engine.rest() == 0
+    assert leader.engine.postpone_tick() == 0
     follower.held_lanes = set()
     trio.settle()
     tick_after_a_heartbeat(trio)
-    assert leader.engine.rest() == pytest.approx(trio.timing.heartbeat_s)
+    assert leader.engine.postpone_tick() == pytest.approx(trio.timing.heartbeat_s)
 
 
 @pytest.mark.parametrize("timeout_s", [0.001, 0.06, 0.11, 0.27])
@@ -106,7 +106,7 @@ def test_rests_do_not_delay_a_timeout(timeout_s: float) -> None:
     deadline = trio.clock.now + timeout_s
     leader.engine.read_index(done := mock.Mock(), timeout_s)
     while not done.called:
-        trio.clock.now += leader.engine.rest() + 1e-6
+        trio.clock.now += leader.engine.postpone_tick() + 1e-6
         leader.engine.tick()
     assert deadline <= trio.clock.now <= deadline + EXPIRE_S + 1e-5
 
@@ -114,7 +114,7 @@ def test_rests_do_not_delay_a_timeout(timeout_s: float) -> None:
 def test_heartbeats_do_not_end_a_rest() -> None:
     trio, leader, follower = idle()
     set_hooks(follower.engine, on_wake=(wake := mock.Mock()))
-    assert follower.engine.rest() > 0
+    assert follower.engine.postpone_tick() > 0
     trio.clock.now += trio.timing.heartbeat_s + 1e-6
     leader.engine.tick()
     trio.settle()
@@ -125,7 +125,7 @@ def test_a_rest_ends_with_the_next_lease() -> None:
     solo = Solo()
     solo.tick()
     solo.run(GrantLease(50, 7))
-    assert solo.engine.rest() == pytest.approx(0.05)
+    assert solo.engine.postpone_tick() == pytest.approx(0.05)
 
 
 def test_no_rest_while_a_snapshot_is_written() -> None:
@@ -133,9 +133,9 @@ def test_no_rest_while_a_snapshot_is_written() -> None:
     solo.write()
     solo.tick()
     solo.snapshots.request(lambda _: None)
-    assert solo.engine.rest() == 0
+    assert solo.engine.postpone_tick() == 0
     solo.settle()
-    assert solo.engine.rest() > 0
+    assert solo.engine.postpone_tick() > 0
 
 
 def test_no_rest_until_the_dropped_history_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,6 +145,6 @@ def test_no_rest_until_the_dropped_history_is_freed(monkeypatch: pytest.MonkeyPa
     solo.write(history.SEGMENTS_FREED_AT_ONCE + 2)
     solo.run(Compact(solo.engine.machine.revision))
     assert solo.engine.machine.history.count == 0
-    assert solo.engine.rest() == 0
+    assert solo.engine.postpone_tick() == 0
     solo.tick()
-    assert solo.engine.rest() > 0
+    assert solo.engine.postpone_tick() > 0

@@ -425,7 +425,7 @@ def test_a_stale_node_admits_an_unknown_leader() -> None:
     assert check_admission(newer, known.admission_state(identity)) is None
     assert known.inbound_connected(newer)
     assert [member.name for member in known.dialed] == ["n1", "n2", "n3", "n4"]
-    assert known.refused_by_majority(identity) is None
+    assert known.rejected_by_majority(identity) is None
 
 
 def test_an_added_member_may_join_with_an_empty_disk_or_its_previous_one() -> None:

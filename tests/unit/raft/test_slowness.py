@@ -16,7 +16,7 @@ from raftkv.client import Client
 from raftkv.client.transport import requests
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
-from raftkv.node import store_duties
+from raftkv.node import store_jobs
 from raftkv.raft.core.flow_control import LinkWindow
 from raftkv.raft.core.replication import CAUGHT_UP_ENTRIES
 from raftkv.raft.messages import (
@@ -266,12 +266,12 @@ def test_an_offer_that_crosses_the_acknowledgement_starts_no_second_transfer() -
 
 
 async def test_one_request_that_hangs_does_not_silence_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_duties, "PROBE_RETRY_S", 0.0)
+    monkeypatch.setattr(store_jobs, "PROBE_RETRY_S", 0.0)
     executors = SimpleNamespace(run=lambda thread, job, done: thread == "hung" or done(job()))
     store = SimpleNamespace(url="memory://", probe=lambda **_: True)
-    member = store_duties._EngineView(lambda: None)
-    probe = store_duties.StoreProbe(store, executors, lambda store: False, member, "hung")
-    assert await probe.step() == store_duties.PROBE_INTERVAL_S
+    member = store_jobs._EngineView(lambda: None)
+    probe = store_jobs.StoreProbe(store, executors, lambda store: False, member, "hung")
+    assert await probe.step() == store_jobs.PROBE_INTERVAL_S
 
 
 @pytest.mark.parametrize("call", ["status", "keep_lease", "end_lease"])

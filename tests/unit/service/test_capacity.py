@@ -29,7 +29,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.operations.increment import DIGITS_MAX
 from raftkv.kv.operations.operation import Sizes
 from raftkv.raft.health.records import MemberRecord
-from raftkv.raft.status import Room
+from raftkv.raft.status import DiskHeadroom
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity, is_dispensable
 from raftkv.service.resources import Reading
@@ -55,7 +55,7 @@ class FixedSpace:
     def others(self) -> FixedSpace:
         return self
 
-    def expected_room_bytes(self, copies: int) -> int | None:
+    def expected_headroom_bytes(self, copies: int) -> int | None:
         return self.followers_room_bytes
 
 
@@ -217,24 +217,24 @@ def test_the_memory_of_deleted_keys_counts_as_available_while_it_is_resident(
 
 
 @pytest.mark.parametrize(
-    ("room", "followers_room_bytes", "accepted"),
+    ("headroom", "followers_room_bytes", "accepted"),
     [
-        pytest.param(Room(100 * MIB), None, "new, update, delete", id="enough"),
-        pytest.param(Room(10 * MIB), None, "update, delete", id="low"),
-        pytest.param(Room(MIB), None, "delete", id="the last megabytes"),
-        pytest.param(Room(-MIB), None, "delete", id="no room for a snapshot"),
-        pytest.param(Room(100 * MIB, inodes=9), None, "update, delete", id="few inodes"),
-        pytest.param(Room(1 << 40), 10 * MIB, "update, delete", id="followers are low"),
-        pytest.param(Room(1 << 40), MIB, "delete", id="followers are full"),
+        pytest.param(DiskHeadroom(100 * MIB), None, "new, update, delete", id="enough"),
+        pytest.param(DiskHeadroom(10 * MIB), None, "update, delete", id="low"),
+        pytest.param(DiskHeadroom(MIB), None, "delete", id="the last megabytes"),
+        pytest.param(DiskHeadroom(-MIB), None, "delete", id="no room for a snapshot"),
+        pytest.param(DiskHeadroom(100 * MIB, inodes=9), None, "update, delete", id="few inodes"),
+        pytest.param(DiskHeadroom(1 << 40), 10 * MIB, "update, delete", id="followers are low"),
+        pytest.param(DiskHeadroom(1 << 40), MIB, "delete", id="followers are full"),
     ],
 )
 def test_the_room_after_the_next_snapshot_decides_what_is_accepted(
-    room: Room, followers_room_bytes: int | None, accepted: str
+    headroom: DiskHeadroom, followers_room_bytes: int | None, accepted: str
 ) -> None:
     machine, capacity = machine_with(a=10), Capacity(disk_free_bytes_min=64 * MIB)
     space = FixedSpace(followers_room_bytes=followers_room_bytes)
     stage = Stage.AMPLE if followers_room_bytes is None else Stage.LOW
-    capacity.read(Reading(disk_free=1 << 40, room=room, space=space, followers_stage=stage))
+    capacity.read(Reading(disk_free=1 << 40, headroom=headroom, space=space, followers_stage=stage))
     writes: dict[str, Command] = {
         "new": Put(b"b", b"v"),
         "update": Put(b"a", b"v"),
@@ -249,7 +249,7 @@ def test_the_room_after_the_next_snapshot_decides_what_is_accepted(
 def test_writes_between_two_readings_count() -> None:
     machine, capacity = machine_with(), Capacity(disk_free_bytes_min=64 * MIB)
     space = FixedSpace()
-    capacity.read(Reading(room=Room(100 * MIB), space=space))
+    capacity.read(Reading(headroom=DiskHeadroom(100 * MIB), space=space))
     space.used_bytes = 37 * MIB
     assert fits(capacity, machine, Put(b"b", b"v")) == 0
     assert isinstance(capacity.reject(Put(b"b", b"v" * 9), machine), DiskSpaceLow)
@@ -258,7 +258,9 @@ def test_writes_between_two_readings_count() -> None:
 def test_a_long_journal_delays_writes_and_raises_the_alarm_only_if_it_stays() -> None:
     machine, capacity, put = machine_with(), Capacity(disk_free_bytes_min=64 * MIB), Put(b"b", b"v")
     for now, error in ((100, Overloaded), (101, Overloaded), (100 + RECLAIMING_S_MAX, DiskSpaceLow)):
-        capacity.read(Reading(room=Room(60 * MIB), space=FixedSpace(journal_bytes=50 * MIB), taken_at=now))
+        capacity.read(
+            Reading(headroom=DiskHeadroom(60 * MIB), space=FixedSpace(journal_bytes=50 * MIB), taken_at=now)
+        )
         assert not fits(capacity, machine, put)
         assert type(capacity.reject(put, machine)) is error
         assert bool(capacity.refusing(0)) == (error is DiskSpaceLow)
@@ -267,27 +269,31 @@ def test_a_long_journal_delays_writes_and_raises_the_alarm_only_if_it_stays() ->
 @pytest.mark.parametrize(("value_mib", "error"), [(1, Overloaded), (3, DiskSpaceLow)])
 def test_a_write_that_would_fit_alone_is_only_delayed(value_mib: int, error: type[Exception]) -> None:
     machine, capacity, put = machine_with(), Capacity(), Put(b"b", bytes(value_mib * MIB))
-    capacity.read(Reading(room=Room(10 * MIB)))
+    capacity.read(Reading(headroom=DiskHeadroom(10 * MIB)))
     assert not fits(capacity, machine, put, in_flight=2 * MIB)
     assert type(capacity.reject(put, machine, 2 * MIB)) is error
 
 
 @pytest.mark.parametrize(
-    ("room", "memory", "needed"),
-    [(Room(60 * MIB), 100, 92 * MIB), (Room(60 * MIB), 0, None), (Room(900 * MIB, inodes=1), 100, None)],
+    ("headroom", "memory", "needed"),
+    [
+        (DiskHeadroom(60 * MIB), 100, 92 * MIB),
+        (DiskHeadroom(60 * MIB), 0, None),
+        (DiskHeadroom(900 * MIB, inodes=1), 100, None),
+    ],
 )
 def test_a_successor_needs_more_room_only_if_room_is_all_that_is_short(
-    room: Room, memory: int, needed: int | None
+    headroom: DiskHeadroom, memory: int, needed: int | None
 ) -> None:
     capacity = Capacity(disk_free_bytes_min=64 * MIB, memory_available_bytes_min=50)
-    capacity.read(Reading(room=room, memory_available=memory))
-    assert capacity.successor_room_bytes_min(0) == needed
+    capacity.read(Reading(headroom=headroom, memory_available=memory))
+    assert capacity.successor_headroom_bytes_min(0) == needed
 
 
 def test_deleting_is_enough_on_a_volume_that_is_little_larger_than_the_minimum() -> None:
     capacity = Capacity(disk_free_bytes_min=64 * MIB)
-    capacity.read(Reading(room=Room(63 * MIB)), 2 * MIB)
-    capacity.read(Reading(room=Room(67 * MIB)), 0)
+    capacity.read(Reading(headroom=DiskHeadroom(63 * MIB)), 2 * MIB)
+    capacity.read(Reading(headroom=DiskHeadroom(67 * MIB)), 0)
     assert not capacity.refusing(0)
 
 

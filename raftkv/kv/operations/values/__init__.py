@@ -1,13 +1,14 @@
-"""The commands that keep values in the store (`--values-in-store`).
+"""The commands that keep values in the backup store (`--values-in-store`).
 
-The store holds objects. An object is either one **large** value, or a **pack** of smaller values that were
-moved out of memory, which are then called **cold**. `kv/objects.py` describes the life of an object.
+The backup store holds objects. An object is either one **large** value, or a **pack** of smaller values that
+were moved out of memory, which are then called **offloaded**. `kv/objects.py` describes the life of an
+object.
 
-No command reads or writes the store: whoever proposes one has done the I/O before.
+No command reads or writes the backup store: whoever proposes one has done the I/O before.
 
     settings.py   switch the feature on and off, and share each member's settings
     uploads.py    reserve an object, and put a large value
-    moves.py      move values into packs and back, and supply cold values to a command
+    moves.py      move values into packs and back, and supply offloaded values to a command
     garbage.py    retire unused objects, and permit their deletion
 """
 

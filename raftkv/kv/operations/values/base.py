@@ -6,11 +6,11 @@ from typing import ClassVar
 
 from raftkv.kv.operations.operation import ClusterOperation
 from raftkv.levels import WITH_STORED_VALUES
-from raftkv.model import Refused, Result
+from raftkv.model import Rejected, Result
 
 
 class ValueCommand(ClusterOperation, frozen=True):
-    """A command that a node proposes on its own authority."""
+    """A command that a node proposes itself, rather than for a client."""
 
     since: ClassVar[int] = WITH_STORED_VALUES
 
@@ -21,7 +21,7 @@ class ObjectsChanged(Result, frozen=True, gc=False, tag="V"):
     count: int
 
 
-class ReservationLost(Refused, frozen=True, gc=False, tag="Vx"):
+class ReservationLost(Rejected, frozen=True, gc=False, tag="Vx"):
     """The object's reservation has expired. A retry must write another object."""
 
     final: ClassVar[bool] = False

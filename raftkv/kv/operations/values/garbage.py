@@ -64,8 +64,8 @@ class CondemnObjects(ValueCommand, frozen=True, tag="Vc"):
 
 
 class ForgetObjects(ValueCommand, frozen=True, tag="Vf"):
-    """Removes condemned objects from the table, once they are deleted from the store. Each is named by its
-    number and `time_ms`, since it may have been abandoned again after that deletion."""
+    """Removes condemned objects from the table, once they are deleted from the backup store. Each is named by
+    its number and `time_ms`, since it may have been abandoned again after that deletion."""
 
     objects: tuple[tuple[Unsigned, int], ...]
     idempotency: Idempotency | None = None

@@ -1,4 +1,4 @@
-"""The commands that move values between memory and the store. A move makes no revision and no event.
+"""The commands that move values between memory and the backup store. A move makes no revision and no event.
 
 Only records at or below the history's floor may move. A newer record is also in the history, and a snapshot
 stores it once for both. If the two differed, a node that loads the snapshot would diverge from the others.
@@ -17,8 +17,8 @@ from raftkv.kv.objects import StoredObject
 from raftkv.kv.operations.history import can_compact
 from raftkv.kv.operations.operation import (
     Idempotency,
-    Incoming,
     Operation,
+    PendingWrites,
     Rights,
     Sizes,
 )
@@ -103,10 +103,10 @@ class TrimHistory(ValueCommand, frozen=True, tag="Vt"):
 
 
 class WithValues(Operation, frozen=True, tag="Vw"):
-    """A command together with the cold values that it reads, such as the value that an append extends.
+    """A command together with the offloaded values that it reads, such as the value that an append extends.
 
-    Without them the command is refused as `Cold`. A node then fetches the values and proposes this wrapper,
-    so that no replica has to read the store while it applies the log.
+    Without them the command is rejected as `Cold`. A node then fetches the values and proposes this wrapper,
+    so that no replica has to read the backup store while it applies the log.
     """
 
     since: ClassVar[int] = WITH_STORED_VALUES
@@ -129,8 +129,8 @@ class WithValues(Operation, frozen=True, tag="Vw"):
     def growth(self, sizes: Sizes) -> int:
         return self.command.growth(sizes)
 
-    def response_bytes(self, incoming: Incoming) -> int:
-        return self.command.response_bytes(incoming)
+    def response_bytes(self, pending: PendingWrites) -> int:
+        return self.command.response_bytes(pending)
 
     @property
     def only_reads(self) -> bool:

@@ -1,4 +1,4 @@
-"""The commands that switch values in the store on and off, and that share each member's settings.
+"""The commands that switch tiered storage on and off, and that share each member's settings.
 
 Each member is started with its own flags, but some decisions must respect the flags of all members. So each
 member writes those settings to the log, and the table of objects keeps them under its name.
@@ -17,10 +17,11 @@ from raftkv.model import Unsigned
 
 
 class SetValueMode(ValueCommand, frozen=True, tag="Vm"):
-    """Sets whether the cluster keeps values in the store.
+    """Sets whether the cluster keeps values in the backup store.
 
     With `initial`, the command does nothing if the mode was set before, so that a node's flag does not
-    overrule an administrator. The mode becomes "off" only after draining, when no key refers to the store.
+    overrule an administrator. The mode becomes "off" only after draining, when no key refers to the backup
+    store.
     """
 
     mode: Mode
@@ -45,7 +46,7 @@ class SetMarks(ValueCommand, frozen=True, tag="Vk"):
     """Tells the other members how much data `member` can hold in memory."""
 
     member: str
-    move: Unsigned  # From this many bytes on, values should move to the store.
+    move: Unsigned  # From this many bytes on, values should move to the backup store.
     stall: Unsigned  # From this many bytes on, writes should slow down.
     idempotency: Idempotency | None = None
 
@@ -61,7 +62,7 @@ class NominateStore(ValueCommand, frozen=True, tag="Vn"):
 
     member: str
     url: str
-    store_id: str = ""  # of the store that it finds there, if there is one yet
+    store_id: str = ""  # identifies the backup store at that URL, if there is one yet
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.objects import StoredObject
-from raftkv.kv.operations.leases import LeaseRefused, refusal
+from raftkv.kv.operations.leases import LeaseRefused, rejection
 from raftkv.kv.operations.operation import (
     Condition,
     Idempotency,
@@ -27,7 +27,7 @@ from raftkv.kv.operations.values.base import ObjectsChanged, ReservationLost, Va
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock
 from raftkv.levels import WITH_STORED_VALUES, WITH_UNIQUE_OBJECTS
-from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result, Unsigned
+from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Rejected, Result, Unsigned
 
 NONCE_BITS: Final = 12  # An object's number begins with a time in ms, and has this many bits below that.
 _UNIX_MS_MAX: Final = 1 << 43  # the year 2248; a wrong clock must leave room for further numbers
@@ -37,8 +37,8 @@ class ObjectReserved(Result, frozen=True, gc=False, tag="V+"):
     object: int
 
 
-class ValuesNotInStore(Refused, frozen=True, gc=False, tag="V!"):
-    """The cluster does not keep values in the store, or is moving them back."""
+class ValuesNotInStore(Rejected, frozen=True, gc=False, tag="V!"):
+    """The cluster does not keep values in the backup store, or is moving them back."""
 
 
 class ReserveObject(ValueCommand, frozen=True, tag="Vr"):
@@ -58,8 +58,8 @@ class ReserveUniqueObject(ReserveObject, frozen=True, tag="Vu"):
     """Reserves an object whose number no other history of this cluster has used.
 
     A cluster that is started from older disks would count the same numbers again, and overwrite the objects
-    of its lost future. So numbers jump to the proposer's time. `nonce` separates two histories whose clocks
-    agree, or are both behind the last number."""
+    that it wrote after those disks were copied. So numbers jump to the proposer's time. `nonce` separates two
+    histories whose clocks agree, or are both behind the last number."""
 
     since: ClassVar[int] = WITH_UNIQUE_OBJECTS
 
@@ -165,9 +165,9 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
             return ReservationLost()
         lease = 0
         if self.lease or self.ttl_ms:
-            refused = refusal(machine, self.lease, self.key)
-            if refused is not None:
-                return refused
+            rejected = rejection(machine, self.lease, self.key)
+            if rejected is not None:
+                return rejected
             lease = self.lease or machine.add_own_lease(self.ttl_ms)
         head = record.successor(old, revision, self.content_type, value=b"", lease=lease)
         machine.write(block, self.key, old, revision, record.with_reference(head, self.reference))

@@ -24,7 +24,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Delete, DeletePrefix, KeepHistory, Put
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.table import TableView
-from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference, Refused
+from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference, Rejected
 from raftkv.rest.keyspace.batch_lines import parse_line
 from raftkv.wire.responses import encode_json
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
@@ -226,7 +226,7 @@ def write(running: Machine, plan: RevertPlan, past_state: Machine) -> int:
         operation = parse_line(encode_json(to_json(line)), Limits()).operation
         assert operation is not None
         applied = running.apply(running.applied_index + 1, 0, operation)
-        refused += isinstance(applied.result, Refused)
+        refused += isinstance(applied.result, Rejected)
     return refused
 
 

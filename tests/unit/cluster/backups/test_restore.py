@@ -190,7 +190,7 @@ def test_a_later_machine_copies_no_values_among_those_of_a_stranger(backup: Back
 
 @ALONE_OR_SHARED
 def test_a_lost_value_stops_a_restore_and_only_a_shared_copy_stays(backup, monkeypatch, shared_id) -> None:
-    monkeypatch.setattr(restore, "draw_id", lambda: NEW)
+    monkeypatch.setattr(restore, "generate_id", lambda: NEW)
     intact, lost = backup.upload(b"intact"), backup.upload(b"lost")
     backup.publish()
     backup.objects.remove(lost.object, lost.length)

@@ -27,7 +27,7 @@ def supports_until(timer: ElectionTimer) -> int:
 def test_a_member_gives_whomever_it_supports_time_to_respond(event: str, until: int, draw, due: int) -> None:
     timer = timer_at(0, draw=draw)
     getattr(timer, event)(100)
-    timer.give_way(110)
+    timer.pre_vote_granted(110)
     assert (supports_until(timer), due_at(timer), timer.is_promised(100)) == (until, due, False)
 
 
@@ -53,23 +53,23 @@ def test_a_sync_stops_the_timer_of_a_voter_but_not_of_a_follower(event: str, sto
 def test_after_the_leaders_end_voters_take_turns_for_one_timeout_or_until_they_give_way() -> None:
     timer = timer_at(0)
     timer.leader_heard(100)
-    timer.leader_gone(100, turn=2)
+    timer.leader_gone(100, position=2)
     assert (supports_until(timer), due_at(timer)) == (100, 102)
     for now, due in ((149, 152), (150, 200), (151, 201)):
         timer.ran_out(now, voters=3)
         assert due_at(timer) == due
-    timer.leader_gone(200, turn=2)
+    timer.leader_gone(200, position=2)
     assert due_at(timer) == 201
-    timer.give_way(200)
+    timer.pre_vote_granted(200)
     assert due_at(timer) == 250
 
 
 def test_an_unfit_member_waits_for_the_slowest_of_the_others() -> None:
     timer = timer_at(0, draw=min)
-    timer.others_are_fitter = True
+    timer.others_are_healthier = True
     timer.leader_heard(100)
     assert due_at(timer) == 155
-    timer.leader_gone(100, turn=0)
+    timer.leader_gone(100, position=0)
     assert due_at(timer) == 110
 
 
@@ -80,5 +80,5 @@ def test_a_promise_outlasts_the_leader_a_pause_and_a_restart(ticked_at: int, unt
     timer = timer_at(ticked_at, read_lease=True)
     timer.leader_heard(90)
     timer.tick(100, is_syncing=False)
-    timer.leader_gone(100, turn=0)
+    timer.leader_gone(100, position=0)
     assert supports_until(timer) == due_at(timer) == until

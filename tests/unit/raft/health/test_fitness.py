@@ -7,22 +7,22 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from raftkv.disk.peer_rooms import PeerRooms
+from raftkv.disk.peer_headroom import PeerHeadroom
 from raftkv.disk.stages import Stage
 from raftkv.levels import (
-    WITH_FITNESS,
+    WITH_HEALTH_REPORTS,
 )
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.core.flow_control import IN_FLIGHT_MESSAGES_MAX
-from raftkv.raft.health.fitness import Condition, assess, symptoms
-from raftkv.raft.health.fitness_monitor import HANDOVER_DELAY_S
-from raftkv.raft.messages import FitnessReport, TimeoutNow
+from raftkv.raft.health.assessment import Condition, assess, symptoms
+from raftkv.raft.health.monitor import HANDOVER_DELAY_S
+from raftkv.raft.messages import HealthReport, TimeoutNow
 from raftkv.raft.protocol import PROTOCOL
 from tests.hooks import set_hooks
 from tests.unit.raft.core.test_failover import kill
 from tests.unit.raft.test_engine import Node, Trio, applied
 
-NO_ROOM = Condition(lacks_room=["the disk is full"])
+NO_ROOM = Condition(shortages=["the disk is full"])
 NO_STORE = Condition(store_silent_s=5.0)
 FAILING = Condition(failing_jobs=[("move_values", "OSError: no")])
 UNFIT = {
@@ -64,7 +64,7 @@ def afflict(node: Node, condition: Condition) -> None:
 
 
 def reasons(node: Node) -> list[str]:
-    return [defect.reason for defect in node.engine.fitness.defects]
+    return [defect.reason for defect in node.engine.health.defects]
 
 
 def test_only_a_node_that_clients_cannot_use_is_not_ready() -> None:
@@ -82,7 +82,7 @@ def test_an_unfit_leader_hands_over(reason: str) -> None:
     afflict(cluster.second, UNFIT[reason])
     cluster.wait(HANDOVER_DELAY_S + 0.5)
     assert cluster.elect() is cluster.third
-    assert cluster.third.engine.fitness.reasons_of(cluster.leader.name) == {reason}
+    assert cluster.third.engine.health.reasons_of(cluster.leader.name) == {reason}
     cluster.wait(20)
     assert cluster.elections == 1
 
@@ -130,7 +130,7 @@ def test_a_fault_that_all_share_causes_no_election(reason: str) -> None:
 
 def test_the_member_with_the_mildest_defects_leads() -> None:
     cluster = Cluster()
-    afflict(cluster.leader, replace(NO_STORE, lacks_room=NO_ROOM.lacks_room))
+    afflict(cluster.leader, replace(NO_STORE, shortages=NO_ROOM.shortages))
     afflict(cluster.second, replace(NO_STORE, divergence="at index 7"))
     afflict(cluster.third, replace(NO_STORE, failing_jobs=FAILING.failing_jobs))
     cluster.wait(HANDOVER_DELAY_S + 0.5)
@@ -221,28 +221,28 @@ def test_a_transfer_prefers_a_fit_successor(unfit: int, condition: Condition) ->
 
 
 def test_no_fitness_is_reported_to_an_older_release() -> None:
-    cluster = Cluster(level=WITH_FITNESS - 1)
+    cluster = Cluster(level=WITH_HEALTH_REPORTS - 1)
     afflict(cluster.leader, NO_ROOM)
     cluster.wait(10)
     assert cluster.elections == 0
-    assert not [message for *_, message in cluster.seen if isinstance(message, FitnessReport)]
+    assert not [message for *_, message in cluster.seen if isinstance(message, HealthReport)]
 
 
 def test_a_leader_knows_the_room_of_the_followers_that_it_cannot_do_without() -> None:
     cluster = Cluster()
-    room_bytes = partial(PeerRooms(cluster.leader.engine).expected_room_bytes, 0)
-    afflict(cluster.second, replace(NO_ROOM, room_bytes=200))
+    headroom_bytes = partial(PeerHeadroom(cluster.leader.engine).expected_headroom_bytes, 0)
+    afflict(cluster.second, replace(NO_ROOM, headroom_bytes=200))
     cluster.wait(0.5)
-    assert room_bytes() is None
-    afflict(cluster.third, replace(NO_ROOM, room_bytes=100))
+    assert headroom_bytes() is None
+    afflict(cluster.third, replace(NO_ROOM, headroom_bytes=100))
     cluster.wait(0.5)
-    assert room_bytes() == 200
+    assert headroom_bytes() == 200
     kill(cluster, cluster.second)
     cluster.wait(2.0)
-    assert room_bytes() == 100
+    assert headroom_bytes() == 100
     afflict(cluster.third, Condition())
     cluster.wait(0.5)
-    assert room_bytes() is None
+    assert headroom_bytes() is None
 
 
 def test_a_follower_with_a_slow_disk_keeps_serving_reads() -> None:
@@ -258,14 +258,14 @@ def test_a_follower_with_a_slow_disk_keeps_serving_reads() -> None:
 
 def test_a_leader_counts_its_own_writes_against_the_room_of_its_followers() -> None:
     cluster = Cluster()
-    afflict(cluster.second, Condition(room_bytes=50_000))
-    afflict(cluster.third, Condition(room_bytes=20_000))
+    afflict(cluster.second, Condition(headroom_bytes=50_000))
+    afflict(cluster.third, Condition(headroom_bytes=20_000))
     cluster.wait(0.5)
-    rooms = PeerRooms(cluster.leader.engine)
-    assert rooms.expected_room_bytes(3) == 50_000
+    rooms = PeerHeadroom(cluster.leader.engine)
+    assert rooms.expected_headroom_bytes(3) == 50_000
     cluster.leader.put(b"a" * 10_000)
     cluster.settle()
-    assert 19_000 < rooms.expected_room_bytes(3) <= 20_000
+    assert 19_000 < rooms.expected_headroom_bytes(3) <= 20_000
 
 
 @pytest.mark.parametrize(("stores", "reason"), [(0, "store_unreachable"), (1, "mirror_unreachable")])
@@ -281,24 +281,24 @@ def test_a_leader_that_lacks_a_store_of_the_others_steps_aside(stores: int, reas
     assert cluster.third.engine.core.leading
 
 
-@pytest.mark.parametrize(("room_bytes", "elections"), [(91, 0), (92, 1)])
-def test_a_full_leader_hands_over_only_for_clearly_more_room(room_bytes: int, elections: int) -> None:
+@pytest.mark.parametrize(("headroom_bytes", "elections"), [(91, 0), (92, 1)])
+def test_a_full_leader_hands_over_only_for_clearly_more_room(headroom_bytes: int, elections: int) -> None:
     cluster = Cluster()
-    afflict(cluster.leader, replace(NO_ROOM, room_bytes=60, successor_room_bytes_min=92))
+    afflict(cluster.leader, replace(NO_ROOM, headroom_bytes=60, successor_headroom_bytes_min=92))
     for node in (cluster.second, cluster.third):
-        afflict(node, Condition(room_bytes=room_bytes))
+        afflict(node, Condition(headroom_bytes=headroom_bytes))
     cluster.wait(2 * HANDOVER_DELAY_S)
     assert cluster.elections == elections
 
 
 def test_a_leader_takes_on_the_stage_of_the_best_majority() -> None:
-    cluster, low = Cluster(), replace(NO_ROOM, low_room_bytes=5)
+    cluster, low = Cluster(), replace(NO_ROOM, low_headroom_bytes=5)
     afflict(cluster.second, low)
-    stages = {Stage.AMPLE: Condition(), Stage.RECLAIMING: Condition(low_room_bytes=5), Stage.LOW: low}
+    stages = {Stage.AMPLE: Condition(), Stage.RECLAIMING: Condition(low_headroom_bytes=5), Stage.LOW: low}
     for stage, condition in stages.items():
         afflict(cluster.third, condition)
         cluster.wait(0.5)
-        assert PeerRooms(cluster.leader.engine).followers_stage() is stage
+        assert PeerHeadroom(cluster.leader.engine).followers_stage() is stage
 
 
 @pytest.mark.parametrize(

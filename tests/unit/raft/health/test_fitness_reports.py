@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.disk.peer_rooms import PeerRooms
+from raftkv.disk.peer_headroom import PeerHeadroom
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
-from raftkv.raft.health.fitness import SLOW_SYNCS_S_MAX, STORE_SILENCE_S_MAX, Condition, assess
-from raftkv.raft.health.fitness_monitor import ASSESS_S
+from raftkv.raft.health.assessment import SLOW_SYNCS_S_MAX, STORE_SILENCE_S_MAX, Condition, assess
+from raftkv.raft.health.monitor import ASSESS_S
 from raftkv.raft.health.records import Alarm
-from raftkv.raft.messages import FitnessReport, SnapshotOffer
+from raftkv.raft.messages import HealthReport, SnapshotOffer
 from tests.unit.raft.health.test_fitness import NO_ROOM, Cluster, afflict
 from tests.unit.raft.snapshots.test_compaction import Solo
 
@@ -20,8 +20,8 @@ from tests.unit.raft.snapshots.test_compaction import Solo
     [
         (Condition(stopping=True), "is stopping"),
         (Condition(slow_syncs_s=3), "3 s for slow syncs"),
-        (Condition(slow_syncs_s=3, low_room_bytes=0), "free some space"),
-        (Condition(lacks_room=["disk", "memory"]), "disk; memory"),
+        (Condition(slow_syncs_s=3, low_headroom_bytes=0), "free some space"),
+        (Condition(shortages=["disk", "memory"]), "disk; memory"),
         (Condition(expired_api_certificates=["a"], expired_peer_certificates=["a", "b"]), "a, b has expired"),
         (Condition(store_silent_s=9), "store: it does not respond"),
         (Condition(store_silent_s=9, store_error="denied"), "store: denied"),
@@ -47,44 +47,48 @@ def test_a_node_at_every_limit_is_fit() -> None:
 @pytest.mark.parametrize(
     ("condition", "reports"),
     [
-        (Condition(room_bytes=7000), 0),
-        (Condition(room_bytes=6999), 1),
-        (Condition(room_bytes=9001), 1),
-        (Condition(room_bytes=8000, low_room_bytes=8000), 1),
-        (Condition(room_bytes=8000, stopping=True), 1),
-        (Condition(room_bytes=8000, not_ready="why"), 1),
-        (Condition(room_bytes=8000, alarms=(("name", "detail"),)), 1),
-        (Condition(room_bytes=8000, settings={"--auth": "on"}), 1),
-        (Condition(room_bytes=8000, data_bytes_max=1), 1),
-        (Condition(room_bytes=8000, store_silent_s=STORE_SILENCE_S_MAX), 1),
+        (Condition(headroom_bytes=7000), 0),
+        (Condition(headroom_bytes=6999), 1),
+        (Condition(headroom_bytes=9001), 1),
+        (Condition(headroom_bytes=8000, low_headroom_bytes=8000), 1),
+        (Condition(headroom_bytes=8000, stopping=True), 1),
+        (Condition(headroom_bytes=8000, not_ready="why"), 1),
+        (Condition(headroom_bytes=8000, alarms=(("name", "detail"),)), 1),
+        (Condition(headroom_bytes=8000, settings={"--auth": "on"}), 1),
+        (Condition(headroom_bytes=8000, data_bytes_max=1), 1),
+        (Condition(headroom_bytes=8000, store_silent_s=STORE_SILENCE_S_MAX), 1),
     ],
 )
 def test_only_news_is_reported_before_the_next_report_is_due(condition: Condition, reports: int) -> None:
     cluster = Cluster()
-    for each in (Condition(room_bytes=8000), condition):
+    for each in (Condition(headroom_bytes=8000), condition):
         cluster.seen.clear()
         afflict(cluster.second, each)
         cluster.wait(2 * ASSESS_S)
     link = [cluster.second.name, cluster.leader.name]
-    assert sum(ends == link and type(message) is FitnessReport for *ends, message in cluster.seen) == reports
+    assert sum(ends == link and type(message) is HealthReport for *ends, message in cluster.seen) == reports
 
 
 def test_a_node_without_peers_assesses_itself() -> None:
     solo = Solo()
     afflict(solo.node, NO_ROOM)
     solo.tick(ASSESS_S)
-    assert solo.engine.fitness.defects == assess(NO_ROOM)
+    assert solo.engine.health.defects == assess(NO_ROOM)
 
 
 def test_a_report_counts_until_its_sender_has_missed_several() -> None:
     def known() -> tuple:
-        return rooms.least_room_bytes(), rooms.low_rooms(), rooms.spaces_of_full_members()
+        return (
+            rooms.least_headroom_bytes(),
+            rooms.low_headroom_by_peer(),
+            rooms.snapshot_space_of_full_members(),
+        )
 
     cluster = Cluster()
-    rooms = PeerRooms(cluster.third.engine)
+    rooms = PeerHeadroom(cluster.third.engine)
     assert known() == (None, {}, [])
-    afflict(cluster.leader, Condition(room_bytes=9))
-    afflict(cluster.second, Condition(room_bytes=5, low_room_bytes=4, space_bytes=3))
+    afflict(cluster.leader, Condition(headroom_bytes=9))
+    afflict(cluster.second, Condition(headroom_bytes=5, low_headroom_bytes=4, space_bytes=3))
     cluster.wait(0.3)
     cluster.cut = {cluster.second.name}
     cluster.wait(2.5)
@@ -96,7 +100,7 @@ def test_a_report_counts_until_its_sender_has_missed_several() -> None:
 def test_each_change_of_fitness_is_logged_once_but_a_planned_stop_is_not(caplog) -> None:
     cluster = Cluster()
     caplog.clear()
-    for condition in (NO_ROOM, Condition(lacks_room=["full"], stopping=True), Condition()):
+    for condition in (NO_ROOM, Condition(shortages=["full"], stopping=True), Condition()):
         afflict(cluster.second, condition)
         cluster.wait(0.5)
     assert [message.split()[0] for message in caplog.messages] == ["node_unfit", "node_fit"]
@@ -123,7 +127,7 @@ def test_a_follower_on_a_full_disk_waits_without_acknowledging_and_then_goes_on(
 def test_a_full_follower_is_offered_a_snapshot_only_if_it_fits_and_is_newer() -> None:
     def offers_after(entries_behind: int, space_bytes: int) -> int:
         applied_index = engine.core.last_applied - entries_behind
-        report = FitnessReport((), applied_index=applied_index, space_bytes=space_bytes)
+        report = HealthReport((), applied_index=applied_index, space_bytes=space_bytes)
         for _ in range(2):
             engine.receive(cluster.second.name, cluster.second.instance, report)
         cluster.settle()
@@ -149,13 +153,13 @@ def test_every_member_learns_each_field_of_a_condition_and_its_end() -> None:
         "not_ready": "why",
         "settings": {"--auth": "on"},
     }
-    afflicted = Condition(alarms=(("name", "detail"),), lacks_room=["disk"], low_room_bytes=0, **fields)
+    afflicted = Condition(alarms=(("name", "detail"),), shortages=["disk"], low_headroom_bytes=0, **fields)
     cluster = Cluster()
     for condition in (afflicted, Condition()):
         afflict(cluster.second, condition)
         cluster.wait(2 * ASSESS_S)
         for node in cluster.nodes.values():
-            (record,) = node.engine.fitness.records_of([cluster.second.name])
+            (record,) = node.engine.health.records_of([cluster.second.name])
             assert [getattr(record, name) for name in fields] == [getattr(condition, name) for name in fields]
             assert record.alarms == tuple(Alarm(*alarm) for alarm in condition.alarms)
             assert (record.lacks_disk, record.lag) == (condition is afflicted, 0)

@@ -5,10 +5,10 @@ import pytest
 from raftkv.levels import WITH_PLACEMENT
 from raftkv.model import Placement
 from raftkv.raft.health import preference
-from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.assessment import Condition
 from raftkv.raft.health.preference import Distance, PreferredVoters, Rank, displaces
 from raftkv.raft.health.verdict import find_problems, judge
-from raftkv.raft.messages import FitnessReport
+from raftkv.raft.messages import HealthReport
 from tests.unit.raft.core.test_failover import kill, leaders
 from tests.unit.raft.health.test_fitness import NO_ROOM, Cluster, afflict
 from tests.unit.raft.test_roles import WithStandby
@@ -22,7 +22,7 @@ def short_waits(monkeypatch):
 def placed(*, level=WITH_PLACEMENT, **priorities):
     cluster = Cluster(level)
     for node, priority in priorities.items():
-        getattr(cluster, node).engine.fitness._placement = Placement("east", priority)
+        getattr(cluster, node).engine.health._placement = Placement("east", priority)
     cluster.wait(0.5)
     return cluster
 
@@ -87,7 +87,7 @@ def test_a_follower_still_knows_the_zone_and_priority_of_a_member_that_is_down()
     cluster = placed(third=7)
     kill(cluster, cluster.third, cluster.leader, cluster.second)
     cluster.wait(0.5)
-    down, own = cluster.second.engine.fitness.records_of([cluster.third.name, cluster.second.name])
+    down, own = cluster.second.engine.health.records_of([cluster.third.name, cluster.second.name])
     assert (down.responds, down.zone, down.leader_priority, own.lag) == (False, "east", 7, 0)
 
 
@@ -162,17 +162,17 @@ def test_a_preferred_voter_with_a_broken_link_is_not_the_successor():
     cluster = WithStandby()
     engine, favourite = cluster.leader.engine, cluster.follower.name
     for unreached, successor in (((), favourite), ((cluster.standby.name,), cluster.dead.name)):
-        engine.fitness.on_report(favourite, FitnessReport((), leader_priority=100, unreached=unreached))
+        engine.health.on_report(favourite, HealthReport((), leader_priority=100, unreached=unreached))
         engine.transfer.begin(None)
         assert engine.transfer.to == successor
 
 
 def test_a_remote_voter_stays_remote_after_a_restart_until_it_has_measured():
     cluster = placed()
-    fitness, name, seen = cluster.leader.engine.fitness, cluster.second.name, []
+    health, name, seen = cluster.leader.engine.health, cluster.second.name, []
     for majority_ms in (300, None, 2, None):
-        fitness.on_report(name, FitnessReport((), majority_ms=majority_ms, is_distant=majority_ms == 300))
-        seen += [record.is_distant for record in fitness.records_of([name])]
+        health.on_report(name, HealthReport((), majority_ms=majority_ms, is_distant=majority_ms == 300))
+        seen += [record.is_distant for record in health.records_of([name])]
     assert seen == [True, True, False, False]
 
 
@@ -181,11 +181,11 @@ def test_a_node_that_has_just_started_relies_on_no_member_before_its_report():
     engine = cluster.leader.engine
 
     def health():
-        records = engine.fitness.records_for(engine.membership)
+        records = engine.health.records_for(engine.membership)
         verdict = judge(records, find_problems(records, {}), leader=engine.name, term=1)
         return verdict.state, verdict.failures_tolerated, engine.transfer._best_of(cluster.names)
 
-    del engine.fitness._reports[cluster.second.name]
+    del engine.health._reports[cluster.second.name]
     assert health() == ("degraded", 0, cluster.third.name)
     cluster.wait(1.5)
     assert health() == ("healthy", 1, cluster.second.name)

@@ -10,8 +10,8 @@ import pytest
 from raftkv.errors import QuorumAtRisk
 from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.engine_setup import HISTORY
-from raftkv.raft.health.fitness import Condition
-from raftkv.raft.health.records import MemberRecord, quorum_of, tightest_voter
+from raftkv.raft.health.assessment import Condition
+from raftkv.raft.health.records import MemberRecord, quorum_of, voter_with_least_memory
 from raftkv.raft.journal_syncs import SYNC_S_MAX
 from raftkv.raft.membership import Remove, check_quorum, check_successor
 from tests.unit.raft.core.test_failover import kill
@@ -36,7 +36,7 @@ def without(members: list[MemberRecord], name: str) -> list[MemberRecord]:
 
 
 def quorum_at(node: Node) -> Quorum:
-    return quorum_of(node.engine.fitness.records_for(node.engine.membership))
+    return quorum_of(node.engine.health.records_for(node.engine.membership))
 
 
 @pytest.mark.parametrize(
@@ -110,8 +110,8 @@ def test_members_can_be_replaced_while_all_disks_are_full() -> None:
 @pytest.mark.parametrize(("other", "tightest"), [({}, "n3"), (DOWN, "n2"), (STALLED, "n2"), (LEARNER, "n2")])
 def test_only_a_working_voter_limits_the_data(other: dict[str, Any], tightest: str) -> None:
     members = records(n2={"data_bytes_max": 9}, n3={"data_bytes_max": 0} | other)
-    assert tightest_voter(members).name == tightest
-    assert tightest_voter(members[:1]) is None
+    assert voter_with_least_memory(members).name == tightest
+    assert voter_with_least_memory(members[:1]) is None
 
 
 @pytest.mark.parametrize("seconds", [4.0, SYNC_S_MAX + 1], ids=["behind", "stalled"])
@@ -153,7 +153,7 @@ def test_a_member_that_an_uncommitted_change_removes_no_longer_counts() -> None:
     engine.change_membership(Remove(cluster.second.name), lambda _: None)
     cluster.wait(SYNC_S_MAX + 1)
     for node in (cluster.leader, cluster.third):
-        assert quorum_of(node.engine.fitness.records_of(cluster.nodes)).tolerance == -1
+        assert quorum_of(node.engine.health.records_of(cluster.nodes)).tolerance == -1
 
 
 @pytest.mark.parametrize("noticed", [True, False], ids=["process dies", "machine fails"])

@@ -85,6 +85,6 @@ def test_every_member_blames_a_cut_link_on_its_two_ends(with_leader: bool) -> No
     other.engine.peer_disconnected(one.name)
     cluster.wait(5)
     for node in cluster.nodes.values():
-        health = verdict_on(node.engine.fitness.records_for(node.engine.membership))
+        health = verdict_on(node.engine.health.records_for(node.engine.membership))
         assert (health.state, health.failures_tolerated) == ("degraded", 0)
         assert {frozenset(line.split()[0:4:3]) for line in health.problems} == {cluster.ends}

@@ -61,11 +61,11 @@ class Solo(Trio):
         self.settle()
         return outcome
 
-    def report_room(self, room_bytes: int | None, gain_bytes_min: int = 0) -> None:
-        if room_bytes is None:
+    def report_room(self, headroom_bytes: int | None, gain_bytes_min: int = 0) -> None:
+        if headroom_bytes is None:
             self.snapshots.stop_saving_space()
         else:
-            self.snapshots.save_space(room_bytes, gain_bytes_min=gain_bytes_min)
+            self.snapshots.save_space(headroom_bytes, gain_bytes_min=gain_bytes_min)
 
     def break_next_snapshot(self) -> None:
         self.node.disk.fail_at = {self.node.disk.operations + 1: errno.ENOSPC}
@@ -243,13 +243,15 @@ def test_any_gain_is_enough_while_the_journal_waits_for_space() -> None:
     assert solo.snapshots.running
 
 
-@pytest.mark.parametrize(("room_bytes", "kept"), [(None, 13), (10**6, 8), (6600, 3), (-1, 0)])
-def test_on_a_low_disk_entries_for_the_backup_get_half_of_the_room(room_bytes: int | None, kept: int) -> None:
+@pytest.mark.parametrize(("headroom_bytes", "kept"), [(None, 13), (10**6, 8), (6600, 3), (-1, 0)])
+def test_on_a_low_disk_entries_for_the_backup_get_half_of_the_room(
+    headroom_bytes: int | None, kept: int
+) -> None:
     solo = Solo()
     set_hooks(solo.engine, archived=lambda: 6)
     solo.write(10, size=1000)
     solo.request()
-    solo.report_room(room_bytes)
+    solo.report_room(headroom_bytes)
     assert solo.core.last_index - solo.wal.base_index == kept
 
 
@@ -263,14 +265,14 @@ def test_entries_are_dropped_as_the_backup_gets_them() -> None:
         assert solo.wal.base_index == archived
 
 
-@pytest.mark.parametrize(("room_bytes", "kept"), [(None, 2), (1, 2), (0, 1)])
-def test_a_snapshot_that_a_follower_fetches_stays_unless_there_is_no_room(room_bytes, kept: int) -> None:
+@pytest.mark.parametrize(("headroom_bytes", "kept"), [(None, 2), (1, 2), (0, 1)])
+def test_a_snapshot_that_a_follower_fetches_stays_unless_there_is_no_room(headroom_bytes, kept: int) -> None:
     solo = Solo()
     [old] = solo.request()
     solo.write()
     [new] = solo.request()
     solo.snapshots._snapshots.note_fetch("n2", old.id)
-    solo.report_room(room_bytes)
+    solo.report_room(headroom_bytes)
     solo.snapshots.keep_one_snapshot()
     solo.settle()
     assert solo.node.store.list() == list(solo.snapshots._snapshots.kept) == [old, new][-kept:]
@@ -335,7 +337,7 @@ def test_a_quiet_member_takes_a_snapshot_if_that_would_shorten_a_restart(monkeyp
 @pytest.mark.parametrize(("loads_at_turn", "is_due"), [(1, True), (0.5, False)])
 def test_new_writes_do_not_cancel_a_turn_but_another_snapshot_does(monkeypatch, loads_at_turn, is_due):
     schedule = Solo().snapshots._schedule
-    for name, value in {"_rank": 2, "_turn_s": 10, "_replay_in_loads": 1}.items():
+    for name, value in {"_rank": 2, "_snapshot_duration_s": 10, "_replay_in_loads": 1}.items():
         monkeypatch.setattr(compaction.SnapshotSchedule, name, value)
     monkeypatch.setattr(IdleDetector, "was_idle", lambda _, now, writes: now <= 5)
     assert not any(map(schedule.poll_idle, (0, 5, 19)))
@@ -364,9 +366,9 @@ def test_a_member_starts_from_its_latest_snapshot_and_looks_for_older_ones(caplo
     assert (snapshots.latest, snapshots.may_have_older) == (manifest, True)
 
     with mock.patch.object(solo.node.store, "retain", side_effect=OSError("read-only")):
-        snapshots.retain(1, room_bytes=1)
+        snapshots.retain(1, headroom_bytes=1)
         solo.settle()
     assert (caplog.messages[-1].split()[0], snapshots.may_have_older) == ("snapshot_retention_failed", True)
-    snapshots.retain(1, room_bytes=1)
+    snapshots.retain(1, headroom_bytes=1)
     solo.settle()
     assert not snapshots.may_have_older

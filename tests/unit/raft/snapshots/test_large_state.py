@@ -14,7 +14,7 @@ from raftkv.journal.reader import Reader
 from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
-from raftkv.node.startup import found, open_state, sync
+from raftkv.node.startup import bootstrap, open_state, sync
 from raftkv.raft.core import flow_control
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import COMMANDS, SnapshotOffer
@@ -211,7 +211,7 @@ def long_journal(committed: int = 50) -> tuple[MemoryDisk, MemoryDisk]:
     """Writes entries 2 to 50 across many segments. Entry 10 changes the membership; the rest are puts."""
     journal = MemoryDisk(random.Random(1))
     wal = Wal.open(journal, 4096)
-    found(wal, membership_of(("n1",)))
+    bootstrap(wal, membership_of(("n1",)))
     wal.set_hard_state(1, "n1")
     for index in range(2, 51):
         put = encode_entry(index, [encode(Put(b"%03d" % index, VALUE))], COMMANDS)

@@ -12,7 +12,7 @@ from raftkv.raft.messages import (
     NO_OP,
     AppendEntries,
     AppendReply,
-    FitnessReport,
+    HealthReport,
     Heartbeat,
     Message,
     SnapshotFetch,
@@ -326,7 +326,7 @@ def test_the_next_offer_is_due_at_once_if_the_last_one_is_used_or_gone() -> None
 
 
 def test_only_a_leader_rescues_a_full_disk_and_only_a_members() -> None:
-    leader, full = Leader(), FitnessReport((), space_bytes=9)
+    leader, full = Leader(), HealthReport((), space_bytes=9)
     leader.sent.clear()
     leader.sender.rescue_if_full("stranger", full, 0)
     leader.core.step_down(2)
@@ -341,7 +341,7 @@ def test_the_snapshot_that_rescues_a_full_disk_is_not_paced_by_its_bytes(monkeyp
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     leader.put(b"a")
     cluster.settle()
-    leader.engine.receive(follower.name, follower.instance, FitnessReport((), space_bytes=1 << 20))
+    leader.engine.receive(follower.name, follower.instance, HealthReport((), space_bytes=1 << 20))
     assert leader.engine.compaction.running
     while leader.work():
         pass

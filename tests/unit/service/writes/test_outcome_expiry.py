@@ -10,7 +10,7 @@ from raftkv.errors import Overloaded
 from raftkv.kv.idempotency import KEEP_MS
 from raftkv.kv.operations import Delete, DeletePrefix, Increment, Put, RevokeToken, Transaction
 from raftkv.raft.health.records import MemberRecord
-from raftkv.raft.status import Room
+from raftkv.raft.status import DiskHeadroom
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.service.resources import Reading
@@ -94,7 +94,7 @@ async def test_a_few_outcomes_do_not_wake_an_idle_cluster():
 @pytest.mark.parametrize(("outcome_mib", "is_named"), [(60, True), (0, False)])
 def test_the_alarm_names_outcomes_that_fill_the_disk(outcome_mib, is_named):
     capacity = Capacity(disk_free_bytes_min=64 << 20)
-    capacity.read(Reading(room=Room(3 << 20)))
+    capacity.read(Reading(headroom=DiskHeadroom(3 << 20)))
     details = {alarm.name: alarm.detail for alarm in _capacity_alarms(capacity, 100, outcome_mib << 20)}
     assert ("restart the clients" in details["no_room"]) == is_named
 

@@ -1,7 +1,7 @@
-"""Shortens the history while a disk is short of room. `stages.cut_delay_s` decides when.
+"""Shortens the history while a disk is short of headroom. `stages.trim_delay_s` decides when.
 
 A value that was deleted or replaced stays in the history, and so in every snapshot. Without this, deleting
-keys would free no space until the history's own limits drop them, which for etcd's clients may be never.
+keys would free no space until the history's own limits drop them, which for etcd clients may be never.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ log = logging.getLogger("raftkv.service.capacity")
 
 class _State(Enum):
     IDLE = auto()
-    CUTTING = auto()  # A cut goes on until no history is spare, or the next writes would need another.
-    WRITING = auto()  # One step of the cut is in flight.
+    # A trim continues until the history is at its minimum, or the next writes would need another.
+    TRIMMING = auto()
+    WRITING = auto()  # One step of the trim is in flight.
 
 
-class HistoryCut:
-    """`write` proposes a command on the node's own authority."""
+class HistoryTrim:
+    """`write` proposes an internal command, which needs no client token."""
 
     def __init__(self, write: Callable[[Command, Done], None]) -> None:
         self._write = write
@@ -37,13 +38,14 @@ class HistoryCut:
         self._short_since = math.inf
 
     def check(self, now: float, machine: Machine, *, leads: bool, delay_s: float, spare_bytes: int) -> None:
-        """Call it after each reading of the disk. During a cut, each call drops about half of the history."""
+        """Call it after each reading of the disk. During a trim, each call drops about half of the
+        history."""
         self._short_since = math.inf if delay_s == math.inf else min(self._short_since, now)
         if self._state is _State.WRITING:
             return
         if not leads or not spare_bytes:
             self._state = _State.IDLE
-        elif self._state is _State.CUTTING:
+        elif self._state is _State.TRIMMING:
             self._drop_half(machine)
         elif now >= self._short_since + delay_s:
             log.warning("history_cut_for_space bytes=%d", machine.history.bytes_kept)
@@ -55,4 +57,4 @@ class HistoryCut:
         self._write(command(machine.history.middle_revision()), self._written)
 
     def _written(self, outcome: object) -> None:
-        self._state = _State.CUTTING  # After a failure, the next check tries again.
+        self._state = _State.TRIMMING  # After a failure, the next check tries again.

@@ -28,7 +28,7 @@ from raftkv.model import Membership
 from raftkv.node.settings import NodeSettings
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
-from raftkv.raft.health.fitness import Condition
+from raftkv.raft.health.assessment import Condition
 from raftkv.raft.status import NodeStatus
 from raftkv.replicas.jobs import Member
 from raftkv.replicas.maintenance import Maintenance
@@ -40,11 +40,11 @@ from raftkv.values.store import ValueStore
 log = logging.getLogger("raftkv.backup")
 
 FLUSH_POLL_S: Final = 0.01
-PROBE_INTERVAL_S: Final = 2.0  # shorter than the time after which an unfit leader hands over
+PROBE_INTERVAL_S: Final = 2.0  # shorter than the time after which an unhealthy leader hands over
 PROBE_RETRY_S: Final = 1.0
 
 
-class StoreDuties:
+class StoreJobs:
     """Owns the node's backup, value store, maintenance jobs and probes.
 
     `engine` returns None until the cluster has formed. Call `start` then, and `advance` on every tick.

@@ -1,12 +1,12 @@
-"""The one rule that says whether a node is healthy, or *fit* to lead, and if not, why. Pure.
+"""The one rule that says whether a node is healthy enough to lead, and if not, why. Pure.
 
 Raft replaces a leader that is dead. It keeps one that is alive but useless, for example because its disk is
 full, and then one machine's problem stops the whole cluster. So each node judges its own `Condition` with
-`assess`. Leadership (`fitness_monitor.py`), readiness, the alarms and the status all use the result.
+`assess`. Leadership (`monitor.py`), readiness, the alarms and the status all use the result.
 
-An unfit node usually still serves clients, because a follower needs neither its disk nor the store to respond
-to a write. It is not ready only if clients could not use it. Otherwise a fault that all nodes share would
-take all of them out of the load balancer.
+An unhealthy node usually still serves clients, because a follower needs neither its disk nor the backup store
+to respond to a write. It is not ready only if clients could not use it. Otherwise a fault that all nodes
+share would take all of them out of the load balancer.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ STORE_LATE_S: Final = 2.5  # Probes are 2 s apart, so after this silence one has
 
 
 class Condition(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node observes about itself. The defaults describe a fit node."""
+    """What a node observes about itself. The defaults describe a healthy node."""
 
     stopping: bool = False
     slow_syncs_s: float = 0.0  # the time spent in slow syncs since the disk was last fast
-    lacks_room: Sequence[str] = ()  # why it would reject writes that add data
+    shortages: Sequence[str] = ()  # why it would reject writes that add data
     # The free space on its disk, if that is below the minimum, even briefly.
-    low_room_bytes: int | None = None
+    low_headroom_bytes: int | None = None
     # The free space that a better leader needs (`disk/stages.py`). None unless disk space is all that it
     # lacks.
-    successor_room_bytes_min: int | None = None
-    room_bytes: int | None = None  # the free space on its disk, low or not; None if it is not measured
+    successor_headroom_bytes_min: int | None = None
+    headroom_bytes: int | None = None  # the free space on its disk, low or not; None if it is not measured
     space_bytes: int | None = None  # while its journal waits for space, what a snapshot could still use
-    expired_api_certificates: Sequence[str] = ()  # their files
+    expired_api_certificates: Sequence[str] = ()  # the paths of the certificate files
     expired_peer_certificates: Sequence[str] = ()
     store_silent_s: float = 0.0  # since the backup store last responded as it should
     store_error: str = ""
@@ -86,7 +86,7 @@ class Defect:
 
 
 def assess(condition: Condition) -> tuple[Defect, ...]:
-    """Returns the node's defects, each reason at most once. A node without any is fit."""
+    """Returns the node's defects, each reason at most once. A node without any is healthy."""
     return tuple(_defects(condition))
 
 
@@ -101,7 +101,7 @@ def symptoms(condition: Condition) -> Iterator[Reason]:
 
 
 def severity(reasons: Collection[str]) -> int:
-    """Orders members, the fittest first. One defect outweighs all milder ones together."""
+    """Orders members, the healthiest first. One defect outweighs all milder ones together."""
     if not reasons:
         return 0
     return sum(1 << rank for rank, reason in enumerate(reversed(REASONS)) if reason in reasons)
@@ -112,11 +112,11 @@ def _defects(condition: Condition) -> Iterator[Defect]:
         yield Defect("stopping", "the node is stopping", serves=False)
     if condition.slow_syncs_s > SLOW_SYNCS_S_MAX:
         cause = "slow syncs: stop other writers on its disk, or give it a faster one"
-        if condition.low_room_bytes is not None:  # To the timer, waiting for space is a slow sync.
+        if condition.low_headroom_bytes is not None:  # To the timer, waiting for space is a slow sync.
             cause = "space, or for slow syncs: free some space first"
         yield Defect("disk_slow", f"the journal has waited {condition.slow_syncs_s:.0f} s for {cause}")
-    if condition.lacks_room:
-        yield Defect("no_room", "; ".join(condition.lacks_room))
+    if condition.shortages:
+        yield Defect("no_room", "; ".join(condition.shortages))
     expired = dict.fromkeys((*condition.expired_api_certificates, *condition.expired_peer_certificates))
     if expired:
         yield Defect(

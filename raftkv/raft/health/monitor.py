@@ -3,17 +3,22 @@
 Every member sends its report to all others. From these reports and from what the leader measures, each keeps
 a record of every member (`records.py`).
 
-One member is *fitter* than another if its defects are less severe (`fitness.severity`). A leader hands over
-to a voter that has been fitter for `HANDOVER_DELAY_S`. So a fault that all share causes no election, and a
-series of handovers ends, because each one makes the leader fitter.
+One member is *healthier* than another if its defects are less severe (`assessment.severity`). A leader hands
+over to a voter that has been healthier for `HANDOVER_DELAY_S`. So a fault that all share causes no election,
+and a series of handovers ends, because each one makes the leader healthier.
 
 A fault that comes and goes, such as a flaky store, strikes the members at different moments. So a member also
 reports its recent *symptoms*, the early signs of a defect. If the leader has that defect, a member with the
 symptom counts as having it too.
 
-Among members that are equally fit, `preference.py` decides.
+For example, the leader n1 can't reach the backup store, n2 has recently missed a probe of that store, and n3
+has had no problem. Only n3 counts as healthier, so n1 transfers leadership to it after three seconds.
 
-Fitness never affects safety: it only chooses the successor in a transfer, and delays a campaign.
+A record lists a member's defects as `unfit`, which is the name of that field in the status API.
+
+Among members that are equally healthy, `preference.py` decides.
+
+Health never affects safety: it only chooses the successor in a transfer, and delays a campaign.
 """
 
 from __future__ import annotations
@@ -26,21 +31,21 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.levels import WITH_FITNESS, WITH_PLACEMENT
+from raftkv.levels import WITH_HEALTH_REPORTS, WITH_PLACEMENT
 from raftkv.model import Membership, Placement
 from raftkv.raft.core.core import Core
 from raftkv.raft.core.quorum import is_majority
-from raftkv.raft.health.fitness import Condition, Defect, assess, severity, symptoms
+from raftkv.raft.health.assessment import Condition, Defect, assess, severity, symptoms
 from raftkv.raft.health.preference import Distance, PreferredVoters, could_serve_all, displaces, rank_of
 from raftkv.raft.health.records import Alarm, MemberRecord
 from raftkv.raft.journal_syncs import JournalSyncs
-from raftkv.raft.messages import AT_ONCE, FitnessReport
+from raftkv.raft.messages import AT_ONCE, HealthReport
 from raftkv.raft.ports import Hooks
 
 log = logging.getLogger("raftkv.raft")
 
 ASSESS_S: Final = 0.2
-# Members notice a shared fault at different times, because they poll their disks and the store.
+# Members notice a shared fault at different times, because they poll their disks and the backup store.
 HANDOVER_DELAY_S: Final = 3.0
 # A report is repeated once per election timeout, but at most once per assessment. It expires after this many.
 REPORT_INTERVALS: Final = 3
@@ -48,8 +53,8 @@ REPORT_INTERVALS: Final = 3
 # leadership would circle forever, unless the failure is held against a member for a while.
 JOB_MEMORY_S: Final = 600.0
 SYMPTOM_MEMORY_S: Final = 30.0  # This spans 15 probes, and a flaky store is unlikely to pass them all.
-ROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its free space has changed by this share.
-_NO_REPORT: Final = FitnessReport(())
+HEADROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its free space has changed by this share.
+_NO_REPORT: Final = HealthReport(())
 _OVERDUE: Final = -math.inf  # as the time of the next assessment or report
 
 
@@ -57,10 +62,10 @@ _OVERDUE: Final = -math.inf  # as the time of the next assessment or report
 class _Report:
     reasons: frozenset[str]
     received_at: float
-    message: FitnessReport
+    message: HealthReport
 
 
-class FitnessMonitor:
+class HealthMonitor:
     """Assesses this member, exchanges reports with the others, and compares them.
 
     The node reports its condition through `hooks`, and the monitor adds how slow the journal's syncs are.
@@ -76,13 +81,13 @@ class FitnessMonitor:
         self._syncs = syncs
         self._hooks = hooks
         self._clock = core.clock
-        self._reasons: frozenset[str] = frozenset()  # those of `defects`
+        self._reasons: frozenset[str] = frozenset()  # the reason of each defect
         self._condition = Condition()  # from which `defects` were assessed
-        self._own = self._sent = FitnessReport(())  # this node's report as last assessed, and as last sent
+        self._own = self._sent = HealthReport(())  # this node's report as last assessed, and as last sent
         self._reports: dict[str, _Report] = {}  # the latest of each peer, even if it has expired
         self._symptom_at: dict[str, float] = {}  # when this node last had each, within SYMPTOM_MEMORY_S
         self._job_failed_at: dict[str, float] = {}  # when each peer last reported a failing job
-        self._fitter_since: dict[str, float] = {}  # on a leader, the voters that are fitter than it
+        self._healthier_since: dict[str, float] = {}  # on a leader, the voters that are healthier than it
         self._assess_at = self._report_at = _OVERDUE
 
     def tick(self) -> None:
@@ -110,15 +115,18 @@ class FitnessMonitor:
             if displaces(rank_of(each), own, core.election.chosen_s_ago)
             and could_serve_all(each, self.records)
             and self._reasons.issuperset((*each.unfit, *self._suspected(each.name)))
-            and self._has_prompt_majority()
+            and self._majority_has_fast_disks()
         ]
 
     def _compare_with_voters(self, now: float) -> None:
-        """A follower lets fitter voters campaign first. A leader notes since when each has been fitter."""
+        """A follower lets healthier voters campaign first. A leader notes since when each has been
+        healthier."""
         core = self._core
-        fitter = [peer for peer in core.members.peers if peer != core.leader and self._is_fitter(peer)]
-        core.timer.others_are_fitter = bool(fitter)
-        self._fitter_since = {peer: self._fitter_since.get(peer, now) for peer in fitter if core.is_leader}
+        healthier = [peer for peer in core.members.peers if peer != core.leader and self._is_healthier(peer)]
+        core.timer.others_are_healthier = bool(healthier)
+        self._healthier_since = {
+            peer: self._healthier_since.get(peer, now) for peer in healthier if core.is_leader
+        }
 
     def _assess(self) -> None:
         """Updates this node's defects and its report."""
@@ -134,7 +142,7 @@ class FitnessMonitor:
         if self.shares_placement:
             self._own = self._with_placement(self._own)
 
-    def _with_placement(self, report: FitnessReport) -> FitnessReport:
+    def _with_placement(self, report: HealthReport) -> HealthReport:
         """Each member says itself whether it is distant, so that all agree on the order of the voters."""
         core = self._core
         peers, voters = core.members.peers, core.members.voters - {core.name}
@@ -158,15 +166,15 @@ class FitnessMonitor:
             drilled_at=self._condition.drilled_at,
         )
 
-    def _own_report(self) -> FitnessReport:
+    def _own_report(self) -> HealthReport:
         core, condition = self._core, self._condition
         peers = core.members.peers
         reached = core.replication.responding if core.is_leader else core.connected
         lags_s = {peer: core.replication.behind_s(peer) for peer in peers} if core.is_leader else {}
-        return FitnessReport(
+        return HealthReport(
             reasons=tuple(sorted(self._reasons)),
-            low_room_bytes=condition.low_room_bytes,
-            room_bytes=condition.room_bytes,
+            low_headroom_bytes=condition.low_headroom_bytes,
+            headroom_bytes=condition.headroom_bytes,
             applied_index=core.last_applied,
             stores=condition.stores,
             space_bytes=condition.space_bytes,
@@ -198,8 +206,8 @@ class FitnessMonitor:
 
     @property
     def is_shared(self) -> bool:
-        """Whether the members report their fitness, which older releases do not."""
-        return self._core.committed_membership.level >= WITH_FITNESS
+        """Whether the members report their health, which older releases do not."""
+        return self._core.committed_membership.level >= WITH_HEALTH_REPORTS
 
     @property
     def shares_placement(self) -> bool:
@@ -219,7 +227,7 @@ class FitnessMonitor:
             for peer in core.members.peers:
                 core.send(peer, self._own, AT_ONCE)
 
-    def on_report(self, peer: str, message: FitnessReport) -> None:
+    def on_report(self, peer: str, message: HealthReport) -> None:
         now = self._clock()
         if message.majority_ms is None and self._last_placement(peer)[2]:
             message = replace(message, is_distant=True)  # It has restarted, and has measured nothing yet.
@@ -236,7 +244,7 @@ class FitnessMonitor:
 
     def _order_campaigns(self) -> None:
         core, voters = self._core, [each for each in self.records if each.is_voter]
-        core.election.set_merits(
+        core.election.set_ranks(
             {each.name: (-severity(each.unfit), *rank_of(each)) for each in voters},
             contenders=[each.name for each in voters if each.is_dependable and each.name != core.leader],
         )
@@ -279,7 +287,7 @@ class FitnessMonitor:
             is_voter=is_voter,
             stalled=report.stalled,
             behind_s=self._behind_s(name),
-            lacks_disk="no_room" in report.reasons and report.low_room_bytes is not None,
+            lacks_disk="no_room" in report.reasons and report.low_headroom_bytes is not None,
             data_bytes_max=report.data_bytes_max,
             idempotency_bytes_max=report.idempotency_bytes_max,
             unfit=report.reasons,
@@ -298,7 +306,7 @@ class FitnessMonitor:
             awaits_report=name not in self._reports and name in self._core.connected and self.is_shared,
         )
 
-    def _last_report(self, peer: str) -> FitnessReport:
+    def _last_report(self, peer: str) -> HealthReport:
         """Returns an empty report if the peer has sent none, or if its connection has closed since."""
         if peer == self._core.name:
             return self._own
@@ -322,14 +330,14 @@ class FitnessMonitor:
         return min((limit for limit in limits if limit is not None), default=None)
 
     def reasons_of(self, name: str) -> frozenset[str] | None:
-        """Returns why a member is unfit, or None if it has not reported recently."""
+        """Returns why a member is unhealthy, or None if it has not reported recently."""
         if name == self._core.name:
             return self._reasons
         report = self._reports.get(name)
         valid_s = REPORT_INTERVALS * max(self._core.timing.election_timeout_s_max, ASSESS_S)
         return None if report is None or self._clock() - report.received_at > valid_s else report.reasons
 
-    def current_reports(self) -> dict[str, FitnessReport]:
+    def current_reports(self) -> dict[str, HealthReport]:
         """Returns the latest report of each peer, unless that has expired."""
         return {
             peer: report.message
@@ -337,14 +345,14 @@ class FitnessMonitor:
             if self.reasons_of(peer) is not None
         }
 
-    def _is_fitter(self, peer: str) -> bool:
+    def _is_healthier(self, peer: str) -> bool:
         """Whether `peer` is a voter with less severe defects than this node.
 
         A peer is also suspected of the defects that it might get as the leader. Those count against it
         only if this node has them too, because a handover would then cure nothing.
         """
         if not self._reasons:
-            return False  # Nobody is fitter than a node without defects.
+            return False  # Nobody is healthier than a node without defects.
         reasons = self.reasons_of(peer)
         if reasons is None or peer not in self._core.members.voters:
             return False
@@ -356,50 +364,55 @@ class FitnessMonitor:
         suspected = set(self._reports[peer].message.symptoms)
         if self._clock() - self._job_failed_at.get(peer, -math.inf) < JOB_MEMORY_S:
             suspected.add("job_failing")
-        room, needed = self._reports[peer].message.room_bytes, self._condition.successor_room_bytes_min
-        if room is not None and needed is not None and room < needed:
+        headroom, needed = (
+            self._reports[peer].message.headroom_bytes,
+            self._condition.successor_headroom_bytes_min,
+        )
+        if headroom is not None and needed is not None and headroom < needed:
             suspected.add("no_room")
         return suspected
 
     def successors(self) -> list[str]:
         """Returns the voters that this leader should hand over to."""
-        if not self._fitter_since:
+        if not self._healthier_since:
             return []
         since = self._clock() - HANDOVER_DELAY_S
-        fitter = [peer for peer, fitter_since in self._fitter_since.items() if fitter_since <= since]
-        return fitter if fitter and self._has_prompt_majority() else []
+        healthier = [
+            peer for peer, healthier_since in self._healthier_since.items() if healthier_since <= since
+        ]
+        return healthier if healthier and self._majority_has_fast_disks() else []
 
     @property
     def expects_handover(self) -> bool:
         """Whether this leader will hand over unless it recovers. That must not rest on an old measurement."""
-        return bool(self._fitter_since) and self._has_prompt_majority()
+        return bool(self._healthier_since) and self._majority_has_fast_disks()
 
-    def _has_prompt_majority(self) -> bool:
+    def _majority_has_fast_disks(self) -> bool:
         """Whether a majority has fast disks. Otherwise commits would be as slow under any leader. And if
         those disks hang, so would the election, whereas this leader still serves reads."""
         core = self._core
-        prompt = (each.name for each in self.records if each.stores and "disk_slow" not in each.unfit)
-        return is_majority(prompt, core.members.voters)
+        fast = (each.name for each in self.records if each.stores and "disk_slow" not in each.unfit)
+        return is_majority(fast, core.members.voters)
 
     def postpone_handover(self) -> None:
-        """Names no successor until one has been fitter for another `HANDOVER_DELAY_S`."""
-        self._fitter_since.clear()
+        """Names no successor until one has been healthier for another `HANDOVER_DELAY_S`."""
+        self._healthier_since.clear()
 
 
-def _is_significant_change(report: FitnessReport, sent: FitnessReport) -> bool:
+def _is_significant_change(report: HealthReport, sent: HealthReport) -> bool:
     """Whether the others should get this report at once. Any change of the free space counts while it is low,
     but not a figure that has changed in the wording of a problem."""
 
-    def gist(report: FitnessReport) -> tuple[object, ...]:
+    def gist(report: HealthReport) -> tuple[object, ...]:
         problems = (bool(report.stalled), bool(report.not_ready), [name for name, _ in report.alarms])
         links = (report.unreached, list(report.behind_ms), report.leader_priority, report.is_distant)
-        return report.reasons, report.symptoms, report.low_room_bytes, report.settings, problems, links
+        return report.reasons, report.symptoms, report.low_headroom_bytes, report.settings, problems, links
 
     def has_moved(now: int | None, before: int | None) -> bool:
-        return abs((now or 0) - (before or 0)) > abs(before or 0) // ROOM_CHANGE_DIVISOR
+        return abs((now or 0) - (before or 0)) > abs(before or 0) // HEADROOM_CHANGE_DIVISOR
 
     return (
         gist(report) != gist(sent)
-        or has_moved(report.room_bytes, sent.room_bytes)
+        or has_moved(report.headroom_bytes, sent.headroom_bytes)
         or has_moved(report.data_bytes_max, sent.data_bytes_max)
     )
