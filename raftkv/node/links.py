@@ -14,7 +14,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -224,7 +224,8 @@ class Links:
         self._executors.run("journal", lambda: self._disk.join_cluster(action), persisted)
 
     def _admission_state(self) -> AdmissionState:
-        return self.known.admission_state(self._forming.identity)
+        has_leader = self._running is not None and self._running.engine.core.leader is not None
+        return replace(self.known.admission_state(self._forming.identity), has_leader=has_leader)
 
     def membership_changed(self) -> None:
         """Call this when a new membership takes effect or is committed."""

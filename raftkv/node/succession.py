@@ -20,7 +20,8 @@ leader, and take that for proof that they are the original.
 
 An operator may also recover a second survivor while the first is down. Neither result has the other as a
 member, so a recovered cluster also dials its configured members that have not joined it. If two such clusters
-meet, both apply the same order (`_is_superseded`), and exactly one stops.
+meet, both apply the same order (`_is_superseded`), and exactly one stops. A cluster without a leader stops no
+other in this way, because it may be left over from an abandoned attempt.
 
 The verdict is kept in the data directory. Otherwise a replaced node would serve whenever its successor
 restarts, and an original would take the copy for its successor at its own next start.
@@ -119,7 +120,8 @@ class Succession:
         `reached` are the members that this node is connected to, and itself."""
         predecessor, member = _predecessor(found.membership, own.cluster), own.member(name)
         expected = member or self._not_joined.get(name)
-        if expected and found.membership and not self.is_replaced and _is_superseded(own, found.membership):
+        serving = found.membership if found.has_leader else None
+        if expected and serving and not self.is_replaced and _is_superseded(own, serving):
             self._record(Verdict(found.cluster, expected.peer, is_replaced=True))
         # A member without a recorded disk has never run, so nobody can have taken its place.
         if predecessor is None or member is None or not own.instance(name):
@@ -206,8 +208,10 @@ def _is_superseded(own: Membership, other: Membership) -> bool:
         return False
     if _was_recovered(other):
         return own.cluster in other_ancestors or _precedence(own) < _precedence(other)
-    # A restored cluster may be an undeclared copy. It prevails only over a recovery that has not gained a
-    # second voter, and only if it expects a member of its own at that voter's address.
+    # A restored cluster may be an undeclared copy, so it never prevails over its own source. Otherwise it
+    # does only if the recovery has a single voter, at whose address it expects a member of its own.
+    if own.cluster in other_ancestors:
+        return False
     voters = [member for member in own.members if member.name in own.voters]
     return len(voters) == 1 and any(member.peer == voters[0].peer for member in other.members)
 

@@ -54,6 +54,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     protocol_min: int = 1
     frame_form: int = 1
     process: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    has_leader: bool = False  # Releases before 0.8.0 neither send nor read this.
 
 
 class Rejection(msgspec.Struct, frozen=True, array_like=True):
@@ -84,6 +85,7 @@ class AdmissionState:
     joining: bool = False
     reported: tuple[Membership, ...] = ()
     departing: frozenset[str] = frozenset()
+    has_leader: bool = False
 
     def hello(self, *, target: str, release: str, process: str = "") -> Hello:
         identity = self.identity
@@ -104,6 +106,7 @@ class AdmissionState:
             protocol_min=protocol.PROTOCOL_MIN,
             frame_form=frames.FORM,
             process=process,
+            has_leader=self.has_leader,
         )
 
 

@@ -187,16 +187,29 @@ FIRST = replacement(1, MEMBERS[:1])
         (replacement(2, MEMBERS, recovered=False), ["first"]),
         (replacement(2, MEMBERS[1:], recovered=False), []),
         (replacement(2, MEMBERS[1:], OTHER), []),
+        (replacement(2, MEMBERS, FIRST.cluster, OLD, recovered=False), []),
     ],
-    ids=["later", "more voters", "descendant", "older release", "restore", "staging", "unrelated"],
+    ids=[
+        "later",
+        "more voters",
+        "descendant",
+        "older release",
+        "restore",
+        "staging",
+        "unrelated",
+        "rehearsal",
+    ],
 )
 def test_only_one_replacement_of_a_cluster_continues(tmp_path, other, stopped):
-    def stops(own, name, found):
+    def stops(own, name, found, has_leader=True):
         node = Succession(tmp_path, None, SimpleNamespace(run=lambda *_: None), print, MEMBERS)
-        node.on_dialed(own, name, replace(hello(found.cluster), membership=found), has_leader=True)
+        node.on_dialed(
+            own, name, replace(hello(found.cluster), membership=found, has_leader=has_leader), has_leader=True
+        )
         return node.is_replaced
 
     assert ["first"] * stops(FIRST, "n2", other) + ["other"] * stops(other, "n1", FIRST) == stopped
+    assert not stops(FIRST, "n2", other, has_leader=False)
 
 
 def test_a_recovered_cluster_dials_configured_members_until_they_have_joined(tmp_path):
