@@ -39,7 +39,9 @@ def on_members(disk: Salvaged, positions: Mapping[str, Position]) -> Iterator[La
     for name, (revision, end) in sorted(positions.items()):
         is_later = revision > disk.recovered.machine.revision if end is None else end > disk.last
         if is_later:
-            log = "" if end is None else f", and a log up to index {end.log_index} of term {end.term}"
+            log = (
+                "" if end is None else f" or later, with a log up to index {end.log_index} of term {end.term}"
+            )
             yield LaterWrites(revision, f"member {name} has revision {revision}{log}: recover from {name}")
 
 

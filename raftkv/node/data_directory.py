@@ -25,7 +25,7 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
-from raftkv.node import startup
+from raftkv.node import in_place, startup
 from raftkv.node.copies import Original, load_original
 from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
 from raftkv.node.succession import Verdict, load_verdict
@@ -80,6 +80,7 @@ class DataDirectory:
             (path / "reserve").mkdir(exist_ok=True)  # without its parents: `verify` must notice their loss
             return OsDisk(path / "reserve")
 
+        in_place.put_back(path)
         stored = load_or_create(path, name)
         verdict, original = load_verdict(path), load_original(path)
         with ExitStack() as on_failure:  # releases the lock, since the process of an embedded node lives on

@@ -6,24 +6,27 @@ That directory may be a mount point, so it can't be renamed. Instead:
 2. The directory is marked as an unfinished restore, which no node starts on, and is cleared.
 3. `restore.py` writes the new cluster, and removes the mark.
 
-A crash before step 2 leaves the old member intact. After it, the next attempt reads the copy. An attempt
-that is rejected puts the copy back, so that the old member can start again.
+A crash before step 2 leaves the old member intact. After it, the next attempt reads the copy. If the
+node starts first, it puts the copy back, so that an abandoned recovery changes nothing.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from raftkv.errors import Fatal
 from raftkv.node import copies, rollback_detection, succession
-from raftkv.node.restore import set_owner
 from raftkv.peers import identity
 from raftkv.system.sync import replace_file, sync_directory
 
-_PREFIX: Final = identity.BEFORE_RECOVERY
+_PREFIX: Final = "before-recovery-"
+_LOCK: Final = "recovery.lock"
 _FILES: Final = (identity.FILE, copies.FILE, rollback_detection.FILE, succession.FILE)
 
 
@@ -48,18 +51,37 @@ def set_aside(directory: Path) -> Path:
     return kept
 
 
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Keeps a starting node from undoing a recovery that is still running. Raises Fatal."""
+    with ExitStack() as stack:
+        try:
+            descriptor = os.open(directory / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Fatal(f"a recovery of {directory} is running: wait until it has finished") from None
+        except OSError as error:
+            raise Fatal(f"can't lock {directory} for a recovery: {error}") from error
+        with suppress(OSError):  # Root may run this, but the node's account needs the file too.
+            os.fchown(descriptor, directory.stat().st_uid, -1)
+        yield
+
+
 def put_back(directory: Path) -> None:
-    """Undoes an unfinished recovery, if there is one. Its cluster has never run. Raises Fatal."""
-    if old_data_in(directory) == directory:
+    """Undoes an interrupted recovery, if there is one. Its cluster has never run. Raises Fatal."""
+    if not os.path.exists(directory / identity.UNFINISHED) or not _last_number(directory):
         return
-    kept = set_aside(directory)
-    try:
-        _link_data(kept, directory)
-        set_owner(directory, directory.stat())
-        identity.end_restore(directory)
-        shutil.rmtree(kept)  # The node will write to the files that this copy shares.
-    except OSError as error:
-        raise Fatal(f"can't move the old data in {kept} back: {error}") from error
+    with locked(directory):
+        if old_data_in(directory) == directory:  # The recovery has just finished.
+            return
+        kept = set_aside(directory)
+        try:
+            _link_data(kept, directory)
+            identity.end_restore(directory)
+            shutil.rmtree(kept)  # The node will write to the files that this copy shares.
+        except OSError as error:
+            raise Fatal(f"can't move the old data in {kept} back: {error}") from error
 
 
 def _last_number(directory: Path) -> int:

@@ -120,7 +120,7 @@ def restore(
             adopt(directory, name, membership)
             if copy_of is not None:
                 mark_as_copy(directory, copy_of)
-            set_owner(directory, owners[directory])
+            _set_owner(directory, owners[directory])
         for name, claimant in claimants.items():
             claim(name, claimant)
         for directory in directories.values():
@@ -207,7 +207,7 @@ def _nearest_existing(path: Path) -> Path:
     return next(each for each in (path, *path.absolute().parents) if each.exists())
 
 
-def set_owner(directory: Path, owner: os.stat_result) -> None:
+def _set_owner(directory: Path, owner: os.stat_result) -> None:
     if owner.st_uid == 0 or os.geteuid() != 0:
         return
     with suppress(PermissionError):  # Root may lack that capability in a container, or on a network share.

@@ -40,7 +40,6 @@ from raftkv.system.sync import replace_file, sync_directory
 
 FILE = "identity.json"
 UNFINISHED = "restore-unfinished"  # marks a directory whose restore is incomplete
-BEFORE_RECOVERY = "before-recovery-"  # See `node/in_place.py`.
 REPLACING = "replacing"  # a marker in the empty data directory of a node that replaces its lost member
 FORMAT = 1
 DATA_DIRECTORIES = ("journal", "snapshots")
@@ -105,6 +104,14 @@ def load_or_create(directory: Path, name: str, *, generate: Callable[[], str] = 
     except OSError as error:
         raise Fatal(f"can't read or write the identity in the data directory {directory}: {error}") from error
     return stored
+
+
+def name_in(directory: Path) -> str:
+    """Returns the name of the node that owns this directory, or "" if its identity can't be read."""
+    try:
+        return msgspec.json.decode((directory / FILE).read_bytes(), type=_File).name
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        return ""
 
 
 def begin_join(directory: Path, stored: Stored, joined: Membership) -> Stored:
@@ -217,11 +224,6 @@ def _finish_or_reject(directory: Path) -> None:
     marker = _read_unfinished(directory)
     others = [] if marker is None else [Path(path) for path in marker.directories]
     if not any((path / FILE).exists() and not (path / UNFINISHED).exists() for path in others):
-        if any(directory.glob(f"{BEFORE_RECOVERY}*")):
-            raise Fatal(
-                f"{directory} contains a recovery that did not finish. Don't remove the directory, which "
-                "still has the old data: run the recovery again"
-            )
         raise Fatal(
             f"{directory} contains a restore that did not finish: remove the directory, and those of the "
             "other members, and restore again"

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
@@ -42,10 +42,11 @@ from raftkv.backup.restore.moments import text_of
 from raftkv.errors import BadRequest, ClusterReplaced, Fatal
 from raftkv.model import Member
 from raftkv.node.copies import Original
-from raftkv.node.in_place import old_data_in, put_back, set_aside
+from raftkv.node.in_place import locked, old_data_in, set_aside
 from raftkv.node.restore import choose_revisions, require_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
 from raftkv.node.succession import generate_recovered_id, load_verdict
+from raftkv.peers.identity import name_in
 from raftkv.raft.core.quorum import majority
 from raftkv.system.phrases import counted, inflected, phrase
 from raftkv.values.objects import Objects
@@ -199,7 +200,7 @@ def recover(
             "--in-place needs one --member, a --data-dir that is also a --from, and no --copy"
         )
     strict = strict or accept_loss is not None
-    with exit_on_refusal(), _undone_if_rejected(data_dir) if in_place else nullcontext():
+    with exit_on_refusal(), locked(data_dir) if in_place else nullcontext():
         if not in_place:
             for directory in directories.values():
                 require_empty(directory)
@@ -207,15 +208,17 @@ def recover(
         best = _choose_disk([read_salvaged(old_data_in(source), keys) for source in sources])
         machine = best.recovered.machine
         old = Original(best.recovered.cluster, best.recovered.source_members)
-        answers = Answers() if copy else _wait_for_answers(old, directories.keys(), wait_s)
+        stopped = {name_in(old_data_in(source)) for source in sources}
+        answers = Answers() if copy else _wait_for_answers(old, stopped, wait_s)
         copy = copy or _still_serves(answers, best.voters, assume_lost=assume_lost, in_place=in_place)
         values = Destination(snapshots and new_store_url(snapshots), skip_lost)
         if not copy:
+            click.echo("comparing the disk with the running members and the backup", err=True)
             later = [
                 *later_writes.on_members(best, answers.positions),
                 *later_writes.in_backups(best, (values.url, values_from, mirror), keys.keys, _warn),
             ]
-            objections = [] if assume_lost else [*_safer_alternatives(best, answers, directories.keys())]
+            objections = [] if assume_lost else [*_safer_alternatives(best, answers, stopped)]
             _confirm([*objections, *_unaccepted_loss(best, later, accept_loss)], strict=strict)
         cluster = generate_recovered_id()
         if has_values(machine):
@@ -253,16 +256,6 @@ def recover(
     else:
         click.echo("Start it with the old secret, or it can't stop old members that come back.")
         click.echo("Keep the old data directories until you have checked the new cluster.")
-
-
-@contextmanager
-def _undone_if_rejected(data_dir: Path) -> Iterator[None]:
-    """An earlier attempt may have been interrupted, and the old member can't start until that is undone."""
-    try:
-        yield
-    except BadRequest:
-        put_back(data_dir)
-        raise
 
 
 def _wait_for_answers(old: Original, stopped: Collection[str], wait_s: float) -> Answers:
@@ -316,12 +309,12 @@ def _still_serves(answers: Answers, voters: Sequence[str], *, assume_lost: bool,
     return False
 
 
-def _safer_alternatives(disk: Salvaged, answers: Answers, own_names: Collection[str]) -> Iterator[str]:
-    running = set(answers.leaderless).intersection(disk.voters)
-    if running and len(running.union(own_names).intersection(disk.voters)) >= majority(len(disk.voters)):
+def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[str]) -> Iterator[str]:
+    voters = {*answers.leaderless, *stopped}.intersection(disk.voters)
+    if len(voters) > 1 and len(voters) >= majority(len(disk.voters)):
         yield (
-            f"the majority is not lost: this node and {', '.join(sorted(running))} form a quorum, so start "
-            "this node again. If they can't elect a leader, add --assume-lost"
+            f"the majority is not lost: {', '.join(sorted(voters))} form a quorum, so start them instead, "
+            "which loses nothing. If they can't elect a leader, add --assume-lost"
         )
     try:
         load_verdict(disk.directory)
@@ -347,7 +340,7 @@ def _unaccepted_loss(
     yield (
         f"this disk ends at revision {disk.recovered.machine.revision}, and is missing later writes:\n"
         + "".join(f"  {each.description}\n" for each in best_first)
-        + f"Use the first of these sources instead. To discard those writes, add --accept-loss {latest}"
+        + f"Use one of these sources instead. To discard those writes, add --accept-loss {latest}"
     )
 
 

@@ -9,8 +9,11 @@ from cluster.backups.later_writes import Position, in_backups
 from cluster.commands.members import reconcile, recover
 from cluster.diagnosis.old_members import Answers
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.encryption import NOT_ENCRYPTED
+from raftkv.errors import Fatal
 from raftkv.model import Member
-from raftkv.node.in_place import set_aside
+from raftkv.node.data_directory import DataDirectory
+from raftkv.node.in_place import locked, set_aside
 from raftkv.node.restore import restore
 from raftkv.node.salvage import LogEnd, read_salvaged
 from raftkv.peers.identity import load_or_create
@@ -31,9 +34,9 @@ class Survivor:
         restore(self.source.recover(), {"n1": self.disk}, MEMBERS, cluster=CLUSTER)
         self.ask = Mock(return_value=Answers())
 
-    def recover(self, *flags, rejected=False):
+    def recover(self, *flags, rejected=False, member=N1):
         where = (f"--from={self.disk}", f"--data-dir={self.disk}", f"--snapshots={self.source.store.url}")
-        result = run("cluster", "recover", "--unsafe", "--in-place", "--member", N1, *where, *flags)
+        result = run("cluster", "recover", "--unsafe", "--in-place", "--member", member, *where, *flags)
         assert result.exit_code == (2 if rejected else 0), result.output
         assert (load_or_create(self.disk, "n1").identity.cluster == CLUSTER) == rejected
         return result.stderr
@@ -115,10 +118,16 @@ def test_it_waits_for_members_that_are_restarting(survivor):
     survivor.recover("--wait=1h", rejected=True)
 
 
-def test_a_rejection_after_an_interruption_leaves_the_old_member(survivor):
+def test_the_survivor_counts_toward_the_quorum_under_its_old_name(survivor):
+    survivor.ask.return_value = Answers(leaderless=["n2", "n3"])
+    survivor.recover("--strict", member=N1.replace("n1", "new"), rejected=True)
+
+
+def test_the_old_member_starts_after_an_interrupted_recovery_but_not_during_one(survivor):
     set_aside(survivor.disk)
-    survivor.ask.return_value = Answers(serving=["n2"])
-    survivor.recover(rejected=True)
+    with locked(survivor.disk), pytest.raises(Fatal, match="is running"):
+        DataDirectory.open(survivor.disk, "n1", NOT_ENCRYPTED, None)
+    DataDirectory.open(survivor.disk, "n1", NOT_ENCRYPTED, None).close()
     assert read_salvaged(survivor.disk).last == (TERM, 4)
 
 
