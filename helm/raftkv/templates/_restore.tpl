@@ -101,7 +101,10 @@ expected to watch. These rules are in the script so that they also protect a rel
         cat "$record.decided"
         exit 0
       fi
-      mkdir -p "$record.started" && touch "$record.log" || reject "the volume is not writable"
+      if ! { mkdir -p "$record.started" && touch "$record.log"; }; then
+        echo "STILL PENDING: the volume is not writable. The next start tries again, unless you clear recover.cluster"
+        exit 0
+      fi
       sync -f "$record.log"
       since=${request#*-}
       [ "$since" != 0 ] || since=$(date -r "$record.started" +%s)
