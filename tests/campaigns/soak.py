@@ -8,6 +8,7 @@
     checks       tests/campaigns/backup_checks.py: the tools for backups must agree about damaged stores
     ceph-18      scripts/campaigns/ceph: the tests that need Ceph, on Debian 13's; ceph-20 on Debian testing's
     runbook      tests/campaigns/test_runbook.py: disaster recovery on systemd hosts and on pods
+    operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
                  added, removed and replaced
@@ -249,6 +250,9 @@ def campaigns() -> list[Campaign]:
             pytest("-m", "soak", "tests/campaigns/test_runbook.py"),
             overrun_s=7200,
             is_random=False,
+        ),
+        Campaign(
+            "operator", 0.005, pytest("-m", "soak", "tests/campaigns/careless_operator"), overrun_s=7200
         ),
         Campaign("load", 0.05, load, modes=len(installed_kinds())),
         Campaign("nemesis", 0.15, nemesis, modes=len(NEMESES)),
