@@ -4,9 +4,12 @@ A **caller** is a token, or the address of clients that present none. One caller
 that nobody else needs. Once the budget is full, the largest caller's holders are evicted: idle ones first,
 then busy ones if the requesting caller holds less. So a caller can only slow itself down.
 
+For example, with 100 connection slots, caller A may open 100 connections. When B connects, one of A's is
+closed, preferably an idle one. B can continue to displace A until both have about half.
+
 | budget | its limit |
 |---|---|
-| connections, watches of etcd's API; probes and metrics have a budget of their own | `--connections-max` |
+| connections, watches of the etcd API; probes and metrics have a budget of their own | `--connections-max` |
 | bytes of unfinished requests and unread responses | `--buffered-body-bytes-max` |
 | bytes of watches | a quarter of the memory that the process itself does not need |
 | bytes of large values in transfer | half of `--buffered-body-bytes-max` |
@@ -24,7 +27,7 @@ from typing import Final, Protocol
 NEARLY_FULL_SHARE: Final = 0.75
 EVICTION_CANDIDATES_MAX: Final = 256  # eviction candidates examined per caller; this takes 20 µs
 
-# What a slot is used for, so that the ledger (`api/ledger.py`) can count each kind.
+# What a slot is used for, so that usage reports can count each kind.
 CONNECTION: Final = "connection"
 STREAM: Final = "stream"
 
@@ -42,8 +45,8 @@ class Holder(Protocol):
         ...
 
 
-class _Gone:
-    """Stands in for the holder of a part that was released."""
+class _Released:
+    """Replaces the holder of an allocation that was released."""
 
     @property
     def is_idle(self) -> bool:
@@ -53,10 +56,10 @@ class _Gone:
         return True
 
 
-_GONE: Final[Holder] = _Gone()
+_RELEASED: Final[Holder] = _Released()
 
 
-class Part:
+class Allocation:
     """One holder's allocation. Call `release` when done, even if it is empty; releasing twice is harmless."""
 
     __slots__ = ("_budget", "caller", "holder", "is_provisional", "size", "use")
@@ -66,16 +69,17 @@ class Part:
         self.caller = caller
         self.holder = holder
         self.use = use
-        self.is_provisional = use == CONNECTION  # Until it shows a token, it may be any caller's.
+        self.is_provisional = use == CONNECTION  # Its caller is uncertain until it presents a token.
         self.size = 0
 
     def resize(self, size: int) -> bool:
-        """Returns False if there is no room to grow, or if the part was released."""
+        """Returns False if the budget has no space for the new size, or if the allocation was released."""
         growth = size - self.size
         budget = self._budget
-        if growth > 0 and budget.taken + growth > budget.capacity and not budget.make_room(self, growth):
+        if growth > 0 and budget.taken + growth > budget.capacity and not budget.free_space(self, growth):
             return False
-        if self.holder is _GONE:  # Making room may have evicted the connection that this part belongs to.
+        # Freeing space may have evicted the connection that this allocation belongs to.
+        if self.holder is _RELEASED:
             return size == 0
         self.size += growth
         budget.account(self, growth)
@@ -90,11 +94,11 @@ class Part:
         self._budget.account(self, size)
 
     def release(self) -> None:
-        """Ends the allocation for good, and forgets the holder. The two refer to each other, so a closed
+        """Ends the allocation permanently, and forgets the holder. The two refer to each other, so a closed
         connection and its buffers would otherwise stay in memory until the cycle collector runs."""
         size, self.size = self.size, 0
         self._budget.account(self, -size)
-        self.holder = _GONE
+        self.holder = _RELEASED
 
 
 class Budget:
@@ -103,19 +107,20 @@ class Budget:
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self.taken = 0
-        # Both have exactly the callers that hold something. `_held` is the total size of each one's parts,
-        # and adds up to `taken`.
+        # Both have exactly the callers that hold something. `_held` is the total size of each one's
+        # allocations, and adds up to `taken`.
         self._held: dict[str, int] = {}
-        self._parts: dict[str, dict[Part, None]] = {}  # ordered sets; eviction begins at the front
+        # Ordered sets; eviction begins at the front.
+        self._allocations: dict[str, dict[Allocation, None]] = {}
 
-    def take(self, caller: str, holder: Holder, size: int = 1, use: str = "") -> Part | None:
-        """Allocates `size` units. Returns None if there is no room."""
-        part = Part(self, caller, holder, use)
-        return part if part.resize(size) else None
+    def take(self, caller: str, holder: Holder, size: int = 1, use: str = "") -> Allocation | None:
+        """Allocates `size` units. Returns None if there is no space."""
+        allocation = Allocation(self, caller, holder, use)
+        return allocation if allocation.resize(size) else None
 
-    def parts(self) -> Iterator[Part]:
-        """Yields the parts that are not empty."""
-        return chain.from_iterable(self._parts.values())
+    def allocations(self) -> Iterator[Allocation]:
+        """Yields the allocations that are not empty."""
+        return chain.from_iterable(self._allocations.values())
 
     @property
     def is_shared(self) -> bool:
@@ -124,8 +129,12 @@ class Budget:
 
     @property
     def is_surely_shared(self) -> bool:
-        """Like `is_shared`, without the parts that are provisional."""
-        known = (parts for parts in self._parts.values() if not all(part.is_provisional for part in parts))
+        """Like `is_shared`, but ignores connections that have not authenticated yet."""
+        known = (
+            allocations
+            for allocations in self._allocations.values()
+            if not all(allocation.is_provisional for allocation in allocations)
+        )
         return len(list(islice(known, 2))) > 1
 
     def is_filled_by(self, caller: str) -> bool:
@@ -135,52 +144,56 @@ class Budget:
     def held_by(self, caller: str) -> int:
         return self._held.get(caller, 0)
 
-    def account(self, part: Part, growth: int) -> None:
-        """Updates the totals after `part` has grown, or shrunk if `growth` is negative."""
+    def account(self, allocation: Allocation, growth: int) -> None:
+        """Updates the totals after `allocation` has grown, or shrunk if `growth` is negative."""
         if not growth:
             return
-        caller = part.caller
+        caller = allocation.caller
         self.taken += growth
         held = self._held[caller] = self._held.get(caller, 0) + growth
-        if part.size:
-            self._parts.setdefault(caller, {})[part] = None
+        if allocation.size:
+            self._allocations.setdefault(caller, {})[allocation] = None
         else:
-            del self._parts[caller][part]
+            del self._allocations[caller][allocation]
         if not held:
-            del self._held[caller], self._parts[caller]
+            del self._held[caller], self._allocations[caller]
 
-    def make_room(self, part: Part, growth: int) -> bool:
-        """Evicts holders until `part` can grow by `growth`. Returns False if that fails."""
+    def free_space(self, allocation: Allocation, growth: int) -> bool:
+        """Evicts holders until `allocation` can grow by `growth`. Returns False if that fails."""
         if growth > self.capacity:
             return False
-        needed = self.held_by(part.caller) + growth
+        needed = self.held_by(allocation.caller) + growth
         while self.taken + growth > self.capacity:
             largest = max(self._held, key=self._held.__getitem__)
-            # A caller that would become the largest has to make room among its own holders.
-            victim = part.caller if needed > self._held[largest] else largest
-            if not self._evict_one(victim, excluded=part, even_if_busy=self.held_by(victim) > needed):
+            # A caller that would become the largest must evict its own holders.
+            victim = allocation.caller if needed > self._held[largest] else largest
+            if not self._evict_one(victim, excluded=allocation, even_if_busy=self.held_by(victim) > needed):
                 return False
         return True
 
-    def _evict_one(self, caller: str, *, excluded: Part, even_if_busy: bool) -> bool:
-        """Tries to evict one of the caller's parts, preferably an idle one."""
-        parts = self._parts.get(caller, {})
-        candidates = [part for part in islice(parts, EVICTION_CANDIDATES_MAX) if part is not excluded]
-        busy_parts = []
-        for part in candidates:
-            if not part.holder.is_idle:
-                busy_parts.append(part)
-            elif _try_evict(part):
+    def _evict_one(self, caller: str, *, excluded: Allocation, even_if_busy: bool) -> bool:
+        """Tries to evict one of the caller's allocations, preferably an idle one."""
+        allocations = self._allocations.get(caller, {})
+        candidates = [
+            allocation
+            for allocation in islice(allocations, EVICTION_CANDIDATES_MAX)
+            if allocation is not excluded
+        ]
+        busy = []
+        for allocation in candidates:
+            if not allocation.holder.is_idle:
+                busy.append(allocation)
+            elif _try_evict(allocation):
                 return True
-        if even_if_busy and any(map(_try_evict, busy_parts)):
+        if even_if_busy and any(map(_try_evict, busy)):
             return True
-        for part in candidates:  # rotate, so that the next call examines other parts
-            parts[part] = parts.pop(part)
+        for allocation in candidates:  # rotate, so that the next call examines other allocations
+            allocations[allocation] = allocations.pop(allocation)
         return False
 
 
-def _try_evict(part: Part) -> bool:
-    if not part.holder.evict():
+def _try_evict(allocation: Allocation) -> bool:
+    if not allocation.holder.evict():
         return False
-    part.resize(0)
+    allocation.resize(0)
     return True

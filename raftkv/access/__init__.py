@@ -13,7 +13,7 @@ token once and caches the result until the token's record in the replicated stat
     secret.py          the token format, hashing, and password-derived tokens
     sign_ins.py        users' tokens that expire
     certificates.py    authentication by TLS client certificate
-    signing_keys.py    signs sign-ins and certificates' notes with the cluster secret
+    signing_keys.py    signs sign-ins and certificate attestations with the cluster secret
     issuers.py         authentication by OpenID Connect token, and the providers' keys
     handover.py        when tokens may pass from their creator to another administrator
     bootstrap.py       the first administrator of a new cluster

@@ -68,10 +68,11 @@ class Audit:
         self._hmac_key = key
         self._required = required
         self._clock = clock
-        self._second = 0  # of the clock, at the last denial
-        self._logged_denials: Counter[str] = Counter()  # in this second, by caller
-        self._suppressed: Counter[str] = Counter()  # since each caller's last logged denial
-        self.denials: Counter[str] = Counter()  # by error code, whether or not they were logged
+        self._second = 0  # the second in which the last denial occurred
+        self._logged_denials: Counter[str] = Counter()  # the count in this second, by caller
+        self._suppressed: Counter[str] = Counter()  # the count since each caller's last logged denial
+        # All denials by error code, including those that were not logged.
+        self.denials: Counter[str] = Counter()
         self.actions = 0  # the administrative requests that were recorded
 
     @property
@@ -88,13 +89,13 @@ class Audit:
                 f"({file.failure or 'the disk is too slow'}); the request was not executed. Try another node"
             )
 
-    def check_touched(self, touched: Touched) -> None:
+    def check_touched(self, touched: AccessedKeys) -> None:
         """Like `check`, but only if the request uses keys that are recorded."""
         if touched.writes or (self._records_reads and touched.reads):
             self.check()
 
     def touched(
-        self, who: str, what: str, touched: Touched, *, status: int, revision: int, request_id: str
+        self, who: str, what: str, touched: AccessedKeys, *, status: int, revision: int, request_id: str
     ) -> None:
         """Records the keys of a completed request, whether or not it succeeded."""
         file = self.file
@@ -161,7 +162,7 @@ class Audit:
             self.file.handle(log.makeRecord(log.name, level, __file__, 0, event, values, None))
 
 
-class Touched:
+class AccessedKeys:
     """Collects the keys and prefixes that a request reads and writes. The request checks its permission for
     each of them, so this poses as a caller that passes every check."""
 

@@ -55,7 +55,7 @@ async def make_first_token(
             except RaftkvError as error:
                 log.debug("bootstrap_put_off reason=%s", error)
             else:
-                if isinstance(applied.result, TokenCreated):  # It is refused if another came first.
+                if isinstance(applied.result, TokenCreated):  # It is rejected if another came first.
                     event = 'admin_action who=%s what="%s" token=%s'
                     audit.record(logging.INFO, event, "bootstrap", "first token", f"{token.id}:{NAME}")
                     continue
@@ -66,7 +66,7 @@ async def make_first_token(
 
 
 async def first_token(text: str, hasher: Hasher) -> Token:
-    """Returns the record of an administrator of every key. `text` must be a valid token or hashed token."""
+    """Returns the record of a cluster-wide administrator. `text` must be a valid token or hashed token."""
     grants = (Grant("admin", b""),)
     now_ms = int(time.time() * 1000)
     if match := HASHED_TOKEN.fullmatch(text):

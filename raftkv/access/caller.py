@@ -40,7 +40,7 @@ from raftkv.kv.tokens import BUILT_IN, OPERATOR, ROOT, Grant, Permission, Role, 
 NEVER = math.inf  # the expiry of a token that has none
 EVERY_KEY = b""  # the prefix that all keys have
 FIRST_KEY = b"\0"  # no key is empty
-QUOTED_BYTES_MAX = 80  # characters of a decoded prefix in an error
+QUOTED_BYTES_MAX = 80  # the longest prefix that an error message quotes, in characters
 
 
 @dataclass(slots=True)
@@ -48,26 +48,27 @@ class Validity:
     """When a caller was last known to be current. The token cache owns it, and advances it for as long as the
     caller's token and permissions are unchanged. A caller shares it with its copies."""
 
-    epoch: object  # The caller is current while this is the cache's epoch.
+    # The caller is current while this is the cache's epoch, which changes whenever any token does.
+    epoch: object
     switches: int  # how often authentication had been enabled or disabled when the caller was made
-    # A caller passes this on to its successor if whoever has authenticated as the one may act as the other.
-    # That is so after a change of roles, but not after one of the password.
+    # An identity that is preserved when the caller is rebuilt, provided that its clients remain
+    # authenticated. They do after a change of roles, but not after a change of the password.
     credentials: object = field(default_factory=object)
 
 
-_UNTRACKED = Validity(epoch=object(), switches=0)  # of a caller that no cache vouches for
+_UNTRACKED = Validity(epoch=object(), switches=0)  # the validity of a caller that is not in any cache
 _NO_ROLES: Mapping[str, Role] = {}
 
 
 class Caller:
     """A token's permissions, precomputed for fast checks. When they change, the token gets a new caller.
 
-    A token can be bound to the token that created it, its `maker`. It then expires no later than the maker,
-    and its operations also count against the maker's rate limit.
+    A token can be bound to the token that created it, its `creator`. It then expires no later than the
+    creator, and its operations also count against the creator's rate limit.
     """
 
     __slots__ = (
-        "_maker",
+        "_creator",
         "admins",
         "bucket",
         "expires_s",
@@ -87,7 +88,7 @@ class Caller:
         token: Token,
         roles: Mapping[str, Role] = _NO_ROLES,
         *,
-        maker: Caller | None = None,
+        creator: Caller | None = None,
         validity: Validity = _UNTRACKED,
     ) -> None:
         """`roles` are the cluster's custom roles by name, or at least those that the token names."""
@@ -95,10 +96,10 @@ class Caller:
         self.id = token.id
         self.name = quote(token.name, safe="@") if isinstance(token, User) else token.name  # safe in logs
         self.validity = validity
-        self._maker = maker
+        self._creator = creator
 
-        self.grants = _expanded_grants(token, roles, maker)
-        self.ranges = KeyRanges(_permitted_ranges(token, roles, self.grants, maker))
+        self.grants = _expanded_grants(token, roles, creator)
+        self.ranges = KeyRanges(_permitted_ranges(token, roles, self.grants, creator))
         # The prefixes for each role are tuples, so that one `startswith` checks all of them.
         self.admins = _prefixes(self.grants, ("admin",))
         self.reads = _prefixes(self.grants, ("read", "admin"))
@@ -107,9 +108,9 @@ class Caller:
         self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
         self.is_sign_in = False  # If so, its expiry ends no request that has already begun.
         self.bucket: TokenBucket | None = None  # the rate limit, if there is one
-        if maker is not None:
-            self.expires_s = min(self.expires_s, maker.expires_s)
-            self.bucket = maker.bucket
+        if creator is not None:
+            self.expires_s = min(self.expires_s, creator.expires_s)
+            self.bucket = creator.bucket
         if token.rate:
             self.bucket = TokenBucket(token.rate, parent=self.bucket)
 
@@ -120,12 +121,12 @@ class Caller:
 
     @property
     def rate(self) -> int:
-        """The lowest rate limit of the token and its makers, or 0 if there is none."""
+        """The lowest rate limit of the token and its creators, or 0 if there is none."""
         rates = []
         caller: Caller | None = self
         while caller is not None:
             rates.append(caller.token.rate)
-            caller = caller._maker
+            caller = caller._creator
         return min(filter(None, rates), default=0)
 
     def until(self, expires_s: float) -> Caller:
@@ -148,10 +149,10 @@ class Caller:
         return (self.signed_in_until if earlier.is_sign_in else self.until)(earlier.expires_s)
 
     def is_equivalent(self, other: Caller) -> bool:
-        """Whether both have the same record, maker and permissions."""
+        """Whether both have the same record, creator and permissions."""
         return (
             self.token == other.token
-            and self._maker is other._maker
+            and self._creator is other._creator
             and self.grants == other.grants
             and self.ranges.permissions == other.ranges.permissions
         )
@@ -234,7 +235,7 @@ class Caller:
 
     def administers(self, token: Token) -> bool:
         """Whether this caller's admin grants cover everything that `token` permits. Roles without a prefix
-        need an administrator of every key, since they can change."""
+        need a cluster-wide administrator, since they can change."""
         if isinstance(token, User):
             return EVERY_KEY in self.admins
         return bool(self.admins) and all(map(self.may_grant, token.grants))
@@ -334,9 +335,9 @@ class TokenBucket:
             self._parent.give_back()
 
 
-def _expanded_grants(token: Token, roles: Mapping[str, Role], maker: Caller | None) -> tuple[Grant, ...]:
-    """Returns the token's grants, with its roles expanded. Grants that its `maker` could no longer give are
-    dropped, since the maker's roles may have been narrowed."""
+def _expanded_grants(token: Token, roles: Mapping[str, Role], creator: Caller | None) -> tuple[Grant, ...]:
+    """Returns the token's grants, with its roles expanded. Grants that its `creator` could no longer give are
+    dropped, since the creator's roles may have been narrowed."""
     grants: list[Grant] = []
     if isinstance(token, User):
         if ROOT in token.roles:
@@ -345,15 +346,15 @@ def _expanded_grants(token: Token, roles: Mapping[str, Role], maker: Caller | No
     for entry in token.grants:
         role = None if entry.role in BUILT_IN else roles.get(entry.role)
         grants += (entry,) if role is None else role.grants
-    return tuple(entry for entry in grants if maker is None or maker.may_grant(entry))
+    return tuple(entry for entry in grants if creator is None or creator.may_grant(entry))
 
 
 def _permitted_ranges(
-    token: Token, roles: Mapping[str, Role], grants: tuple[Grant, ...], maker: Caller | None
+    token: Token, roles: Mapping[str, Role], grants: tuple[Grant, ...], creator: Caller | None
 ) -> tuple[Permission, ...]:
     """The key ranges of the token's roles. If there are any, `grants` is added in the same form, so that a
-    request may span both. Only an administrator of every key can give a role."""
-    if maker is not None and EVERY_KEY not in maker.admins:
+    request may span both. Only a cluster-wide administrator can give a role."""
+    if creator is not None and EVERY_KEY not in creator.admins:
         return ()
     permissions = [permission for role in roles_of(token, roles) for permission in role.permissions]
     if permissions:

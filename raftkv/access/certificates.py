@@ -1,17 +1,17 @@
 """Authenticates clients by their TLS certificate.
 
-Only the node that a client is connected to sees its certificate. So that node writes a **note** about it,
-which stands in for a token: it is verified and cached like one, and is sent to the leader with a relayed
+Only the node that a client is connected to sees its certificate. So that node writes an **attestation** of
+it, which stands in for a token: it is verified and cached like one, and is sent to the leader with a relayed
 request. It is signed with the cluster secret.
 
-    note = "rkc_" expires "_" names "_" mac+
+    attestation = "rkc_" expires "_" names "_" mac+
 
     expires    the certificate's expiry: Unix time in seconds, in hex
     names      the certificate's names, as JSON in UTF-8, in hex
     mac        HMAC-SHA256 of all before it, 64 hex digits, under a key derived from the secret. There is
                one for each secret that the node has, since members don't all rotate at the same time
 
-A note is as sensitive as the certificate's key. It travels only between members, over TLS.
+An attestation is as sensitive as the certificate's key. It travels only between members, over TLS.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from raftkv.access.caller import Caller
 from raftkv.access.signing_keys import SigningKeys
 from raftkv.kv.tokens import CERTIFICATE
 
-NOTE: Final = re.compile(r"(rkc_([0-9a-f]{1,16})_((?:[0-9a-f]{2})+)_)((?:[0-9a-f]{64})+)", re.ASCII)
-NAMES_MAX: Final = 16  # a longer note would fill the head of each relayed request
+ATTESTATION: Final = re.compile(r"(rkc_([0-9a-f]{1,16})_((?:[0-9a-f]{2})+)_)((?:[0-9a-f]{64})+)", re.ASCII)
+NAMES_MAX: Final = 16  # a longer attestation would fill the head of each relayed request
 _MAC_DIGITS: Final = 64
 _PURPOSE: Final = b"raftkv client certificate 1"
 
@@ -44,7 +44,7 @@ class Certificate:
 
     @property
     def common_name(self) -> str:
-        return self.names[0] if self.names else ""  # A note from 0.2.0 may have no name at all.
+        return self.names[0] if self.names else ""  # An attestation from 0.2.0 may have no name at all.
 
     @property
     def identities(self) -> list[tuple[str, str]]:
@@ -52,8 +52,8 @@ class Certificate:
         return [(CERTIFICATE, name) for name in self.names if name]
 
 
-class Notes:
-    """Signs and verifies notes."""
+class Attestations:
+    """Signs and verifies attestations."""
 
     def __init__(self, secrets: Sequence[bytes]) -> None:
         self.keys = SigningKeys(_PURPOSE, secrets)
@@ -64,8 +64,8 @@ class Notes:
         return text + "".join(self.keys.macs(text.encode()))
 
     def read(self, text: str) -> Certificate | None:
-        """Returns the note's certificate, or None unless a member of this cluster signed it."""
-        match = NOTE.fullmatch(text)
+        """Returns the attested certificate, or None unless a member of this cluster signed it."""
+        match = ATTESTATION.fullmatch(text)
         if match is None:
             return None
         signed, expires_s, names, macs = match.groups()

@@ -2,14 +2,14 @@
 
 Verifying a token is slow, and must never block the event loop. So there are two paths:
 
-    caller      only asks the cache (`token_cache.py`), and raises Unverified if that has no verdict
-    identify    also verifies the token, and puts the verdict there
+    caller      only asks the cache (`token_cache.py`), and raises Unverified if that has no result
+    identify    also verifies the token, and puts the result there
 
 Each kind of token is verified in its own way:
 
     the cluster's (`secret.py`)    by the hash in its record, with scrypt in a thread
     a sign-in (`sign_ins.py`)      by the cluster secret and the user's password hash
-    a note (`certificates.py`)     by the cluster secret
+    a certificate's attestation    by the cluster secret
     a provider's (`issuers.py`)    by the provider's public keys
 
 The last two prove only an identity. They get the permissions of the cluster's token for that identity.
@@ -33,7 +33,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, cast
 
 from raftkv.access.caller import NEVER, Caller, Validity
-from raftkv.access.certificates import NOTE, Notes
+from raftkv.access.certificates import ATTESTATION, Attestations
 from raftkv.access.hasher import Hasher
 from raftkv.access.secret import SIGNED, TOKEN, split, without_password
 from raftkv.access.sign_ins import SIGN_IN_SECRET, SignIns
@@ -65,7 +65,7 @@ class Guard:
     - `tokens` returns the token table of this node's applied state.
     - `refresh` is a read barrier, which brings that state up to date. It may raise RaftkvError.
     - `issuers` verifies the tokens of identity providers, if this node trusts any.
-    - `notes` verifies what stands in for the token of a client with a certificate (`certificates.py`).
+    - `notes` verifies a member's signed statement about a client's certificate (`certificates.py`).
     - `sign_ins` issues and verifies the expiring tokens of users who have signed in with a password.
 
     A node that lacks one of the last three rejects the tokens of that kind.
@@ -78,14 +78,14 @@ class Guard:
         refresh: Callable[[], Awaitable[None]],
         *,
         issuers: Issuers | None = None,
-        notes: Notes | None = None,
+        notes: Attestations | None = None,
         sign_ins: SignIns | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.hasher = hasher
         self._refresh = refresh
         self._issuers = issuers
-        self._notes = notes
+        self._attestations = notes
         self._sign_ins = sign_ins
         self._clock = clock
         self._cache = TokenCache(tokens)
@@ -129,9 +129,9 @@ class Guard:
         permissions. Otherwise it returns None. It does not ask the leader, since monitoring matters most when
         there is none.
         """
-        if self._notes is None or authorization is None:
+        if self._attestations is None or authorization is None:
             return None
-        certificate = self._notes.read(authorization.removeprefix("Bearer "))
+        certificate = self._attestations.read(authorization.removeprefix("Bearer "))
         if certificate is None or self._cache.by_identity(certificate.identities, certificate.common_name):
             return None
         nobody = without_password(token_id="", name=certificate.common_name or "certificate", created_ms=0)
@@ -162,8 +162,8 @@ class Guard:
             caller.bucket.take(time.monotonic())
 
     def current_rights(self, caller: Caller) -> Caller:
-        """Returns `caller`, or its successor if its permissions have changed. Raises Unauthenticated if the
-        token is no longer valid. Call this after a wait."""
+        """Returns `caller`, or an updated caller if its permissions have changed. Raises Unauthenticated if
+        the token is no longer valid. Call this after a wait."""
         if caller.validity.epoch is not self.current():
             successor = self._cache.successor(caller)
             if successor is None:
@@ -178,7 +178,7 @@ class Guard:
         authenticate again, even in the middle of a watch. Merely adding a secret disturbs nobody."""
         if self._sign_ins is not None and self._sign_ins.keys.replace(secrets):
             self._cache.forget_sign_ins()
-        if self._notes is not None and self._notes.keys.replace(secrets):
+        if self._attestations is not None and self._attestations.keys.replace(secrets):
             self._cache.forget_certificates()
 
     async def close(self) -> None:
@@ -200,7 +200,7 @@ class Guard:
         """Whether the text has the form of a token that this node could verify."""
         return (
             split(text) is not None
-            or (self._notes is not None and NOTE.fullmatch(text) is not None)
+            or (self._attestations is not None and ATTESTATION.fullmatch(text) is not None)
             or (self._issuers is not None and SIGNED.fullmatch(text) is not None)
         )
 
@@ -245,7 +245,7 @@ class Guard:
             await self._verify_sign_in(digest, token_id, secret)
             return
         is_valid = await self.hasher.verify(secret, caller.token, f"{address} {token_id}")
-        # If the token has changed meanwhile, the cache notices that the verdict is about an old record.
+        # If the token has changed meanwhile, the cache notices that the result is about an old record.
         if is_valid:
             self._cache.accept(digest, caller)
         else:
@@ -271,9 +271,9 @@ class Guard:
         return None if expires_s is None else user.signed_in_until(expires_s)
 
     async def _verify_signed(self, digest: bytes, text: str, address: str) -> None:
-        """Verifies a note or a provider's token. Raises Unauthenticated with the reason, which the holder of
-        such a token may know."""
-        certificate = None if self._notes is None else self._notes.read(text)
+        """Verifies a certificate attestation or a provider's token. Raises Unauthenticated with the reason,
+        which the holder of such a token may know."""
+        certificate = None if self._attestations is None else self._attestations.read(text)
         if certificate is not None:
             names = certificate.identities
             user_name, expires_s = certificate.common_name, certificate.expires_s

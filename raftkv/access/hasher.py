@@ -59,11 +59,13 @@ class Hasher:
     def __init__(self) -> None:
         self._executor = DaemonExecutor(1, "raftkv-token")
         self._slots = Budget(WAITING_MAX * SIGNATURES_PER_HASH)
-        self._queue: dict[_Job, str] = {}  # with the client, the oldest first
+        self._queue: dict[_Job, str] = {}  # maps each job to its client, oldest first
         self._running: _Job | None = None  # It stays in the queue until it has ended.
         self._failed: dict[str, None] = {}  # clients whose last secret was wrong, the oldest first
-        self._penalties = 0  # that have yet to end; those clients are throttled while there is any
-        self._password_checks: dict[object, asyncio.Task[Any]] = {}  # in progress, by all their arguments
+        # The number of active penalties; `_failed` clients are throttled while there is any.
+        self._penalties = 0
+        # The checks in progress, keyed by their arguments.
+        self._password_checks: dict[object, asyncio.Task[Any]] = {}
 
     async def hash(self, secret: bytes, token: Token, client: str = "") -> bytes:
         """Hashes the secret with the token's salt and cost. Raises Overloaded."""
@@ -82,7 +84,8 @@ class Hasher:
         return await self._check_password(token_of, user, password, client)
 
     async def complete(self, user: User, password: str, client: str) -> User | None:
-        """See `secret.completed`. Raises Overloaded."""
+        """Derives a secret for a user that was imported from etcd, or returns None if the password is wrong.
+        Raises Overloaded."""
         return await self._check_password(completed, user, password, client)
 
     async def check_signature(self, job: Callable[[], T], client: str) -> T:

@@ -163,7 +163,7 @@ class IssuerKeys:
         self._location = location
         self._read = read
         self._monotonic = monotonic
-        self._cached: Sequence[jwt.PyJWK] = ()  # from the last fetch that succeeded
+        self._cached: Sequence[jwt.PyJWK] = ()  # the keys from the last fetch that succeeded
         self._cached_at = float("-inf")
         self._tried_at = float("-inf")  # when a client's token last caused a fetch
         self._fetching: asyncio.Task[None] | None = None  # All callers share one fetch.
@@ -203,7 +203,7 @@ class IssuerKeys:
             self._fetching = asyncio.create_task(self._fetch())
 
     async def _wait_for_fetch(self, timeout_s: float) -> None:
-        """Waits for the fetch in progress, if there is one. It goes on after the timeout."""
+        """Waits for the fetch in progress, if there is one. It continues after the timeout."""
         if self._fetching is not None and not await wait_for_any([self._fetching], timeout_s):
             self._is_unreachable = True
 

@@ -15,7 +15,8 @@ REDACTED = "[redacted]"
 SECRET_BYTES_MIN = 8  # shorter secrets are not removed: they would match everywhere
 
 _TOKEN = re.compile(r"rkv_([0-9a-z]{8,32})_[0-9A-Za-z_-]{8,}")
-_NOTE = re.compile(r"rkc_[0-9a-f]+_[0-9a-f]+_[0-9a-f]+")  # see `certificates.py`
+# A certificate attestation (`certificates.py`).
+_ATTESTATION = re.compile(r"rkc_[0-9a-f]+_[0-9a-f]+_[0-9a-f]+")
 _SIGNED = re.compile(r"eyJ[0-9A-Za-z_-]{8,}\.[0-9A-Za-z_-]+\.[0-9A-Za-z_-]+")  # a JSON Web Token
 _BEARER = re.compile(r"(?i)(bearer +)[^\s'\",;\]})]+")
 _PRIVATE_KEY = re.compile(
@@ -29,7 +30,7 @@ def redacted(text: str, secrets: Iterable[str] = ()) -> str:
     if "eyJ" in text:
         text = _SIGNED.sub(REDACTED, text)
     if "rkc_" in text:
-        text = _NOTE.sub(REDACTED, text)
+        text = _ATTESTATION.sub(REDACTED, text)
     if "PRIVATE KEY" in text:
         text = _PRIVATE_KEY.sub(REDACTED, text)
     for secret in secrets:

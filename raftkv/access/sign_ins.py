@@ -1,7 +1,8 @@
 """Tokens that a user gets by signing in, and that expire (`--sign-in-ttl`).
 
-A user's lasting token (`secret.py`) must not be part of one, or its holder could go on after the expiry.
-Instead, a node signs the token with the cluster's secret. So it needs no write, and every node can verify it.
+A user's permanent token (`secret.py`) must not be part of one, or its holder could keep using it after the
+expiry. Instead, a node signs the token with the cluster secret. So it needs no write, and every node can
+verify it.
 
     token = "rkv_" user "_" expires "-" nonce "-" mac+
 
@@ -12,7 +13,7 @@ Instead, a node signs the token with the cluster's secret. So it needs no write,
                since members don't all rotate at the same time
 
 The HMAC also covers the stored hash of the password, so a new password ends the token. Neither a backup,
-which has that hash, nor the cluster's secret alone is enough to forge one.
+which has that hash, nor the cluster secret alone is enough to forge one.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class SignIns:
     def expiry_s(self, user: User, secret: bytes) -> float | None:
         """Returns when the token expires, or None unless a member issued it for this user's password."""
         match = SIGN_IN_SECRET.fullmatch(secret)
-        if match is None or not user.hash:  # without a hash, the cluster's secret would suffice
+        if match is None or not user.hash:  # without a hash, the cluster secret would suffice
             return None
         signed, expires_ms, macs = match.groups()
         presented = [macs[at : at + _MAC_DIGITS] for at in range(0, len(macs), _MAC_DIGITS)]

@@ -1,4 +1,4 @@
-"""What the guard remembers: a caller for each token in use, and the verdicts on presented tokens.
+"""Caches the permissions (`Caller`) of each token in use, and the result (*verdict*) of verifying it.
 
 Both are derived from the replicated token table. Each change of the table begins a new *epoch*, and does
 nothing else. A caller or a verdict of an earlier epoch is compared with its own record when it is next
@@ -21,7 +21,8 @@ from raftkv.kv.tokens import CERTIFICATE, TOKENS_MAX, IdentityToken, Token, Toke
 T = TypeVar("T")
 
 REMEMBERED_MAX = 4_096  # valid verdicts, and as many invalid ones; an evicted token is verified again
-CALLERS_MAX = 2 * TOKENS_MAX  # Then those of revoked tokens are dropped, which are at least half.
+# At this size, the callers of revoked tokens are dropped, which are at least half.
+CALLERS_MAX = 2 * TOKENS_MAX
 
 
 class TokenCache:
@@ -39,8 +40,8 @@ class TokenCache:
         self._table = TokenTable()
         self._version = self._table.version
 
-        self._callers: dict[str, Caller] = {}  # the latest of each token, by id
-        self._signed_in: set[str] = set()  # those of their ids whose expiring tokens this node has accepted
+        self._callers: dict[str, Caller] = {}  # the latest caller of each token, by id
+        self._signed_in: set[str] = set()  # the ids of users whose expiring tokens this node has accepted
 
         # The two kinds of verdicts are bounded separately, so that guessing can't evict a valid one.
         self._valid: dict[bytes, Caller] = {}
@@ -55,9 +56,9 @@ class TokenCache:
         return self._epoch
 
     def by_id(self, token_id: str) -> Caller | None:
-        """Returns the token's current caller, or None if the token or one that it ends with is gone."""
+        """Returns the token's current caller, or None if the token or one that it depends on is gone."""
         epoch = self.catch_up()
-        outdated: dict[str, Token] = {}  # the token, its maker, and so on, up to one that is current
+        outdated: dict[str, Token] = {}  # the token, its creator, and so on, up to one that is current
         caller = None
         while token_id:
             cached = self._callers.get(token_id)
@@ -70,7 +71,7 @@ class TokenCache:
             outdated[token_id] = token
             token_id = token.ends_with
         for token in reversed(outdated.values()):
-            caller = self._renew(token, maker=caller)
+            caller = self._renew(token, creator=caller)
         return caller
 
     def by_user_name(self, name: str) -> Caller | None:
@@ -93,14 +94,14 @@ class TokenCache:
             return None
         return caller if latest.validity is caller.validity else latest.in_place_of(caller)
 
-    def _renew(self, token: Token, maker: Caller | None) -> Caller:
+    def _renew(self, token: Token, creator: Caller | None) -> Caller:
         """Returns the token's caller for this epoch. That is the old one if possible, which keeps the state
         of its rate limit."""
         table = self._table
         names = (*(grant.role for grant in token.grants), *(token.roles if isinstance(token, User) else ()))
         roles = {role.name: role for role in map(table.role, names) if role is not None}
         validity = Validity(self._epoch, table.state.switches)
-        caller, old = Caller(token, roles, maker=maker, validity=validity), self._callers.get(token.id)
+        caller, old = Caller(token, roles, creator=creator, validity=validity), self._callers.get(token.id)
         # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
         if old is not None and old.validity.switches == validity.switches:
             if old.is_equivalent(caller):
@@ -160,7 +161,8 @@ class TokenCache:
 
 
 def _has_same_secret(before: Token, after: Token) -> bool:
-    """Whether two records differ at most by a handover or in a user's roles, which keeps a verdict."""
+    """Whether two records differ at most by a transfer to another creator or in a user's roles, which keeps a
+    verdict."""
     if isinstance(before, User) and isinstance(after, User):
         before = replace(before, roles=after.roles)
     return (

@@ -12,9 +12,9 @@ here. Consistency and the outcome of writes are the job of `service/`.
     router.py          matches a request to an endpoint of either API
     authentication.py  authenticates the caller, and has the rules for routes and operations
     authorization.py   applies those rules to a request, its leases and forwarded writes, and audits it
-    ledger.py          what the node holds for each token: connections, watches, waiters and buffers
-    turns.py           estimates which requests are expensive, and makes them wait for their turn
-    scheduler.py       orders those turns, so that expensive requests don't delay cheap ones
+    accounting.py      what the node holds for each token: connections, watches, waiters and buffers
+    time_slices.py     estimates which requests are expensive, and makes them wait for a time slice
+    scheduler.py       grants time slices, so that expensive requests don't delay cheap ones
     reader.py          reads keys, history, locks and leases, and authorizes exactly what it reads
     reads.py           freshness parameters and long polls
     writes.py          prepares a write: fencing, authorization and the idempotency key

@@ -1,7 +1,7 @@
 """Authenticates each request, and authorizes its route. `authorization.py` goes on to its operations.
 
     check_site        checks the Origin and Host headers                            403, 421
-    check_cluster     checks that the client has not seen this cluster's successor  503
+    check_cluster     rejects a client that has used a restore of this cluster      503
     identify          checks the token, before any other work on the request        401, 429
     admit             checks the route's `access`, before the body is read          403
     current_rights    checks the token again after a wait, in case it was revoked   401
@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, assert_never
 
-from raftkv.access.audit import NOBODY, Audit, Touched
+from raftkv.access.audit import NOBODY, AccessedKeys, Audit
 from raftkv.access.caller import ANYONE, Caller
-from raftkv.access.certificates import Certificate, Notes
+from raftkv.access.certificates import Attestations, Certificate
 from raftkv.access.guard import Guard, Unverified
 from raftkv.api.routes import POSTED, Route
 from raftkv.errors import Forbidden, NotReady, RaftkvError, RateLimited, Unauthenticated
@@ -34,7 +34,7 @@ from raftkv.wire.request_head import Head
 DENIALS = (Unauthenticated, Forbidden, RateLimited)
 
 
-class Admission:
+class AccessControl:
     """Decides who a caller is, and what it may do.
 
     `required` is set by `--auth tokens`. No replicated state can override it.
@@ -46,7 +46,7 @@ class Admission:
         service: KVService,
         sites: AllowedSites,
         audit: Audit | None = None,
-        notes: Notes | None = None,
+        attestations: Attestations | None = None,
         *,
         required: bool,
     ) -> None:
@@ -54,16 +54,19 @@ class Admission:
         self.hasher = guard.hasher
         self._guard = guard
         self._consensus = service.consensus
-        self._notes = notes  # With these, a member vouches for a client's certificate to another member.
+        # A member uses these to vouch for a client's certificate to another member.
+        self._attestations = attestations
         self.sites = sites
         self.audit = audit or Audit()
 
     @property
     def guard(self) -> Guard | None:
-        """The guard, or None while authentication is off. This can change whenever the log is applied.
+        """The token verifier, or None while authentication is off. This can change whenever the log is
+        applied.
 
         It reads the state each time. A notification would be faster, but a missed one would leave the node
-        open."""
+        open.
+        """
         return self._guard if self.required or self._consensus.machine.tokens.enabled else None
 
     async def close(self) -> None:
@@ -75,8 +78,9 @@ class Admission:
             self.sites.check(route.method, head.host, head.headers)
 
     def check_cluster(self, head: Head) -> None:
-        """Raises NotReady if the client has seen a cluster that was made from this one, so that it tries its
-        next endpoint. Anyone can claim that, so only the request fails, and the node goes on."""
+        """Raises NotReady if the client has seen a cluster that was restored or recovered from this one, so
+        that it tries its next endpoint. Anyone can claim that, so only the request fails, and the node keeps
+        running."""
         cluster = self._consensus.leadership.cluster
         if cluster in head.predecessors.split():
             raise NotReady(
@@ -86,17 +90,17 @@ class Admission:
             )
 
     def credentials(self, head: Head, certificate: Certificate | None) -> str | None:
-        """Returns the Authorization header, or a *note* in its place: this member's signed statement of the
-        client's certificate (`access/certificates.py`). Returns None if there is neither."""
+        """Returns the Authorization header, or an *attestation* in its place: this member's signed statement
+        of the client's certificate (`access/certificates.py`). Returns None if there is neither."""
         proof = self._proof(head, certificate)
-        if self._notes is None or not isinstance(proof, Certificate):
+        if self._attestations is None or not isinstance(proof, Certificate):
             return head.headers.get("Authorization")
-        return f"Bearer {self._notes.write(proof)}"
+        return f"Bearer {self._attestations.write(proof)}"
 
     def _proof(self, head: Head, certificate: Certificate | None) -> Head | Certificate:
         """Returns whichever of the two identifies the caller. A member that relays a request presents its own
         certificate, which says nothing about the client."""
-        if certificate is None or self._notes is None:
+        if certificate is None or self._attestations is None:
             return head
         headers = head.headers
         return head if "Authorization" in headers or "Raftkv-Forwarded-By" in headers else certificate
@@ -131,12 +135,12 @@ class Admission:
         return self._guard.monitor(self.credentials(head, certificate))
 
     def known_caller(self, head: Head, certificate: Certificate | None) -> Caller:
-        """Returns the caller at once, without counting the request. Raises Unauthenticated, or Unverified if
-        the token must be verified first."""
+        """Returns the caller immediately, without counting the request. Raises Unauthenticated, or Unverified
+        if the token must be verified first."""
         guard = self._guard
         proof = head if certificate is None else self._proof(head, certificate)
-        # The caller is cached in the head or the certificate. The cached one is valid only while the guard is
-        # still in the epoch in which it was identified.
+        # The caller is cached in the head or the certificate. The cached one is valid only in the same epoch,
+        # that is, until any token changes.
         caller = proof.caller
         if caller is not None and caller.validity.epoch is guard.current():
             guard.check_time(caller)
@@ -185,22 +189,22 @@ class Admission:
             case _:
                 assert_never(route.access)
 
-    def begin_audit(self, route: Route, key: bytes | None, query: Mapping[str, Any]) -> Touched | None:
+    def begin_audit(self, route: Route, key: bytes | None, query: Mapping[str, Any]) -> AccessedKeys | None:
         """Returns the keys that the route reads and writes, or None if the audit log does not record keys.
         Raises NotAudited if the request must be audited and can't be."""
         if route.audited:
             self.audit.check()
         if not self.audit.writes:
             return None
-        touched = Touched()
-        # `Touched` poses as a caller, and notes each key that it is asked about.
+        touched = AccessedKeys()
+        # `AccessedKeys` poses as a caller, and notes each key that it is asked about.
         self.admit(touched, route, key, query)
         self.audit.check_touched(touched)
         return touched
 
     def current_rights(self, caller: Caller) -> Caller:
-        """Returns `caller`, or its successor if its permissions have changed. What the old one was permitted
-        must then be checked again. Raises Unauthenticated if the token is no longer valid."""
+        """Returns `caller`, or an updated caller if its permissions have changed. What the old one was
+        permitted must then be checked again. Raises Unauthenticated if the token is no longer valid."""
         return caller if self.guard is None else self._guard.current_rights(caller)
 
     def audit_denial(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:

@@ -22,10 +22,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from raftkv.access.audit import Touched
+from raftkv.access.audit import AccessedKeys
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
-from raftkv.api.authentication import Admission
+from raftkv.api.authentication import AccessControl
 from raftkv.api.request import KeyAccess, Lookup, Request, guarded_key
 from raftkv.errors import Forbidden, RaftkvError
 from raftkv.kv.operations import Command, EndLease, Get, Put
@@ -66,7 +66,7 @@ def permit_lookup(request: Request, lookup: Lookup) -> None:
         _note_keys(request, request.touched, lookup)
 
 
-def _note_keys(request: Request, touched: Touched, operation: KeyAccess) -> None:
+def _note_keys(request: Request, touched: AccessedKeys, operation: KeyAccess) -> None:
     request.touched = None  # Nothing is recorded if the audit log rejects these keys.
     operation.permit(touched)
     request.pipeline.admission.audit.check_touched(touched)
@@ -121,7 +121,7 @@ def _check_lease_keys(service: KVService, caller: Caller, lease: int) -> None:
         )
 
 
-def forwarded_check(service: KVService, admission: Admission) -> Callable[[str, Command], None] | None:
+def forwarded_check(service: KVService, admission: AccessControl) -> Callable[[str, Command], None] | None:
     """Returns the check for forwarded writes, or None while they need no token."""
     guard = admission.guard
     return None if guard is None else partial(authorize_forwarded, service, guard)
@@ -180,13 +180,13 @@ def audit_operation(request: Request, operation: Command | Get, status: int) -> 
         _record(request, _keys_of(operation), status)
 
 
-def _keys_of(operation: Command | Get) -> Touched:
-    touched = Touched()
+def _keys_of(operation: Command | Get) -> AccessedKeys:
+    touched = AccessedKeys()
     operation.permit(touched)
     return touched
 
 
-def _record(request: Request, touched: Touched, status: int) -> None:
+def _record(request: Request, touched: AccessedKeys, status: int) -> None:
     if request.went_to_leader or status in DENIED:
         return
     request.admission.audit.touched(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.authorization import permit, permit_lease, permit_renewal
 from raftkv.api.reader import View
 from raftkv.api.reads import leader_read
@@ -51,19 +51,20 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
     return result
 
 
-async def lock_turn(request: Request, prefix: bytes) -> None:
-    """Waits for a turn to scan all keys under a lock's prefix, as a fenced write does."""
+async def schedule_lock_scan(request: Request, prefix: bytes) -> None:
+    """Waits for a time slice in which to scan all keys under a lock's prefix."""
     fenced_write = Fenced(lock=prefix, token=0, command=Put(prefix, b""))  # only measured, never proposed
-    turns.charge(request, keys=await turns.range_turn(request, fenced_write))
+    time_slices.charge(request, keys=await time_slices.take_for_range(request, fenced_write))
 
 
 async def acquire_lock(request: Request, lock: View, wanted: LockRequest) -> Acquired:
-    """Authorizes the claim, and returns once it holds the lock. Waiting reads the other claims, so `lock`
-    must be the view of their prefix. Raises like `service.locks.acquire`."""
+    """Authorizes the write of the caller's lock key, and returns once it holds the lock. Waiting reads the
+    other contenders' keys, so `lock` must be the view of their prefix. Raises like
+    `service.locks.acquire`."""
     if (lock.start, lock.end) != (wanted.prefix, prefix_end(wanted.prefix)):
         raise ValueError("the view belongs to another lock")
     permit(request, Put(wanted.key, wanted.value))
-    await lock_turn(request, wanted.prefix)
+    await schedule_lock_scan(request, wanted.prefix)
     permit_renewal(request, (wanted.lease,))
     client = WaitingClient(
         is_gone=request.body.abandoned,
@@ -72,7 +73,7 @@ async def acquire_lock(request: Request, lock: View, wanted: LockRequest) -> Acq
         waited=request.exclude_from_latency,
     )
     try:
-        with request.pipeline.ledger.waiting(request.client):
+        with request.pipeline.accounting.waiting(request.client):
             return await acquire(request.service, wanted, client)
     except LockHeld as error:
         if not request.caller.may_all("read", wanted.prefix):

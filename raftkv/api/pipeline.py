@@ -14,8 +14,8 @@ during each `await`, so a step can't rely on state that it read before one.
 
 **On the fast path.** A task costs more than a small write, so HTTP/1.1 and gRPC first try `Pipeline.start`,
 which runs the same steps through callbacks. That leaves plain HTTP/2, and the requests that wait for anything
-but consensus: the rest of their body, the check of a new token, their turn, or a handler with several steps.
-Each kind of plan has a chain of callbacks, which carry the request and its plan:
+but consensus: the rest of their body, the check of a new token, a time slice for expensive work, or a handler
+with several steps. Each kind of plan has a chain of callbacks, which carry the request and its plan:
 
     Write     _write         ->  _written                                         ->  _finish
     Renewal   _renew         ->  _renewed                                         ->  _finish
@@ -32,7 +32,7 @@ request. `Request.routing` says what happens then:
     redirect   307, with the leader's URL
     local      503 not_leader
 
-A value is *cold* if it is in the external store, and its record holds only a reference. A request is *next*
+The record of an offloaded value holds only a reference to the backup store. A request is *next*
 once all earlier responses on its connection have been written.
 """
 
@@ -45,8 +45,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
-from raftkv.api import turns, writes
-from raftkv.api.authentication import Admission
+from raftkv.api import time_slices, writes
+from raftkv.api.accounting import ClientAccounting
+from raftkv.api.authentication import AccessControl
 from raftkv.api.authorization import (
     audit_denial,
     audit_keys,
@@ -58,7 +59,6 @@ from raftkv.api.authorization import (
     permit_lookup,
     permit_renewal,
 )
-from raftkv.api.ledger import Ledger
 from raftkv.api.relay.relay import Relay
 from raftkv.api.request import (
     Lookup,
@@ -70,13 +70,13 @@ from raftkv.api.request import (
     Steps,
     Streamed,
     Write,
-    refuse_conditions,
+    reject_conditions,
 )
 from raftkv.api.router import Router
 from raftkv.api.routes.route import ADMINISTRATION
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.causes import Causes
-from raftkv.api.telemetry.request_log import Ended, RequestLog, Spans
+from raftkv.api.telemetry.request_log import CompletedRequest, RequestLog, Spans
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.config.limits import Limits
 from raftkv.errors import (
@@ -111,7 +111,7 @@ log = logging.getLogger("raftkv.http")
 
 CLIENT_CLOSED: Final = 499  # The audit log has this status for a request without a response, as nginx does.
 PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost more time than it saves.
-HISTORY_POLL_S: Final = 0.01  # between checks of `_awaits_history`
+HISTORY_POLL_S: Final = 0.01  # the interval between checks of `_awaits_history`
 
 # Not the coroutine itself, which nobody would await if its task is cancelled before it starts.
 _Work = Callable[[], Coroutine[Any, Any, Response | Streamed | Steps]]
@@ -136,12 +136,12 @@ class Pipeline(RequestPipeline):
     def __init__(
         self,
         service: KVService,
-        admission: Admission,
+        admission: AccessControl,
         router: Router,
         *,
         limits: Limits,
-        ledger: Ledger,
-        turns: Scheduler,
+        accounting: ClientAccounting,
+        scheduler: Scheduler,
         requests: RequestLog,
         spawn: Spawn,
         credentials: Credentials | None,
@@ -150,14 +150,14 @@ class Pipeline(RequestPipeline):
         self.admission = admission
         self.router = router
         self.limits = limits
-        self.ledger = ledger
-        self._request_counts = ledger.requests
-        self.turns = turns
+        self.accounting = accounting
+        self._request_counts = accounting.requests
+        self.turns = scheduler
         self.requests = requests
         self.spawn = spawn
         self.causes = Causes()
         self.relay = Relay(service, limits, credentials)
-        self._consensus = service.consensus  # for its machine, without the cost of a property
+        self._consensus = service.consensus  # Reading `machine` from here avoids a property call.
         authorizer = partial(forwarded_check, service, admission)
         service.consensus.on_forwarded(ForwardedIntake(service.consensus, service.writes, authorizer).accept)
 
@@ -190,7 +190,7 @@ class Pipeline(RequestPipeline):
             if has_begun:  # It may have written already, and a client must not escape the audit by leaving.
                 audit_request(request, CLIENT_CLOSED)
             raise
-        except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
+        except Exception as error:  # noqa: BLE001  # top-level handler: always send a response
             response = error_response(request, error)
         audit_request(request, response.head.status if isinstance(response, Streamed) else response.status)
         if request.endpoint.render is not None and isinstance(response, Response):
@@ -200,25 +200,25 @@ class Pipeline(RequestPipeline):
     async def _route(self, request: Request, method: str, *, ops: bool) -> None:
         """Finds the endpoint and the caller. An unknown route or an unacceptable header is reported only
         after the caller has been authenticated."""
-        refused = request.head.refusal
-        if refused is not None and not request.headers:  # the headers were malformed, so there is no token
-            raise refused
+        rejected = request.head.rejection
+        if rejected is not None and not request.headers:  # the headers were malformed, so there is no token
+            raise rejected
         path, query = split_target(request.target)
         request.start_timeout(parse_timeout(query, self.limits))
         try:
             request.endpoint, request.path_argument = self.router.find(method, path, query, ops=ops)
         except RaftkvError as error:
-            refused, is_open = error.bare(), False
+            rejected, is_open = error.bare(), False
         else:
             self.admission.check_site(request.head, request.route)
             self.admission.check_cluster(request.head)
             is_open = request.route.access == "open"
         if not ops and not is_open:
             await self._authenticate(request)
-        if refused is not None:
-            raise refused
+        if rejected is not None:
+            raise rejected
         request.parsed = self.router.query(request.endpoint, query)
-        refuse_conditions(request)
+        reject_conditions(request)
         if method in ("PUT", "POST") and not CLAIMS.isdisjoint(request.headers):
             request.body.expect(BodyClaims(method, request.headers, request.body.length))
 
@@ -255,7 +255,7 @@ class Pipeline(RequestPipeline):
             return await plan()
         permit(request, plan)
         await request.read_barrier(plan.freshness)
-        response = await _lookup_in_turn(request, plan)
+        response = await _scheduled_lookup(request, plan)
         return response if isinstance(response, Response) else await response()
 
     def start(self, request: Request) -> bool:
@@ -289,7 +289,7 @@ class Pipeline(RequestPipeline):
             else:
                 assert type(plan) is Renewal
                 self._renew(request, plan)
-        except Exception as error:  # noqa: BLE001  # the edge: the client gets a response in any case
+        except Exception as error:  # noqa: BLE001  # top-level handler: always send a response
             self.fail(request, error)
         return True
 
@@ -302,8 +302,10 @@ class Pipeline(RequestPipeline):
             command = writes.fenced(request, plan.command) if request.parsed.values else plan.command
             if type(command) is Put:
                 return True
-            # A transaction that only reads bypasses the log, and one over many keys waits for its turn.
-            is_short = plan.is_short or not (command.only_reads or turns.many_range_keys(request, command))
+            # A transaction that only reads bypasses the log, and one over many keys waits for a time slice.
+            is_short = plan.is_short or not (
+                command.only_reads or time_slices.many_range_keys(request, command)
+            )
             # Multiplex reveals which path a request takes, so that must not depend on forbidden keys.
             return (is_short or is_forbidden(request, command)) and not _awaits_history(consensus)
         if type(plan) is Lookup:
@@ -333,9 +335,9 @@ class Pipeline(RequestPipeline):
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
             return
-        applied = outcome[0]  # of the request's only command
-        # A result may refer to a value that is only in the store. That is fetched, and this step runs again.
-        # Most clusters have no objects there, which is cheaper to check than the result.
+        applied = outcome[0]  # The request has only one command.
+        # A result may refer to a value that is only in the backup store. That is fetched, and this step runs
+        # again. Most clusters have no objects there, which is cheaper to check than the result.
         if self._consensus.machine.objects.count and has_offloaded_value(applied.result):
             self.service.resolver.committed_soon(
                 applied, partial(self._written, request, plan), request.deadline
@@ -343,7 +345,7 @@ class Pipeline(RequestPipeline):
             return
         try:
             response = plan.encode(request, writes.result_of(request, applied))
-        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+        except Exception as error:  # noqa: BLE001  # top-level handler
             response = error_response(request, error)
         self._finish(request, response)
 
@@ -362,7 +364,7 @@ class Pipeline(RequestPipeline):
             return
         try:
             response = plan.encode(request, plan.lease, outcome)
-        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+        except Exception as error:  # noqa: BLE001  # top-level handler
             response = error_response(request, error)
         self._finish(request, response)
 
@@ -375,14 +377,14 @@ class Pipeline(RequestPipeline):
             deadline=request.base_deadline,
             owner=request.caller.id,
         )
-        if not self._consensus.machine.objects.count:  # No value is cold.
+        if not self._consensus.machine.objects.count:  # No value is offloaded.
             return
-        is_waiting = reads.in_flight > others  # or else the barrier has passed at once
+        is_waiting = reads.in_flight > others  # Otherwise the barrier has already passed.
         if is_waiting and others < PREFETCHES_MAX:
             self._prefetch(request, plan)
 
     def _prefetch(self, request: Request, plan: Lookup) -> None:
-        """Reads a cold value while the request waits for its barrier. The key will rarely change."""
+        """Reads an offloaded value while the request waits for its barrier. The key will rarely change."""
         record = self.service.machine.lookup(plan.key)
         if record is not None and plan.needs_value and request.connection.is_next(request):
             read = self.service.resolver.start_read(record, LONG_BYTES)
@@ -403,12 +405,13 @@ class Pipeline(RequestPipeline):
         if record is not None and is_reference(record):
             self._resolve(request, plan, record)
         elif record is not None and len(record) > LONG_BYTES:
-            self._continue_in_task(request, partial(_lookup_in_turn, request, plan))
+            self._continue_in_task(request, partial(_scheduled_lookup, request, plan))
         else:
             self._found(request, plan, record)
 
     def _resolve(self, request: Request, plan: Lookup, record: Record) -> None:
-        """Responds with a cold value: from a prefetch, the cache or the store. A long one needs a task."""
+        """Responds with an offloaded value: from a prefetch, the cache or the backup store. A long one needs
+        a task."""
         resolver = self.service.resolver
         if plan.prefetch is not None and plan.prefetch.record == record:
             read: Read | None = plan.prefetch.read
@@ -420,7 +423,7 @@ class Pipeline(RequestPipeline):
             read = resolver.start_read(record, LONG_BYTES)
         # The value is too long, or the cache can't start another read.
         if read is None:
-            self._continue_in_task(request, partial(_lookup_in_turn, request, plan))
+            self._continue_in_task(request, partial(_scheduled_lookup, request, plan))
             return
 
         def fetched(values: Values | Exception) -> None:
@@ -429,14 +432,14 @@ class Pipeline(RequestPipeline):
             elif self.service.machine.lookup(plan.key) == record:
                 self._found(request, plan, filled(record, values))
             else:  # The response must have the key as it is at the revision that it reports.
-                self._continue_in_task(request, partial(_lookup_in_turn, request, plan))
+                self._continue_in_task(request, partial(_scheduled_lookup, request, plan))
 
         when_read(read, fetched, request.deadline)
 
     def _found(self, request: Request, plan: Lookup, record: Record | None) -> None:
         try:
             response = _encode_record(request, plan, record)
-        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+        except Exception as error:  # noqa: BLE001  # top-level handler
             response = error_response(request, error)
         self._finish(request, response)
 
@@ -474,7 +477,7 @@ class Pipeline(RequestPipeline):
             response = cast(Response | Steps, await work())
         except ConnectionError:
             return  # the client is gone
-        except Exception as error:  # noqa: BLE001  # the edge, as in `start`
+        except Exception as error:  # noqa: BLE001  # top-level handler
             response = error_response(request, error)
         self._finish(request, response)
 
@@ -499,7 +502,7 @@ class Pipeline(RequestPipeline):
         seconds = now - request.arrived_at - request.excluded_s
         endpoint.times.add(status, seconds)
         if seconds >= self.requests.observe_s or status >= 500:
-            ended = Ended(
+            ended = CompletedRequest(
                 method=endpoint.method,
                 route=endpoint.label,
                 status=status,
@@ -514,9 +517,10 @@ class Pipeline(RequestPipeline):
         if not endpoint.uses_store:
             return
         try:
-            self._request_counts[request.caller.id or request.connection.who] += 1  # `client` is a call.
+            # This inlines `request.client`, to save a call.
+            self._request_counts[request.caller.id or request.connection.who] += 1
         except KeyError:
-            self.ledger.add_owner(request.client)
+            self.accounting.add_owner(request.client)
         if self.causes.count_request():
             self.causes.sample(request.caller.who, _key_or_prefix(request))
 
@@ -536,7 +540,8 @@ def error_response(request: Request, error: Exception) -> Response:
         )
         kind = InternalErrorOnWrite if write else InternalError
         error = kind(f"internal error; see request id {request.request_id} in this node's log")
-    error.bare()  # A frame of its traceback may refer to it, and that cycle would keep the body.
+    # This drops the traceback. One of its frames may refer to the error, and that cycle would keep the body.
+    error.bare()
     audit_denial(request, error)
     leader_url = request.service.leadership.leader_url
     body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)
@@ -545,10 +550,10 @@ def error_response(request: Request, error: Exception) -> Response:
     )
 
 
-async def _lookup_in_turn(request: Request, plan: Lookup) -> Response | Steps:
-    """Reads the key after the read barrier. It may wait for the caller's turn, and for the store."""
+async def _scheduled_lookup(request: Request, plan: Lookup) -> Response | Steps:
+    """Reads the key after the read barrier. It may wait for a time slice, and for the backup store."""
     if request.service.has_long_value(plan.key):
-        await turns.take(request)
+        await time_slices.take(request)
     if not plan.needs_value:
         return _encode_record(request, plan, request.service.machine.lookup(plan.key))
     return _encode_record(request, plan, await request.service.queries.lookup(plan.key, request.deadline))
@@ -585,11 +590,12 @@ def _awaits_history(consensus: Consensus) -> bool:
 
 
 async def _serve_with_leader(request: Request) -> Response | Streamed:
-    """Runs the handler, and lets the request wait out an election or a handover.
+    """Runs the handler, and lets the request wait out an election or a leadership transfer.
 
     A write waits before its handler runs, which may consume the body. A read is repeated instead, because
-    only its handler knows whether it needs a leader. So is an administrative request, because a handover can
-    begin while its handler waits, for example for a password's hash. NoLeader means that it had no effect."""
+    only its handler knows whether it needs a leader. So is an administrative request, because a transfer can
+    begin while its handler waits, for example for a password's hash. NoLeader means that it had no effect.
+    """
     consensus, effect = request.pipeline.service.consensus, request.route.effect
     if effect == "write" and consensus.leadership_moves:
         await consensus.wait_for_leader(deadline=request.deadline)
@@ -613,7 +619,7 @@ async def _serve_with_leader(request: Request) -> Response | Streamed:
 async def _relay_to_leader(request: Request, relay: Relay) -> Response | Streamed:
     """Relays the request to the leader.
 
-    After a change of users or roles through etcd's API, this also waits until the change is applied here.
+    After a change of users or roles through the etcd API, this also waits until the change is applied here.
     etcd's clients expect it to be in effect on the member that acknowledged it.
     """
     response = await relay.relay(request)

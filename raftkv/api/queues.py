@@ -38,7 +38,7 @@ from raftkv.system.clock import Deadline, deadline_in
 from raftkv.system.futures import outcome_of
 from raftkv.wire.problems import NoSuchRoute
 
-SPACE_RETRY_S: Final = 1.0  # between two claims of one request, while other jobs use the whole allowance
+SPACE_RETRY_S: Final = 1.0  # the retry interval while the cluster has no space for another claim
 DEAD_LETTER_RETRY_MS: Final = 60_000
 
 _ABANDONED: Final = b"the worker stopped before it had finished the job"
@@ -89,7 +89,7 @@ class JobRequest:
         protects_last_attempt: bool,
     ) -> None:
         self.dead_letters: list[JobClaimed] = []
-        self.waited_s = 0.0  # until the latest claim was proposed
+        self.waited_s = 0.0  # the time until the latest claim was proposed
         self.waiters = 0
         self._is_released = False
         self._request = request
@@ -164,13 +164,13 @@ class JobRequest:
     async def _wait(self, event: Awaitable[None]) -> None:
         request, began = self._request, monotonic()
         try:
-            with request.pipeline.ledger.waiting(request.client):
+            with request.pipeline.accounting.waiting(request.client):
                 await event
         finally:
             request.exclude_from_latency(monotonic() - began)
 
     async def _propose(self, command: ClaimJob | FailJob | ReleaseJob) -> Applied:
-        """Unlike `write`, this uses no idempotency key, and leaves an offloaded job in the store."""
+        """Unlike `write`, this uses no idempotency key, and leaves an offloaded job in the backup store."""
         request = self._request
         applied: Applied
         (applied,) = await outcome_of(
@@ -211,7 +211,8 @@ class JobRequest:
         )
 
     async def _with_value(self, claimed: JobClaimed) -> JobClaimed:
-        """An outage of the store costs the job no attempt. A lost value does, or it would block the queue."""
+        """An outage of the backup store costs the job no attempt. A lost value does, or it would block the
+        queue."""
         if claimed.job.reference is None:
             return claimed
         try:

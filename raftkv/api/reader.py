@@ -24,8 +24,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftkv.access.caller import Caller
-from raftkv.api import turns
-from raftkv.api.authentication import Admission
+from raftkv.api import time_slices
+from raftkv.api.authentication import AccessControl
 from raftkv.api.authorization import audit_denial, permit, permit_another
 from raftkv.api.request import KeyAccess, Request
 from raftkv.errors import Forbidden
@@ -49,7 +49,7 @@ from raftkv.service.lock_queue import Holders, QueueEntry
 from raftkv.service.queue_waiters import Worker
 from raftkv.service.reads import past, scans
 from raftkv.service.reads.scans import Fold, Selection
-from raftkv.service.watch_feeds import Feed, Form, Range
+from raftkv.service.watch_feeds import Feed, MessageFormat, Range
 from raftkv.service.watchers import Watcher
 from raftkv.service.watches import Watches
 from raftkv.system.clock import Deadline
@@ -142,7 +142,7 @@ class Reader:
                 readable = [key for key in keys if request.caller.may("read", key)]
                 permit_another(request, _ReadKeys(readable))
                 visible += readable
-                await turns.take_next(request)
+                await time_slices.take_next(request)
                 request.recheck_rights()
         return visible
 
@@ -167,7 +167,7 @@ class Reader:
                 break
             visible += (lease for lease in map(leases.get, ids) if lease and self._is_listed(lease))
             after = ids[-1]
-            await turns.take(request)
+            await time_slices.take(request)
             request.recheck_rights()
         return visible[:count]
 
@@ -178,7 +178,7 @@ class Reader:
             for block in request.service.machine.items.excerpt(start, end).blocks(start, end):
                 if leased := leased_in(block):
                     ids.update(lease for lease in map(record.lease, leased.values()) if lease > after)
-                await turns.take_next(request)
+                await time_slices.take_next(request)
                 request.recheck_rights()
         return sorted(ids)
 
@@ -319,7 +319,7 @@ class RangeView(View):
         return WatchedRange(self._request.admission, self._authorized, self._access, (self.start, self.end))
 
     async def _pause(self) -> None:
-        await turns.take_next(self._request)
+        await time_slices.take_next(self._request)
         self.recheck()
 
     def _contained(self, key: Key) -> Key:
@@ -345,7 +345,7 @@ class PrefixView(RangeView):
         return request.service.exports.image(self.start, request.client, request.connection)
 
     def locks(self) -> LockSearch:
-        return LockSearch(self.machine.items, self.start, partial(turns.take_for_scan, self._request))
+        return LockSearch(self.machine.items, self.start, partial(time_slices.take_for_scan, self._request))
 
     def claims(self) -> list[QueueEntry]:
         return lock_queue.claims(self.machine, self.start)
@@ -394,14 +394,16 @@ class WatchedRange:
 
     __slots__ = ("_access", "_admission", "_authorized", "keys")
 
-    def __init__(self, admission: Admission, caller: Caller, access: KeyAccess, keys: Range) -> None:
+    def __init__(self, admission: AccessControl, caller: Caller, access: KeyAccess, keys: Range) -> None:
         self.keys: Final = keys
         self._admission = admission
         self._authorized = caller
         self._access = access
 
-    def follow(self, watches: Watches, watcher: Watcher, form: Form, glob: Glob | None = None) -> Feed:
-        return watches.follow(watcher, (self.keys,), form, glob)
+    def follow(
+        self, watches: Watches, watcher: Watcher, format: MessageFormat, glob: Glob | None = None
+    ) -> Feed:
+        return watches.follow(watcher, (self.keys,), format, glob)
 
     def recheck(self) -> None:
         """Raises Unauthenticated or Forbidden once the caller may no longer read the range."""

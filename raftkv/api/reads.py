@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import monotonic
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.reader import RangeView
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest
@@ -14,12 +14,12 @@ from raftkv.service.reads.past import check_after
 from raftkv.service.watch_feeds import Range
 from raftkv.wire.responses import Response
 
-LONG_POLL_GRACE_S = 0.25  # to respond with a change that arrives just before the deadline
+LONG_POLL_GRACE_S = 0.25  # extra time to respond with a change that arrives just before the deadline
 
 
 async def read_barrier(request: Request, *, is_long: bool = True) -> None:
     """Waits until this node's state is as fresh as the request requires. If the response may be large
-    (`is_long`), also waits for the caller's turn."""
+    (`is_long`), also waits for a time slice."""
     freshness = request.parsed.freshness
     stale = freshness.consistency == "stale"
     if freshness.max_staleness_ms is not None and not stale:
@@ -30,7 +30,7 @@ async def read_barrier(request: Request, *, is_long: bool = True) -> None:
     request.add_header("Raftkv-Consistency", freshness.consistency)
     await request.read_barrier(freshness)
     if is_long:
-        await turns.take(request)
+        await time_slices.take(request)
     request.recheck_rights()
     if stale:
         request.add_header("Raftkv-Applied-Revision", str(request.service.machine.revision))
@@ -63,7 +63,7 @@ async def has_changed(request: Request, keys: RangeView, within: Range) -> bool:
     request.exclude_from_latency(monotonic() - began)
     if changed:  # the change may have woken many requests
         request.extend_deadline(LONG_POLL_GRACE_S)
-        await turns.take(request)
+        await time_slices.take(request)
     request.recheck_rights()
     return changed
 

@@ -29,11 +29,11 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from raftkv.access.audit import Touched
+from raftkv.access.audit import AccessedKeys
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
-from raftkv.api.authentication import Admission
-from raftkv.api.ledger import Ledger, WatchCharge
+from raftkv.api.accounting import ClientAccounting, WatchCharge
+from raftkv.api.authentication import AccessControl
 from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
@@ -50,7 +50,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import Freshness
 from raftkv.system.clock import Deadline
 from raftkv.values.cache import Read
-from raftkv.wire.body import Body, Carrier
+from raftkv.wire.body import Body, BodyConnection
 from raftkv.wire.headers import Routing, media_type
 from raftkv.wire.parsing import body_too_large, check_key, decoded, quoted
 from raftkv.wire.problems import UnsupportedMediaType
@@ -106,7 +106,7 @@ class Write:
 
 
 class Prefetch(NamedTuple):
-    """The fetch of a cold value from the external store, begun while the read barrier is still pending.
+    """The fetch of an offloaded value from the backup store, begun while the read barrier is still pending.
     Its result is used only if the key still has `record` after the barrier."""
 
     record: Record
@@ -132,7 +132,7 @@ class Lookup:
         self.encode = encode
         self.freshness = freshness
         self.needs_value = needs_value
-        self.prefetch: Prefetch | None = None  # The fast path sets this if the value is cold.
+        self.prefetch: Prefetch | None = None  # The fast path sets this if the value is offloaded.
 
     def permit(self, caller: Rights) -> None:
         caller.check_key("read", self.key)
@@ -181,12 +181,12 @@ class Endpoint:
     is_administrative: bool = False
     route: Route | None = None
     handler: Handler | None = None
-    decode: Callable[[Request], RequestPlan] | None = None  # of a `Planned` handler
-    render: Callable[[Request, Response], Response] | None = None  # converts to the other API's format
+    decode: Callable[[Request], RequestPlan] | None = None  # set only for a `Planned` handler
+    render: Callable[[Request, Response], Response] | None = None  # converts to the etcd API's format
 
     @property
     def is_native(self) -> bool:
-        """Whether it belongs to raftkv's own API, and not to the `router.OtherApi`."""
+        """Whether it belongs to raftkv's own API, and not to the etcd API."""
         return self.render is None
 
 
@@ -209,15 +209,15 @@ class RequestPipeline(Protocol):
     """The part of `pipeline.Pipeline` that a request uses."""
 
     service: KVService
-    admission: Admission
+    admission: AccessControl
     limits: Limits
-    ledger: Ledger
-    turns: Scheduler
+    accounting: ClientAccounting
+    turns: Scheduler  # grants time slices on the event loop to expensive requests
 
     async def execute(self, request: Request, plan: RequestPlan) -> Response | Streamed: ...
 
 
-class RequestConnection(Carrier, Protocol):
+class RequestConnection(BodyConnection, Protocol):
     """The interface of the connection or stream that a request arrived on."""
 
     caller: Caller
@@ -262,8 +262,9 @@ class KeyAccess(Protocol):
 class Request:
     """What is known about one request, from its arrival until its response has been written.
 
-    The pipeline's steps are functions of other modules, such as `authorization.py` and `turns.py`. They keep
-    their state in this one flat object, since an object for each step would cost each request an allocation.
+    The pipeline's steps are functions of other modules, such as `authorization.py` and `time_slices.py`. They
+    keep their state in this one flat object, since an object for each step would cost each request an
+    allocation.
 
     A field holds a placeholder until the stage that sets it. An error skips to the last stage.
 
@@ -355,22 +356,25 @@ class Request:
         # Times, on the monotonic clock.
         self.arrived_at = arrived_at
         self.excluded_s = 0.0  # the sum of `exclude_from_latency`
-        self.timeout_s = timeout_s  # as the client has asked for it. Steps take `deadline`, never this.
+        self.timeout_s = timeout_s  # The timeout that the client requested. Steps use `deadline` instead.
         # `deadline` adds the time spent waiting for the body, so the two are equal on the fast path.
         self.base_deadline: Deadline = base_deadline  # type: ignore[assignment]  # `Deadline()` costs a call.
 
         # Who asks, and what the audit log will say (`authorization.py`).
-        self.caller: Caller = ANYONE  # until it is authenticated, and always if authentication is off
-        self.permitted: Permitted | None = None  # what it is doing, if its route alone does not say
+        # This is the caller before authentication, and whenever authentication is off.
+        self.caller: Caller = ANYONE
+        # The latest authorized operation, which is checked again after a wait.
+        self.permitted: Permitted | None = None
         # What an administrator acts on, such as a member or a token. If it is empty, `path_argument` is.
         self.audit_target = ""
-        self.touched: Touched | None = None  # the keys that are yet to be audited, if keys are audited
+        self.touched: AccessedKeys | None = None  # the keys that are yet to be audited, if keys are audited
 
         # Only the fast path sets these. A request is "next" once all earlier ones on its connection have
         # responded.
         self.plan: RequestPlan | None = None
         self.deferred: Callable[[Request], None] | None = None  # a step to run once the request is next
-        self.queued_for_relay = False  # or being relayed. No later write may overtake the request.
+        # It stays set during the relay. No later write may overtake the request.
+        self.queued_for_relay = False
 
         # For a request that may be relayed to the leader.
         self.went_to_leader = False  # whether the latest attempt was relayed, so that the leader audits it
@@ -393,7 +397,7 @@ class Request:
         return self.pipeline.limits
 
     @property
-    def admission(self) -> Admission:
+    def admission(self) -> AccessControl:
         return self.pipeline.admission
 
     @property
@@ -435,7 +439,7 @@ class Request:
         """Returns the charge for the watches that this request opens on `holder`."""
         service, client = self.service, self.client  # The charge must not keep the request.
         return WatchCharge(
-            self.pipeline.ledger, client, holder, lambda: service.machine.quotas.of_token(client).watches
+            self.pipeline.accounting, client, holder, lambda: service.machine.quotas.of_token(client).watches
         )
 
     @property
@@ -459,8 +463,8 @@ class Request:
         )
 
     def recheck_rights(self) -> None:
-        """Call this after a wait, before the request reads or writes more. It goes on if its token's current
-        rights still allow it. Otherwise this raises Unauthenticated or Forbidden."""
+        """Call this after a wait, before the request reads or writes more. It continues if its token's
+        current rights still allow it. Otherwise this raises Unauthenticated or Forbidden."""
         admission = self.pipeline.admission
         caller = admission.current_rights(self.caller)
         if caller is not self.caller:
@@ -479,7 +483,7 @@ class Request:
         """Waits for something that may never happen, such as a change. The request counts as a waiter
         meanwhile. If its client leaves or loses its rights, this raises ConnectionResetError, or like
         `recheck_rights`."""
-        return self.pipeline.ledger.wait(self.client, event, self._check_client)
+        return self.pipeline.accounting.wait(self.client, event, self._check_client)
 
     def _check_client(self) -> None:
         if self.connection.gone:  # Its slot has been released, so nothing else bounds such requests.
@@ -563,7 +567,7 @@ def path_parameter(request: Request, name: str) -> str:
     return decoded(request.path_argument, f"path: {name}").decode()
 
 
-def refuse_conditions(request: Request) -> None:
+def reject_conditions(request: Request) -> None:
     """Rejects conditional headers that the route would ignore, making the write unconditional."""
     headers = request.head.headers
     for name in CONDITION_HEADERS:
@@ -585,7 +589,7 @@ async def no_body(request: Request, instead: str = "send an empty body") -> None
 
 async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body:
     """Decodes the JSON body, or `{}` if empty. Raises BadRequest, BodyTooLarge or UnsupportedMediaType."""
-    refuse_media_type(request, JSON)
+    check_media_type(request, JSON)
     limits = request.limits
     data = await request.body.read(limits.body_bytes_max, partial(body_too_large, limits))
     try:
@@ -594,7 +598,7 @@ async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body
         raise BadRequest(f"body: {error}; expected {allowed}") from error
 
 
-def refuse_encoding(request: Request) -> None:
+def reject_encoding(request: Request) -> None:
     """Rejects a Content-Encoding. It is not stored, so readers could not decode the value."""
     encoding = request.head.headers.get("Content-Encoding")
     if encoding is not None and encoding.lower() != "identity":
@@ -603,8 +607,8 @@ def refuse_encoding(request: Request) -> None:
         )
 
 
-def refuse_media_type(request: Request, *allowed: str) -> None:
-    refuse_encoding(request)
+def check_media_type(request: Request, *allowed: str) -> None:
+    reject_encoding(request)
     sent = request.head.headers.get("Content-Type")
     kind = sent if sent in allowed else media_type(sent)
     if kind is not None and kind not in allowed:

@@ -38,8 +38,8 @@ PROBE_PATHS: Final = frozenset({b"/livez", b"/readyz", b"/startupz", b"/health"}
 
 @dataclass(frozen=True, slots=True)
 class OtherApi:
-    """A second API on the same port. `render` converts a response, which may be a problem, to the form that
-    its clients expect."""
+    """A second API on the same port, which in practice is the etcd API. `render` converts a response, which
+    may be a problem, to the form that its clients expect."""
 
     handlers: Sequence[tuple[Route, Handler]]
     render: Callable[[Request, Response], Response]
@@ -76,8 +76,8 @@ class Router:
             for route, handler in other.handlers:
                 self._other_routes[route.template.encode()] = route
                 self._handlers[route.name] = handler
-        self._endpoints: dict[tuple[str, str, str], Endpoint] = {}  # by template, route name and method
-        self._unmatched: dict[str, Endpoint] = {}  # by method
+        self._endpoints: dict[tuple[str, str, str], Endpoint] = {}  # keyed by template, route name and method
+        self._unmatched: dict[str, Endpoint] = {}  # keyed by method
         self._queries: dict[tuple[Endpoint, bytes], Query] = {}  # a cache, which is emptied when it is full
 
     def find(
@@ -161,7 +161,7 @@ def _pattern(template: str) -> re.Pattern[bytes]:
     return re.compile(variable.join(re.escape(part).encode() for part in fixed_parts))
 
 
-BY_TEMPLATE: dict[str, dict[str, Route]] = {}  # and then by method
+BY_TEMPLATE: dict[str, dict[str, Route]] = {}  # keyed by template, and then by method
 for _route in ROUTES:
     BY_TEMPLATE.setdefault(_route.template, {})[_route.method] = _route
 

@@ -1,11 +1,11 @@
-"""Schedules expensive requests so that they do not starve cheap ones. PURE.
+"""Schedules expensive requests so that they do not starve cheap ones. PURE (no I/O).
 
 **The problem.** One event loop serves everything. A 4 MiB transaction blocks it for 15 ms, a delete of 10,000
 keys for 7 ms, and one client may request hundreds of 8 MiB lists at once. The responses would exhaust
 memory, the leader would lose its followers, and other clients' small requests would wait.
 
-So a *long* request, one that blocks the loop, first waits for its *turn*. The long requests of one iteration
-of the loop are a *round*.
+So a *long* request, one that blocks the loop, first waits for a *time slice*. The long requests of one
+iteration of the loop are a *round*.
 
 - Within one loop iteration, no long request starts after `ROUND_S`. The rest wait, with no response in
   memory.
@@ -14,8 +14,8 @@ of the loop are a *round*.
   memory.
 - If several callers are connected, long requests get half of the time: after `ROUND_S` or more, they pause
   for as long. A caller that is alone on a node loses nothing.
-- A write of many keys blocks every node's loop when it is applied, which is after its turn. The next long
-  request waits until that is over.
+- A write of many keys blocks every node's loop when it is applied, which is after its time slice. The next
+  long request waits until that is over.
 - While others send short requests, a caller is throttled after each long request for three times its
   duration. So a caller that sends them back to back gets a quarter of the time. What it has used while
   it was alone is not held against it, and no pause lasts longer than `PAUSE_S_MAX`.
@@ -43,7 +43,7 @@ OTHERS_S: Final = 0.1  # how long other callers count as active after a short re
 
 
 class Scheduler:
-    """Hands out the turns for long requests.
+    """Grants time slices to long requests.
 
     `soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
     returns whether several callers are connected. `last_caller` returns the last caller to send a short
@@ -68,8 +68,8 @@ class Scheduler:
         self._round_began: float | None = None  # None between rounds
         self._round_caller = ""  # the caller of the round's first request
         self._busy_s = 0.0  # time spent on long requests since the last pause
-        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # by caller; the next one is first
-        self._grant_is_scheduled = False  # `_grant_turn` will be called
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # keyed by caller; the next one is first
+        self._grant_is_scheduled = False  # `_grant_slice` will be called
         self._blocked_until = 0.0  # until then, a write blocks every node's loop
         self._throttled_until: dict[str, float] = {}  # when each caller's throttling ends
         self._contended_until = 0.0  # Throttling applies only until then.
@@ -126,24 +126,25 @@ class Scheduler:
         return round_is_over or now < self._blocked_until
 
     async def _wait(self, caller: str, continuation: bool) -> None:
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        turns = self._waiting.setdefault(caller, deque())
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiters = self._waiting.setdefault(caller, deque())
         if continuation:
-            turns.appendleft(turn)
+            waiters.appendleft(waiter)
         else:
-            turns.append(turn)
+            waiters.append(waiter)
         if self._round_began is None and not self._grant_is_scheduled:
             self._grant_is_scheduled = True
-            self._later(self._blocked_until - self._clock(), self._grant_turn)
+            self._later(self._blocked_until - self._clock(), self._grant_slice)
         try:
-            await turn
+            await waiter
         except asyncio.CancelledError:
-            if not turn.cancelled():  # pass the turn on
-                self._grant_turn()
+            if not waiter.cancelled():  # Pass the time slice to the next request.
+                self._grant_slice()
             raise
 
     def _end_round(self) -> None:
-        """Runs in the iteration after a round. Charges the round's first caller, and plans the next turn."""
+        """Runs in the iteration after a round. Charges the round's first caller, and schedules the next
+        one."""
         assert self._round_began is not None
         elapsed_s = self._clock() - self._round_began
         self._round_began = None
@@ -158,19 +159,19 @@ class Scheduler:
                 delay_s = max(delay_s, min(self._busy_s, PAUSE_S_MAX))
                 self._busy_s = 0.0
             if delay_s > 0:
-                self._later(delay_s, self._grant_turn)
+                self._later(delay_s, self._grant_slice)
             else:
-                self._soon(self._grant_turn)
+                self._soon(self._grant_slice)
 
-    def _grant_turn(self) -> None:
+    def _grant_slice(self) -> None:
         """Wakes one request of the next caller. Requests that were cancelled are skipped."""
         self._grant_is_scheduled = False
         while self._waiting:
             caller = next(iter(self._waiting))
-            turns = self._waiting.pop(caller)
-            turn = turns.popleft()
-            if turns:
-                self._waiting[caller] = turns  # behind the others
-            if not turn.done():
-                turn.set_result(None)
+            waiters = self._waiting.pop(caller)
+            waiter = waiters.popleft()
+            if waiters:
+                self._waiting[caller] = waiters  # behind the others
+            if not waiter.done():
+                waiter.set_result(None)
                 return

@@ -1,8 +1,8 @@
 """Frees the slots of tokens that nobody can use any more, when a new token or user needs one.
 
-While there is room, an expired token stays in the list, so that its owner can see why it stopped working.
-Expiry is judged by a node's clock, which the state machine must not read. So the leader revokes such tokens
-with ordinary commands.
+While the token limit is far away, an expired token stays in the list, so that its owner can see why it
+stopped working. Expiry is judged by a node's clock, which the state machine must not read. So the leader
+revokes such tokens with ordinary commands.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from raftkv.api.request import Request
 from raftkv.kv.operations import RevokeToken
 from raftkv.kv.tokens import TOKENS_MAX, Token, TokenTable
 
-# No single team can take these. Half are for teams with few tokens, and half for administrators of every key.
+# These slots are reserved. Half are for teams with few tokens, and half for cluster-wide administrators.
 TOKENS_KEPT: Final = TOKENS_MAX // 4
-REMOVED_MAX: Final = 32  # for one request, so that it stays short
+REMOVED_MAX: Final = 32  # the limit per request, which keeps the request short
 
 
-async def make_room(request: Request) -> int:
+async def free_expired_slots(request: Request) -> int:
     """Call this before a token or a user is added. Returns how many hold a slot. Raises NotLeader."""
     tokens = request.service.machine.tokens
     if tokens.count < TOKENS_MAX - TOKENS_KEPT:
@@ -48,7 +48,7 @@ async def free_identity(request: Request, issuer: str, subject: str) -> None:
 
 
 def _has_ended(token: Token, tokens: TokenTable) -> bool:
-    """Whether it has expired, or was left behind by the token or user that it ends with."""
+    """Whether it has expired, or the token or user that it depends on (`ends_with`) has been revoked."""
     is_orphan = bool(token.ends_with) and tokens.get(token.ends_with) is None
     return is_orphan or 0 < token.expires_ms <= time.time() * 1000
 

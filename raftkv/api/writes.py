@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.authorization import leases_used_by, permit, permit_lease
 from raftkv.api.request import Request
 from raftkv.errors import BadRequest, NotReady
@@ -28,11 +28,11 @@ from raftkv.levels import (
 from raftkv.model import Applied, Result
 from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
-from raftkv.service.reads.past import check_kept
+from raftkv.service.reads.past import check_has_history
 from raftkv.service.writes.idempotency import keyed
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_acknowledged, parse_idempotency_key
-from raftkv.wire.problems import refusal
+from raftkv.wire.problems import rejection
 
 # Larger writes are fingerprinted in a thread. This size takes 0.5 ms, and a 4 MiB transaction takes 7 ms.
 HASHED_BYTES_MAX: Final = 256 << 10
@@ -50,9 +50,9 @@ async def write(
     """Runs one command for the request's caller, on any node, and returns its result. Raises the error if
     the command is rejected or fails, and NotLeader if this node can neither propose nor forward it.
 
-    `service.writes.idempotency.keyed` explains `requested`. A handler that writes more than once numbers its
-    attempts. Each has its own outcome under the request's idempotency key, so a repeated request takes the
-    same steps.
+    `requested` is the command without the defaults that this node has filled in. If it is given, retries are
+    recognized by it. A handler that writes more than once numbers its attempts. Each has its own outcome
+    under the request's idempotency key, so a repeated request takes the same steps.
     """
     key = parse_idempotency_key(request.headers)
     if command.only_reads:
@@ -69,7 +69,7 @@ async def write(
         command = await asyncio.to_thread(_under_key, request, authorized, key, extra, requested, ttl_ms)
     if conditions is not None and conditions.revisions:
         command = await choose_revision(request, command, conditions.revisions)
-    scanned = await turns.range_turn(request, command)
+    scanned = await time_slices.take_for_range(request, command)
     request.recheck_rights()  # Any of the steps above may have waited.
     if (request.service.machine.applied_index, request.service.leads) != checked_in:
         for lease in leases_used_by(command):
@@ -82,7 +82,7 @@ async def write(
         forward=request.may_forward,
     )
     deleted = getattr(applied.result, "deleted", 0)  # Only some kinds of results have this count.
-    turns.charge(request, keys=max(scanned, deleted), size_bytes=size_bytes)
+    time_slices.charge(request, keys=max(scanned, deleted), size_bytes=size_bytes)
     return result_of(request, applied, first=not attempt)
 
 
@@ -90,8 +90,8 @@ async def read_only(request: Request, command: Command, freshness: Freshness) ->
     """Runs a transaction that writes nothing on this node. It is not logged, so it needs no key."""
     command = prepare(request, command)
     await request.read_barrier(freshness)
-    await turns.check_work(request, command, turns.many_range_keys(request, command), freshness)
-    await turns.take(request)
+    await time_slices.check_work(request, command, time_slices.many_range_keys(request, command), freshness)
+    await time_slices.take(request)
     result = await request.service.queries.run(command, request.deadline, request.caller.id)
     request.recheck_rights()
     return result_of(request, Applied(index=0, result=result))
@@ -183,7 +183,7 @@ def result_of(request: Request, applied: Applied, *, first: bool = True) -> Resu
     if applied.replayed and first:
         request.add_header("Raftkv-Replayed", "true")
     result = applied.result
-    error = refusal(result) if result.failed else None
+    error = rejection(result) if result.failed else None
     if error is not None:
         try:
             raise error
@@ -199,7 +199,7 @@ def check_history_and_leases(request: Request, command: Command) -> None:
         return
     if level > WITH_HISTORY:
         check_level(request, level)
-    check_kept(request.pipeline.service.consensus.machine)
+    check_has_history(request.pipeline.service.consensus.machine)
     for lease in set(command.leases()):
         permit_lease(request, lease)
 

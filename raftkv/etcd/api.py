@@ -1,4 +1,4 @@
-"""Assembles etcd's API, which a node serves alongside the native one."""
+"""Assembles the etcd API, which a node serves alongside the native one."""
 
 from functools import partial
 

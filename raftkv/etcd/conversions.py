@@ -44,7 +44,7 @@ def member_id(service: KVService, name: str) -> int:
 
 @lru_cache
 def _member_id(cluster: str, name: str, placeholders: Placeholders) -> int:
-    """etcd's API adds a member by its address, and returns its ID before its name is known. Until then the
+    """the etcd API adds a member by its address, and returns its ID before its name is known. Until then the
     member has a placeholder for a name, and its ID is always derived from that."""
     return _number(f"{cluster}/{dict(placeholders).get(name, name)}")
 
@@ -62,7 +62,7 @@ def inline_value(item: Item) -> bytes:
 
 
 def not_inline(item: Item) -> ValueNotInline:
-    """Returns the error for a large value. A cold one must have been resolved."""
+    """Returns the error for a large value. Any other offloaded value must have been fetched."""
     assert item.reference is not None
     assert item.reference.large, "the cold value was not resolved"
     return ValueNotInline(

@@ -5,7 +5,7 @@ and takes longer. A tag is `field number << 3 | wire type`, where wire type 0 is
 followed by bytes. `messages.proto` has the field numbers.
 
 The head of a record (`kv/record.py`) ends with a field that is called `extras` here. It is 0 unless the
-record has a content type, a lease, or its value in the store. Most have none, and need no further parsing.
+record has a content type, a lease, or an offloaded value. Most have none, and need no further parsing.
 """
 
 from __future__ import annotations

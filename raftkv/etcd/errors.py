@@ -1,7 +1,7 @@
 """Maps raftkv's errors to etcd's codes and messages. Clients compare these strings exactly.
 
-`EtcdError` is for errors that only etcd's API has. All others arrive as problem documents, from this node or
-from the leader, and are mapped by their code.
+`EtcdError` is for errors that only the etcd API has. All others arrive as problem documents, from this node
+or from the leader, and are mapped by their code.
 
 The conversion starts from a response and not from an exception, because the error of a relayed call was
 raised on the leader.
@@ -114,7 +114,7 @@ class Status(NamedTuple):
 
 
 # The code for each message of `EtcdError`. Any message that is not listed has INVALID_ARGUMENT.
-_REFUSALS: Final[dict[str, Code]] = {
+_CODE_BY_MESSAGE: Final[dict[str, Code]] = {
     FUTURE_REVISION: Code.OUT_OF_RANGE,
     COMPACTED: Code.OUT_OF_RANGE,
     TTL_TOO_LARGE: Code.OUT_OF_RANGE,
@@ -151,7 +151,8 @@ class EtcdError(BadRequest):
 # Problems that etcd has a message for, by their code.
 _BY_PROBLEM: Final[dict[str, Status]] = {
     "compacted": Status(Code.OUT_OF_RANGE, COMPACTED),
-    "precondition_failed": Status(Code.INVALID_ARGUMENT, KEY_NOT_FOUND),  # of a put without a value
+    # A put with `ignore_value` or `ignore_lease` has found no key.
+    "precondition_failed": Status(Code.INVALID_ARGUMENT, KEY_NOT_FOUND),
     "lease_not_found": Status(Code.NOT_FOUND, "etcdserver: requested lease not found"),
     "lease_exists": Status(Code.FAILED_PRECONDITION, "etcdserver: lease already exists"),
     "unauthenticated": Status(Code.UNAUTHENTICATED, "etcdserver: invalid auth token"),
@@ -206,8 +207,8 @@ _CODES: Final[dict[str, Code]] = {
 
 def grpc_status(code: str, detail: str) -> Status:
     """Returns etcd's status for a problem's `code` and `detail`."""
-    if code == BadRequest.code and detail in _REFUSALS:
-        return Status(_REFUSALS[detail], detail)
+    if code == BadRequest.code and detail in _CODE_BY_MESSAGE:
+        return Status(_CODE_BY_MESSAGE[detail], detail)
     return _BY_PROBLEM.get(code) or Status(_CODES.get(code, Code.UNKNOWN), detail)
 
 

@@ -58,7 +58,7 @@ class Method:
     json: tuple[str, ...]  # its paths in the gateway, below `/v3`
     request: type[Message]
     handler: UnaryHandler | None
-    effect: Effect = "read"  # this and `access` are as for a `Route`
+    effect: Effect = "read"  # `effect` and `access` become those of the method's `Route`.
     access: Access = "nobody"
     streams: bool = False  # Over gRPC it takes a stream of requests, and responds to each.
     plan: Planner | None = None

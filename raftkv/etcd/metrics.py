@@ -55,7 +55,8 @@ class EtcdMetrics:
 
     def __init__(self, routes: Iterable[Route]) -> None:
         # Each call increments both of these, and a `Counter` would take several times as long for that.
-        self._started: defaultdict[tuple[str, str], int] = defaultdict(int)  # by path and client's version
+        # Keyed by path and client's version.
+        self._started: defaultdict[tuple[str, str], int] = defaultdict(int)
         self.handled: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._api_versions: set[str] = {"unknown"}
         self._write_routes = {(route.template, route.method) for route in routes if route.effect == "write"}

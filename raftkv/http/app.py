@@ -18,12 +18,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from raftkv.access.audit import Audit
-from raftkv.access.certificates import Notes
+from raftkv.access.certificates import Attestations
 from raftkv.access.guard import Guard
 from raftkv.access.hasher import Hasher
 from raftkv.access.sign_ins import SignIns
-from raftkv.api.authentication import Admission
-from raftkv.api.ledger import Ledger
+from raftkv.api.accounting import ClientAccounting
+from raftkv.api.authentication import AccessControl
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.router import OtherApi, Router
 from raftkv.api.scheduler import Scheduler
@@ -54,7 +54,7 @@ from raftkv.values.status import values_samples
 from raftkv.wire.headers import Routing
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.origins import AllowedSites
-from raftkv.wire.pause_detector import AWAY_S, PauseDetector
+from raftkv.wire.pause_detector import PAUSE_THRESHOLD_S, PauseDetector
 from raftkv.wire.request_head import Heads
 
 if TYPE_CHECKING:
@@ -62,11 +62,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftkv.http")
 
-OPS_CONNECTIONS_MAX = 16  # for probes and metrics, beyond --connections-max
-TIMEOUT_CHECK_S = 1.0  # between checks of all connections; 10,000 of them take 2 ms
+OPS_CONNECTIONS_MAX = 16  # the connections reserved for probes and metrics, beyond --connections-max
+TIMEOUT_CHECK_S = 1.0  # the interval between checks of all connections; 10,000 of them take 2 ms
 SILENCE_S = 0.1  # after this, a client probably has no request on its way; longer than most round trips
-DRAIN_POLL_S = 0.01  # between checks for in-flight requests during shutdown
-TOKEN_REFRESH_S = 1.0  # to ask the leader about a token that this node doesn't know
+DRAIN_POLL_S = 0.01  # the interval between checks for in-flight requests during shutdown
+TOKEN_REFRESH_S = 1.0  # the timeout for asking the leader about a token that this node doesn't know
 
 
 class ApiServer:
@@ -132,10 +132,10 @@ class ApiServer:
         tasks_only: bool = False,
         security: Security | None = None,
         issuers: Issuers | None = None,
-        notes: Notes | None = None,
+        notes: Attestations | None = None,
         sign_ins: SignIns | None = None,
         requests: RequestLog | None = None,
-        away_s: float = AWAY_S,
+        away_s: float = PAUSE_THRESHOLD_S,
         other: OtherApi | None = None,
         hosts: Collection[str] = (),
         origins: Collection[str] = (),
@@ -169,12 +169,12 @@ class ApiServer:
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
         self.watch_streams: set[WatchStream] = set()
-        self.ledger = Ledger(limits, resources.memory_limit())
-        self.slots = self.ledger.slots  # for connections, streams and watches
+        self.ledger = ClientAccounting(limits, resources.memory_limit())  # tracks each client's resources
+        self.slots = self.ledger.slots  # the budget for connections, streams and watches
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
-        self.memory = self.ledger.memory  # for incomplete requests and unread responses
+        self.memory = self.ledger.memory  # the budget for incomplete requests and unread responses
         # Large values may use half of `memory`. Downloads get only a part of that half, so that stalled ones
-        # leave room for uploads.
+        # leave space for uploads.
         self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
         self.download_memory = Budget(self.transfer_memory.capacity * 3 // 4)
         self.pauses = PauseDetector(away_s, self._on_pause_ended)
@@ -187,7 +187,7 @@ class ApiServer:
 
         # Connections update these directly, since a method would cost each request a call.
         self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
-        self.last_client: str | None = None  # for the scheduler: see `_take_last_client`
+        self.last_client: str | None = None  # the sender of the latest fast-path request, for the scheduler
 
         self.hasher = Hasher()
         needs_tokens = self.security.auth == "tokens"
@@ -200,7 +200,7 @@ class ApiServer:
             notes=notes,
             sign_ins=sign_ins,
         )
-        self.admission = Admission(self.guard, service, sites, audit, notes, required=needs_tokens)
+        self.admission = AccessControl(self.guard, service, sites, audit, notes, required=needs_tokens)
         self.heads = Heads(limits, sites)
         self._snapshot_operations = Operations()
         self.pipeline = self._make_pipeline(route, other, cluster_name)
@@ -211,7 +211,7 @@ class ApiServer:
 
     def _make_pipeline(self, route: Routing, other: OtherApi | None, cluster_name: str | None) -> Pipeline:
         node_handlers = NodeHandlers(self.metrics, self.security, cluster_name)
-        turns = Scheduler(
+        scheduler = Scheduler(
             self.has_several_callers,
             self._take_last_client,
             clock=time.monotonic,
@@ -224,8 +224,8 @@ class ApiServer:
             self.admission,
             Router(native_handlers, other, self.limits, self.metrics, routing=route),
             limits=self.limits,
-            ledger=self.ledger,
-            turns=turns,
+            accounting=self.ledger,
+            scheduler=scheduler,
             requests=self.requests,
             spawn=self._spawn,
             credentials=self.security.api,
@@ -319,8 +319,8 @@ class ApiServer:
         await _until_zero(lambda: self.requests_in_flight, timeout_s)
 
     async def close(self, timeout_s: float = 1.0) -> None:
-        """Closes the listeners, then the connections: idle ones at once, others after at most `timeout_s`.
-        Watches end as soon as their clients have caught up."""
+        """Closes the listeners, then the connections: idle ones immediately, others after at most
+        `timeout_s`. Watches end as soon as their clients have caught up."""
         self._stop_listening()
         await _until_zero(self._close_idle_connections, timeout_s)
         self.abort()
@@ -331,7 +331,7 @@ class ApiServer:
         await self.pipeline.relay.close()
 
     def abort(self) -> None:
-        """Closes the listeners and drops every connection at once. `close` must still be called."""
+        """Closes the listeners and drops every connection immediately. `close` must still be called."""
         self._stop_listening()
         for connection in list(self.connections):
             connection.abort()
@@ -349,7 +349,7 @@ class ApiServer:
         if self._timeout_check is not None:
             self._timeout_check.cancel()
         self.listeners.close()
-        self.service.consensus.on_tunnel(lambda: None)  # No protocol means that a tunnel is refused.
+        self.service.consensus.on_tunnel(lambda: None)  # No protocol means that a tunnel is rejected.
 
     def has_several_callers(self) -> bool:
         """With tokens, a new connection counts once it has shown one. Otherwise a client that connects for

@@ -27,7 +27,8 @@ log = logging.getLogger("raftkv.http")
 # How long an evicted connection may take to close. TLS needs both ends to close, and a client that doesn't
 # would otherwise hold its socket for a minute.
 EVICTION_S: Final = 0.1
-LINGER_S: Final = 5.0  # to read the rest of a rejected body, since a reset could destroy the response
+# The time to read the rest of a rejected body, since a reset could destroy the response.
+LINGER_S: Final = 5.0
 
 
 class Phase(IntEnum):
@@ -35,7 +36,7 @@ class Phase(IntEnum):
 
     SERVING = auto()
     STOP_ANNOUNCED = auto()  # Each HTTP/1.1 connection ends with its next response.
-    RETIRED = auto()  # HTTP/2 clients are sent away too.
+    RETIRED = auto()  # HTTP/2 clients are told to disconnect too.
 
 
 SERVING, STOP_ANNOUNCED, RETIRED = Phase  # A global is read faster than an attribute of an enum.
@@ -57,7 +58,7 @@ class AnyConnection(Protocol):
         """Closes gracefully, unless a request is in progress."""
 
     def abort(self) -> None:
-        """Closes at once, and discards unsent output."""
+        """Closes immediately, and discards unsent output."""
 
     def drop(self) -> None:
         """Like `abort`, but also cancels the requests, and sends a TCP reset."""
@@ -69,16 +70,16 @@ class Server(BodyServer, Protocol):
     pipeline: Pipeline
     response_heads: ResponseHeads
     connections: MutableSet[AnyConnection]
-    ops_slots: Budget  # for probes and metrics, so that a client flood can't get the node restarted
+    ops_slots: Budget  # reserved for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
-    last_client: str | None  # of the last request on the fast path, for the scheduler
+    last_client: str | None  # the sender of the last request on the fast path, for the scheduler
     bytes_received: int
     bytes_sent: int
     phase: Phase
     flusher: Flusher
     pauses: PauseDetector
     heads: Heads
-    planned: dict[tuple[bytes, bytes | None], Endpoint]  # see `Router.planned`
+    planned: dict[tuple[bytes, bytes | None], Endpoint]  # the endpoints that need no task, by method and path
     new_request_id: Callable[[], str]
 
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
@@ -102,7 +103,7 @@ class Flusher:
     def flush_immediate_response(self, connection: AnyConnection) -> None:
         """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
         pending requests are read first, which saves a quarter of the time per request. A lone client gets its
-        response at once."""
+        response immediately."""
         before, self._last_immediate = self._last_immediate, id(connection)
         if before == id(connection):
             connection.flush()
@@ -124,8 +125,8 @@ class Stall:
     __slots__ = ("_mark", "_since")
 
     def __init__(self, mark: object = None) -> None:
-        """`mark` is the transport's `send_progress`, which changes as the client reads. Without a mark, the
-        timeout begins at the first check."""
+        """`mark` is a snapshot of the transport's send progress, which changes as the client reads. Without
+        one, the timeout begins at the first check."""
         self._since = monotonic()
         self._mark = mark
 
@@ -156,7 +157,8 @@ async def send_streamed(
     except ConnectionError:
         raise
     except RaftkvError as error:
-        error.bare()  # Whoever has stored it is in its traceback, and that cycle would keep the connection.
+        # Drop the traceback. It refers to whoever stored the error, and that cycle would keep the connection.
+        error.bare()
         log.warning("stream_cut request_id=%s code=%s detail=%s", request.request_id, error.code, error)
         raise ConnectionResetError("the stream was cut") from error
     except Exception as error:

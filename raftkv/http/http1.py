@@ -17,7 +17,7 @@ for another. Requests have no timers of their own. The engine keeps their deadli
 every connection once a second.
 
 A connection that begins with HTTP/2's preface, or that has negotiated HTTP/2 in the TLS handshake, is handed
-over to `http2.py` at once.
+over to `http2.py` immediately.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from typing import Final, cast
 from raftkv.access.caller import ANYONE
 from raftkv.access.certificates import Certificate
 from raftkv.api.request import Endpoint, Request, Streamed
-from raftkv.budget import CONNECTION, Part
+from raftkv.budget import CONNECTION, Allocation
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.http.connection import (
     EVICTION_S,
@@ -47,7 +47,7 @@ from raftkv.http.connection import (
 )
 from raftkv.net.tls.transports import bytes_acknowledged, chosen_protocol, secured, send_progress
 from raftkv.system.futures import wake
-from raftkv.wire.body import Body, no_room
+from raftkv.wire.body import Body, overload_error
 from raftkv.wire.http2.frames import PREFACE
 from raftkv.wire.pause_detector import reset, waited_s
 from raftkv.wire.problems import RequestTimeout
@@ -71,7 +71,7 @@ UNFINISHED_S = 1.0
 # How long the server does not read from a throttled client, whatever Retry-After says. It is short, because
 # others may share the connection.
 THROTTLE_S = 0.1
-JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write
+JOINED_BYTES_MAX: Final = 64 << 10  # the total size of responses that are joined into one write
 # This many bytes may stay unparsed without starting a charge: enough for a typical request's head.
 FREE_BYTES: Final = 4 << 10
 
@@ -94,7 +94,7 @@ class State(IntEnum):  # A plain Enum is hashed in Python, and each request look
     CLOSING     ignored, since a request was malformed or rejected  the response that says so
     CLOSED      not received: it is closed or has another protocol
 
-    The client's EOF is no state of its own. It can arrive in any state, and the requests before it are
+    The client's EOF is not a separate state. It can arrive in any state, and the requests before it are
     served.
     """
 
@@ -180,11 +180,12 @@ class Http1Connection:
 
         # The client.
         self.certificate: Certificate | None = None  # None unless the client has presented a verified one
-        self.caller = ANYONE  # of the last request whose token was checked
+        self.caller = ANYONE  # the caller of the last request whose token was checked
         self._address = ""
         self.who = ""  # whom the budgets charge: that token's id, or else the client's address
-        self._slot: Part | None = None  # None if the connection has not been admitted
-        self._memory: Part | None = None  # the charge for `_unparsed` and `_unsent_bytes`, while there is one
+        self._slot: Allocation | None = None  # None if the connection has not been admitted
+        # The memory charged for `_unparsed` and `_unsent_bytes`, if any.
+        self._memory: Allocation | None = None
 
         # Input.
         self._unparsed = b""  # received, but not yet part of a request
@@ -216,11 +217,12 @@ class Http1Connection:
         self._stalled: Stall | None = None  # set while the write buffer is full, and after `_close`
         # Held to produce the rest of a streamed response. It is charged only while the client is slow.
         self._stream_bytes = 0
-        self._unsent_bytes = 0  # held because the client has not read them, including `_stream_bytes`
+        self._unsent_bytes = 0  # the bytes that the client has not read, including `_stream_bytes`
         self._drained: asyncio.Future[None] | None = None  # wakes `_drain`
         # TLS hides a slow client behind a second buffer, so the periodic check has to look for one.
         self._delivered = 0  # how many bytes the client had acknowledged at the last check
-        self._long_response_bytes = 0  # of a response that may still be in that buffer, or 0 if none is
+        # The size of a response that may still be in that buffer, or 0 if none is.
+        self._long_response_bytes = 0
 
         # If the detector's period differs from this one, the process was paused: see `pause_detector.py`.
         self._period = server.pauses.period()
@@ -246,7 +248,7 @@ class Http1Connection:
         slots = server.ops_slots if self._ops else server.slots
         self._slot = slots.take(self.who, self, use=CONNECTION)
         if self._slot is None:
-            self._refuse(
+            self._reject(
                 Overloaded(
                     f"{slots.capacity} connections are open already, most of them from this address "
                     f"({server.limits.flag('connections_max')}); try again, or try another node"
@@ -365,10 +367,10 @@ class Http1Connection:
                 check_unfinished(data[at:headers_end], self.server.limits)
             head = self._find_head(lines) or self.server.heads.read(lines)
         except RaftkvError as error:
-            self._refuse(error)
+            self._reject(error)
             return 0
         method, target, key, query = line.group(1, 2, 3, 4)
-        # The key is no part of a route, so the single-key routes are found by their method alone.
+        # The key is not part of a route, so the single-key routes are found by their method alone.
         endpoint = self._planned.get((method, None if key else target.partition(b"?")[0]))
         if endpoint is not None and head.plain:
             end = body_at + head.length  # type: ignore[operator]  # a plain one has a length
@@ -476,7 +478,7 @@ class Http1Connection:
                     f"({limits.flag('header_seconds_max')})"
                 )
         except RaftkvError as error:
-            self._refuse(error)
+            self._reject(error)
             return 0
         self._needed_bytes = 0
         return 0
@@ -501,7 +503,7 @@ class Http1Connection:
         server.requests_in_flight += 1
         return request
 
-    def _refuse(self, error: RaftkvError) -> None:
+    def _reject(self, error: RaftkvError) -> None:
         """Responds with an error instead of parsing a request, and closes the connection afterwards."""
         request = self._add_request(NO_LINE, NO_HEAD)
         self._enter(CLOSING)
@@ -510,7 +512,7 @@ class Http1Connection:
     def restart_in_task(self, request: Request) -> None:
         """Only a task can stream a large value. The reads that are pipelined behind this one keep their
         places, and are looked up when their responses are next."""
-        if self.is_next(request):  # or else the connection is closed
+        if self.is_next(request):  # Otherwise the connection is closed.
             request.extra_headers = ""
             self._task = self._pipeline.spawn(self._respond(request, None, request.body, chunked=True))
 
@@ -532,7 +534,7 @@ class Http1Connection:
             body.release()
             # An error's traceback refers to the request. If the request kept its error as well, both would
             # stay in memory until the next garbage collection.
-            request.body_reader = request.head.refusal = None
+            request.body_reader = request.head.rejection = None
             if self._task is asyncio.current_task():  # The response may have started the next task.
                 self._task = None
 
@@ -586,7 +588,7 @@ class Http1Connection:
         if len(requests) == 1:
             self.flush()
         else:
-            self.server.flusher.flush_soon(self)  # the other responses may follow at once
+            self.server.flusher.flush_soon(self)  # the other responses may follow immediately
 
     def flush(self) -> None:
         """Writes the responses that are ready, in order. Small ones share a write.
@@ -687,7 +689,7 @@ class Http1Connection:
         self._pending.popleft()
         self.server.requests_in_flight -= 1
         if response.then is not None and request.method != "HEAD":
-            self._leave_to(response.then(chunked))
+            self._switch_protocol(response.then(chunked))
         elif request.ending is CLOSES or (not self._pending and self._has_last_request()):
             self._close_after_body()
         elif self._state is TASK:
@@ -760,10 +762,10 @@ class Http1Connection:
         self.flush()
 
     def _account_memory(self) -> None:
-        """Updates the memory that this connection is charged for, and evicts it if there is no room."""
+        """Updates the memory that this connection is charged for, and evicts it if there is no space."""
         size = len(self._unparsed) + self._unsent_bytes
         if self._memory is None:
-            self._memory = Part(self.server.memory, self.who, self)
+            self._memory = Allocation(self.server.memory, self.who, self)
         if not self._memory.resize(size):
             self.evict()
         elif not size:
@@ -827,19 +829,19 @@ class Http1Connection:
         """Evicts the connection. An incomplete request is rejected, and pending responses are aborted."""
         if self._stalled is not None:  # The client would not read an error.
             self.abort()
-        elif self._body is not None and self._body.refuse(self.no_room()):
+        elif self._body is not None and self._body.reject(self.overload_error()):
             pass  # The request's task responds with that error.
         elif self._state is not READY or self._pending:
             self.abort()
         elif self._unparsed:
-            self._refuse(self.no_room())
+            self._reject(self.overload_error())
         else:
             self._close()
         self._loop.call_later(EVICTION_S, self._transport.abort)
         return True
 
-    def no_room(self) -> Overloaded:
-        return no_room(self.server)
+    def overload_error(self) -> Overloaded:
+        return overload_error(self.server)
 
     def leave(self) -> None:
         """Does nothing, because HTTP/1.1 can announce the end of a connection only in a response."""
@@ -882,10 +884,10 @@ class Http1Connection:
 
     def _speak_http2(self, data: bytes) -> None:
         protocol = self.server.speak_http2(ops=self._ops)
-        self._leave_to(protocol)
+        self._switch_protocol(protocol)
         protocol.data_received(data)
 
-    def _leave_to(self, protocol: asyncio.Protocol) -> None:
+    def _switch_protocol(self, protocol: asyncio.Protocol) -> None:
         """Hands the connection over to `protocol`."""
         if self.gone:
             raise ConnectionResetError("the client is gone")

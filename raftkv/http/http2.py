@@ -1,19 +1,19 @@
 """One client's HTTP/2 connection (RFC 9113): reads its frames, opens its streams, and writes their output.
 
-The `_on_…` methods follow the frame definitions of §6. Each raises `Broken` if the frame violates them. A
+The `_on_…` methods follow the frame definitions of §6. Each raises `Http2Error` if the frame violates them. A
 *stream error* names a stream, and resets only that. Any other is a *connection error* (§5.4). A `stream_id`
-of 0 stands for the connection itself. Outgoing frames are queued, and all that one turn of the event loop
-produces leave in one write.
+of 0 stands for the connection itself. Outgoing frames are queued, and all that one iteration of the event
+loop produces leave in one write.
 
 Every connection shares the event loop with Raft's heartbeats, so what a client can cost is limited:
 
-- One loop iteration handles at most `FRAMES_PER_TURN` frames. Backpressure holds back the rest.
+- One loop iteration handles at most `FRAMES_PER_ITERATION` frames. Backpressure holds back the rest.
 - While the client reads no responses, nothing is read from it.
 - Header blocks, frames, bodies and responses must each complete within a timeout.
 - The connection **announces** a number of streams (§5.1.2). A client queues the calls beyond it, so a burst
-  waits instead of overloading the node. The number grows with the *lasting* streams, such as watches,
+  waits instead of overloading the node. The number grows with the *long-lived* streams, such as watches,
   because a call that is queued behind those would hang.
-- Streams take **slots** from the node's budget of connections, and one that gets none is refused. A reset
+- Streams take **slots** from the node's budget of connections, and one that gets none is rejected. A reset
   stream keeps its slot until its task has ended, so resets can't be used to pile up work.
 - Control frames, such as PING, SETTINGS and RST_STREAM, cause work but carry no request. So each spends
   **credit**, and the connection ends when none is left. A client gets `CONTROL_FRAMES_PER_SECOND`. It gets
@@ -33,7 +33,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 from raftkv.access.certificates import Certificate
-from raftkv.budget import CONNECTION, STREAM, Part
+from raftkv.budget import CONNECTION, STREAM, Allocation
 from raftkv.http.connection import EVICTION_S, LINGER_S, RETIRED, Server, Stall, address_of, certificate_of
 from raftkv.http.http2_requests import RequestStream
 from raftkv.net.throttled_log import ThrottledLog
@@ -52,7 +52,7 @@ from raftkv.wire.http2.frames import (
     REFUSED_STREAM,
     STREAM_CLOSED,
     WINDOW_MAX,
-    Broken,
+    Http2Error,
     unpadded,
 )
 from raftkv.wire.http2.grpc_calls import (
@@ -64,25 +64,26 @@ from raftkv.wire.http2.grpc_calls import (
     UnaryStream,
 )
 from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, RequestHeaders, check_fields, encoded
-from raftkv.wire.http2.streams import GRPC_HEADERS, LOST, STREAM_WINDOW_BYTES, Link, Stream
+from raftkv.wire.http2.streams import GRPC_HEADERS, LOST, STREAM_WINDOW_BYTES, Stream, StreamConnection
 from raftkv.wire.pause_detector import reset as reset_transport
 from raftkv.wire.problems import StreamEnded
 
 log = logging.getLogger("raftkv.http")
-_refusals: Final = ThrottledLog(log)
+_rejection_log: Final = ThrottledLog(log)
 
-FRAMES_PER_TURN: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
+FRAMES_PER_ITERATION: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
 HEADER_BYTES_PER_FRAME: Final = 128  # this many header bytes cost as much as one frame
 
 # A client is told to keep this many short calls open at most. The connection's own slot covers unary ones.
 FREE_CALLS_MAX: Final = 1000
-LASTING_STEP: Final = 100  # The announced number changes in such steps, to save SETTINGS frames.
-LASTING_S: Final = 1.0  # A request that is not gRPC counts as lasting from this age on.
+LONG_LIVED_STEP: Final = 100  # The announced number changes in such steps, to save SETTINGS frames.
+LONG_LIVED_S: Final = 1.0  # A request that is not gRPC counts as long-lived from this age on.
 ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive late
 
 CONTROL_FRAMES_PER_SECOND: Final = 1000
 CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
-CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still in flight
+# The most credit that is carried into the next second, for frames that are still in flight.
+CREDIT_MAX: Final = 10_000
 # A new initial window is applied to every open stream, so it costs one credit for this many of them.
 STREAMS_PER_CREDIT: Final = 10
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
@@ -96,17 +97,15 @@ GOAWAY_BYTES_MIN: Final = 8  # the last stream and an error code
 FRAME_SIZE_LIMIT: Final = (1 << 24) - 1  # the most that a client may announce (§6.5.2)
 
 
-class State(IntEnum):  # as in `http1.py`
+class State(IntEnum):  # An IntEnum hashes faster than a plain Enum.
     """The state of a connection says what happens to incoming bytes.
 
-    state       incoming bytes are                                  until
-    OPENING     compared with the client's preface                  all of it has arrived
-    READY       parsed into frames; an incomplete one is kept
-    PARSING     being parsed; responses are written afterwards      the last of these bytes, or of this turn
-    WAITING     kept, since the connection has used up its turn     the next turn in which it can write
-    CLOSED      ignored
+    state incoming bytes are until OPENING compared with the client's preface all of it has arrived READY
+    parsed into frames; an incomplete one is kept PARSING being parsed; responses are written afterwards the
+    last of these bytes, or the frame limit WAITING kept, since the connection is at its frame limit it can
+    write, in a later iteration CLOSED ignored
 
-    GOAWAY is no state of its own: the open streams continue, so their frames are read as before.
+    GOAWAY is not a separate state: the open streams continue, so their frames are read as before.
     """
 
     OPENING = auto()
@@ -142,9 +141,9 @@ class _UnfinishedBlock(NamedTuple):
     parts: list[bytes]
 
 
-class Http2Connection(Link):
-    """An `asyncio.Protocol`. It is the server's `AnyConnection`, its streams' `Link`, and the `Holder` that
-    the budget may evict."""
+class Http2Connection(StreamConnection):
+    """An `asyncio.Protocol`. It is the server's `AnyConnection`, its streams' `StreamConnection`, and the
+    `Holder` that the budget may evict."""
 
     __slots__ = (
         "_announced",
@@ -154,7 +153,7 @@ class Http2Connection(Link):
         "_blocks",
         "_control_credit",
         "_goaway_sent",
-        "_lasting",
+        "_long_lived",
         "_newest",
         "_ops",
         "_out",
@@ -204,7 +203,7 @@ class Http2Connection(Link):
         self.certificate: Certificate | None = None
         self.memory = server.memory
         self._slots = server.ops_slots if ops else server.slots
-        self._slot: Part | None = None  # None if the connection has not been admitted
+        self._slot: Allocation | None = None  # None if the connection has not been admitted
         self._control_credit = CONTROL_FRAMES_PER_SECOND  # the control frames that the client may still send
 
         # Received bytes that are not parsed yet. They are less than a frame, unless the state is WAITING.
@@ -225,8 +224,8 @@ class Http2Connection(Link):
         self._recently_reset: deque[int] = deque(maxlen=ENDED_MAX)
         # The number of tasks that serve streams. A task may outlive its stream.
         self._tasks = 0
-        # The number of lasting streams. It includes those that have ended since the last `check_timeouts`.
-        self._lasting = 0
+        # The number of long-lived streams. It includes those that have ended since the last `check_timeouts`.
+        self._long_lived = 0
         # The limit on streams that the client was last told, and the highest one that it was ever told. The
         # highest one is enforced, because the client may not have received a lower one yet.
         self._announced = FREE_CALLS_MAX
@@ -260,7 +259,7 @@ class Http2Connection(Link):
         self._slot = self._slots.take(self.who, self, use=CONNECTION)
         self.send(_server_preface(self._block_bytes_max))
         if self._slot is None:
-            self._fail(Broken(ENHANCE_YOUR_CALM, f"{self._slots.capacity} connections are open already"))
+            self._fail(Http2Error(ENHANCE_YOUR_CALM, f"{self._slots.capacity} connections are open already"))
 
     def _enter(self, state: State) -> None:
         assert state in MAY_FOLLOW[self._state], f"{self._state.name} -> {state.name}"
@@ -292,17 +291,17 @@ class Http2Connection(Link):
         elif PREFACE.startswith(data):
             self._unparsed = data
         else:
-            self._fail(Broken(PROTOCOL_ERROR, "the connection does not begin with the HTTP/2 preface"))
+            self._fail(Http2Error(PROTOCOL_ERROR, "the connection does not begin with the HTTP/2 preface"))
 
     def _parse(self, data: bytes) -> None:
         """Handles the complete frames in `data`, and buffers the rest."""
-        at, end, budget = 0, len(data), FRAMES_PER_TURN
+        at, end, budget = 0, len(data), FRAMES_PER_ITERATION
         self._enter(PARSING)
         try:
             while end - at >= HEAD_BYTES and budget > 0:
                 size, kind, flags, number = frames.read_head(data, at)
                 if size > PAYLOAD_BYTES_MAX:
-                    raise Broken(
+                    raise Http2Error(
                         FRAME_SIZE_ERROR, f"a frame has {size} bytes; {PAYLOAD_BYTES_MAX} are allowed"
                     )
                 stop = at + HEAD_BYTES + size
@@ -312,7 +311,7 @@ class Http2Connection(Link):
                 at = stop
                 budget -= 1 if kind == frames.DATA else 1 + size // HEADER_BYTES_PER_FRAME
                 self._on_frame(kind, flags, number, payload)
-        except Broken as error:
+        except Http2Error as error:
             self._fail(error)
         if self._state is CLOSED:
             return
@@ -336,7 +335,7 @@ class Http2Connection(Link):
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         """Raises Broken on a connection error. A stream error only resets its stream."""
         if self._block is not None and (kind != frames.CONTINUATION or stream_id != self._block.stream):
-            raise Broken(PROTOCOL_ERROR, "a header block is interrupted")
+            raise Http2Error(PROTOCOL_ERROR, "a header block is interrupted")
         try:
             if kind == frames.DATA:
                 self._on_data(flags, stream_id, payload)
@@ -348,7 +347,7 @@ class Http2Connection(Link):
                 self._on_continuation(flags, payload)
             else:
                 self._on_control_frame(kind, flags, stream_id, payload)
-        except Broken as error:
+        except Http2Error as error:
             if not error.stream:
                 raise
             self._spend_credit()
@@ -362,18 +361,18 @@ class Http2Connection(Link):
         size, ends = len(payload), flags & frames.END_STREAM != 0
         self._receive_window -= size
         if self._receive_window < 0:
-            raise Broken(FLOW_CONTROL_ERROR, "the connection's flow-control window was exceeded")
+            raise Http2Error(FLOW_CONTROL_ERROR, "the connection's flow-control window was exceeded")
         stream = self._streams.get(stream_id)
         if stream is None or stream.client_ended:
             self.give_back(size)  # Even a discarded frame counts against the connection's window (§6.9).
             if not stream_id or stream_id > self._newest:
-                raise Broken(PROTOCOL_ERROR, "a DATA frame arrived before the request's headers")
+                raise Http2Error(PROTOCOL_ERROR, "a DATA frame arrived before the request's headers")
             if stream_id not in self._recently_reset:
-                raise Broken(STREAM_CLOSED, "the stream has ended", stream_id)
+                raise Http2Error(STREAM_CLOSED, "the stream has ended", stream_id)
             return
         stream.receive_window -= size
         if stream.receive_window < 0:
-            raise Broken(FLOW_CONTROL_ERROR, "the stream's flow-control window was exceeded")
+            raise Http2Error(FLOW_CONTROL_ERROR, "the stream's flow-control window was exceeded")
         if flags & frames.PADDED:
             payload = unpadded(flags, payload)
             stream.give_back(size - len(payload))
@@ -382,7 +381,7 @@ class Http2Connection(Link):
         response_ended = stream.ended
         try:
             stream.receive(payload, ends=ends)
-        except Broken:
+        except Http2Error:
             self.give_back(len(payload))
             raise
         if response_ended and ends:  # If the response ends last, `finished` does this.
@@ -393,7 +392,7 @@ class Http2Connection(Link):
             payload = unpadded(flags, payload)
         if flags & frames.PRIORITIZED:
             if len(payload) < PRIORITY_BYTES:
-                raise Broken(FRAME_SIZE_ERROR, "a HEADERS frame is too short")
+                raise Http2Error(FRAME_SIZE_ERROR, "a HEADERS frame is too short")
             _check_dependency(stream_id, payload)
             payload = payload[PRIORITY_BYTES:]
         ends = flags & frames.END_STREAM != 0
@@ -406,7 +405,7 @@ class Http2Connection(Link):
     def _on_continuation(self, flags: int, payload: bytes) -> None:
         block = self._block
         if block is None:
-            raise Broken(PROTOCOL_ERROR, "a CONTINUATION frame has no preceding HEADERS frame")
+            raise Http2Error(PROTOCOL_ERROR, "a CONTINUATION frame has no preceding HEADERS frame")
         self._spend_credit()
         self._add_to_block(block, payload)
         if flags & frames.END_HEADERS:
@@ -416,7 +415,7 @@ class Http2Connection(Link):
     def _add_to_block(self, block: _UnfinishedBlock, payload: bytes) -> None:
         block.parts.append(payload)
         if sum(map(len, block.parts)) > self._block_bytes_max:
-            raise Broken(ENHANCE_YOUR_CALM, f"a header block has more than {self._block_bytes_max} bytes")
+            raise Http2Error(ENHANCE_YOUR_CALM, f"a header block has more than {self._block_bytes_max} bytes")
 
     def _on_block(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         """Handles a complete header block: a new request, or the trailers of an open one."""
@@ -435,18 +434,18 @@ class Http2Connection(Link):
         stream = self._streams.get(stream_id)
         if stream is None and stream_id not in self._recently_reset:
             ended = stream_id in self._recently_ended
-            raise Broken(STREAM_CLOSED if ended else PROTOCOL_ERROR, "this stream can't be opened")
+            raise Http2Error(STREAM_CLOSED if ended else PROTOCOL_ERROR, "this stream can't be opened")
         fields = self._blocks.trailers(block)
         if stream is None:
             return
         if stream.client_ended:
-            raise Broken(STREAM_CLOSED, "the stream has ended", stream_id)
+            raise Http2Error(STREAM_CLOSED, "the stream has ended", stream_id)
         if not ends:
-            raise Broken(PROTOCOL_ERROR, "trailers must end the stream", stream_id)
+            raise Http2Error(PROTOCOL_ERROR, "trailers must end the stream", stream_id)
         try:
             check_fields(fields)
         except Malformed as error:
-            raise Broken(PROTOCOL_ERROR, str(error), stream_id) from error
+            raise Http2Error(PROTOCOL_ERROR, str(error), stream_id) from error
         response_ended = stream.ended
         stream.receive(b"", ends=True)
         if response_ended:
@@ -454,22 +453,22 @@ class Http2Connection(Link):
 
     def _on_window_update(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise Broken(FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame has the wrong size")
+            raise Http2Error(FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame has the wrong size")
         increment = int.from_bytes(payload, "big") & WINDOW_MAX
         if not increment:
-            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", stream_id)
+            raise Http2Error(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", stream_id)
         if not stream_id:
             self.send_window += increment
             if self.send_window > WINDOW_MAX:
-                raise Broken(FLOW_CONTROL_ERROR, "the window of the connection is too large")
+                raise Http2Error(FLOW_CONTROL_ERROR, "the window of the connection is too large")
             self._push_waiting()
             return
         if stream_id > self._newest:
-            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
+            raise Http2Error(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
         stream = self._streams.get(stream_id)
         if stream is not None:
             if not stream.adjust_send_window(increment):
-                raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", stream_id)
+                raise Http2Error(FLOW_CONTROL_ERROR, "the window of the stream is too large", stream_id)
             stream.push()
 
     def _on_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
@@ -477,9 +476,9 @@ class Http2Connection(Link):
         self._spend_credit()
         if kind == frames.PING:
             if stream_id:
-                raise Broken(PROTOCOL_ERROR, "a PING frame is on a stream")
+                raise Http2Error(PROTOCOL_ERROR, "a PING frame is on a stream")
             if len(payload) != 8:
-                raise Broken(FRAME_SIZE_ERROR, "a PING frame has the wrong size")
+                raise Http2Error(FRAME_SIZE_ERROR, "a PING frame has the wrong size")
             if not flags & frames.ACK:
                 self._acknowledge_ping(payload)
         elif kind == frames.SETTINGS:
@@ -492,13 +491,13 @@ class Http2Connection(Link):
             _check_goaway(stream_id, payload)
             self.leave()
         elif kind == frames.PUSH_PROMISE:
-            raise Broken(PROTOCOL_ERROR, "a client can't push")
+            raise Http2Error(PROTOCOL_ERROR, "a client can't push")
 
     def _on_reset(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise Broken(FRAME_SIZE_ERROR, "a RST_STREAM frame has the wrong size")
+            raise Http2Error(FRAME_SIZE_ERROR, "a RST_STREAM frame has the wrong size")
         if not stream_id or stream_id > self._newest:
-            raise Broken(PROTOCOL_ERROR, "a RST_STREAM frame is on a stream that is not open")
+            raise Http2Error(PROTOCOL_ERROR, "a RST_STREAM frame is on a stream that is not open")
         stream = self._streams.get(stream_id)
         if stream is not None:
             if self.active_at - stream.began > RAPID_RESET_S:
@@ -508,19 +507,21 @@ class Http2Connection(Link):
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
-            raise Broken(PROTOCOL_ERROR, "a SETTINGS frame is on a stream")
+            raise Http2Error(PROTOCOL_ERROR, "a SETTINGS frame is on a stream")
         if len(payload) % frames.SETTING.size or (flags & frames.ACK and payload):
-            raise Broken(FRAME_SIZE_ERROR, "a SETTINGS frame has the wrong size")
+            raise Http2Error(FRAME_SIZE_ERROR, "a SETTINGS frame has the wrong size")
         if flags & frames.ACK:
             return
         initial_send_window = self.initial_send_window
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW:
                 if value > WINDOW_MAX:
-                    raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
+                    raise Http2Error(FLOW_CONTROL_ERROR, "the initial window size is too large")
                 initial_send_window = value
             elif not _is_valid_setting(name, value):
-                raise Broken(PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed")
+                raise Http2Error(
+                    PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed"
+                )
         changes_windows = initial_send_window != self.initial_send_window
         if changes_windows:
             self._set_initial_send_window(initial_send_window)
@@ -536,11 +537,12 @@ class Http2Connection(Link):
         self._control_credit -= len(self._streams) // STREAMS_PER_CREDIT
         for stream in self._streams.values():
             if not stream.adjust_send_window(increment):
-                raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
+                raise Http2Error(FLOW_CONTROL_ERROR, "the window of a stream is too large")
 
     def _acknowledge_ping(self, payload: bytes) -> None:
         """The acknowledgement is sent with the next response, or after `PING_DELAY_S`. grpc-go pings after
-        every response, so sending each at once would double the writes here and the reads at the client."""
+        every response, so sending each immediately would double the writes here and the reads at the
+        client."""
         self._ping_acks += frames.frame(frames.PING, frames.ACK, 0, payload)
         if self._ping_timer is None:
             self._ping_timer = asyncio.get_running_loop().call_later(PING_DELAY_S, self._send_ping_acks)
@@ -554,14 +556,14 @@ class Http2Connection(Link):
         """Charges for one control frame. Raises Broken if the credit is used up."""
         self._control_credit -= 1
         if self._control_credit < 0:
-            raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
+            raise Http2Error(ENHANCE_YOUR_CALM, "too many frames carry no request")
 
     def _open_stream(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
-        """Opens a stream, or refuses it. `ends` means that the request has no body. Raises Broken."""
+        """Opens a stream, or rejects it. `ends` means that the request has no body. Raises Broken."""
         server = self._server
         # Streams whose response has ended hold no slot, but are kept until the client ends them too.
         if len(self._streams) >= self._slots.capacity + FREE_CALLS_MAX:
-            self._refuse(number, request, self._token or self.who)
+            self._reject(number, request, self._token or self.who)
         elif not request.grpc or self._ops:
             self._open_http(number, request, ends=ends)
         elif (unary := server.grpc.unary.get(request.path.decode("latin-1"))) is None:
@@ -577,7 +579,7 @@ class Http2Connection(Link):
     def _open_http(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
         streams = self._streams
         if len(streams) >= self._announced_max:
-            raise Broken(REFUSED_STREAM, f"{len(streams)} streams are open already", number)
+            raise Http2Error(REFUSED_STREAM, f"{len(streams)} streams are open already", number)
         streams[number] = stream = RequestStream(self, number, request, self._server)
         stream.client_ended = ends
         work = stream.start(ops=self._ops, ends=ends)
@@ -592,7 +594,7 @@ class Http2Connection(Link):
             self._start_call(stream)
         else:
             self._streams[number] = lazy = LazyStream(self, number, request, self._start_call)
-            if self._take_slot(lazy) is not None:  # now, so that its task can't be refused later
+            if self._take_slot(lazy) is not None:  # Take it now, so that its task can't be rejected later.
                 handler(lazy)
 
     def _start_call(self, stream: Stream) -> None:
@@ -600,10 +602,10 @@ class Http2Connection(Link):
         if stream.task is not None:
             stream.subscribe(on_lost=stream.task.cancel)
             if stream.path in self._server.grpc.blocking:
-                self._set_lasting(self._lasting + 1)
+                self._set_long_lived(self._long_lived + 1)
 
-    def _take_slot(self, stream: Stream) -> Part | None:
-        """Gives the stream a slot of its own. If there is none, refuses the stream and returns None."""
+    def _take_slot(self, stream: Stream) -> Allocation | None:
+        """Gives the stream a slot of its own. If there is none, rejects the stream and returns None."""
         slots = self._slots
         owner = self.who
         if slots.taken >= slots.capacity:
@@ -612,12 +614,12 @@ class Http2Connection(Link):
                 self.identified(owner)
         slot = stream.slot = slots.take(owner, stream, use=STREAM)
         if slot is None:
-            self._refuse(stream.number, stream.received, owner)
+            self._reject(stream.number, stream.received, owner)
         return slot
 
     def _likely_owner(self, stream: Stream) -> str:
         """Returns who a stream will be charged to once it is authenticated. When slots run out, that decides
-        whether it is refused, or takes the place of a larger holder's."""
+        whether it is rejected, or takes the place of a larger holder's."""
         token = stream.headers.get("token") or stream.headers.get("authorization")
         if token is None:  # The client may have a certificate.
             return self._token or self.who
@@ -631,11 +633,11 @@ class Http2Connection(Link):
             if self._slot is not None:
                 self._slot.move(self._token or self.who)
 
-    def _refuse(self, number: int, request: RequestHeaders, owner: str) -> None:
-        """Refuses a stream for lack of slots. That costs no credit: the client could not know the limit, and
+    def _reject(self, number: int, request: RequestHeaders, owner: str) -> None:
+        """Rejects a stream for lack of slots. That costs no credit: the client could not know the limit, and
         must not lose its other streams."""
         capacity, flag = self._slots.capacity, self._server.limits.flag("connections_max")
-        _refusals.note(owner, "stream_refused client=%s limit=%d flag=%s", owner, capacity, flag)
+        _rejection_log.note(owner, "stream_refused client=%s limit=%d flag=%s", owner, capacity, flag)
         self._control_credit += CREDIT_PER_RESPONSE
         stream = self._streams.get(number)
         if stream is not None:
@@ -656,7 +658,7 @@ class Http2Connection(Link):
         stream.task = self._server.pipeline.spawn(work)
         stream.task.add_done_callback(partial(self._on_task_done, stream, slot))
 
-    def _on_task_done(self, stream: Stream, slot: Part, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, stream: Stream, slot: Allocation, task: asyncio.Task[None]) -> None:
         stream.task = None
         slot.release()
         self._tasks -= 1
@@ -677,23 +679,23 @@ class Http2Connection(Link):
             log.exception("internal_error path=%s", stream.path)
         stream.end(GRPC_INTERNAL)  # unless the handler has ended it
 
-    def _lasts(self, stream: Stream, now: float) -> bool:
+    def _is_long_lived(self, stream: Stream, now: float) -> bool:
         """Whether the stream may stay open however fast the node is."""
         if not stream.received.grpc:
-            return now - stream.began >= LASTING_S
+            return now - stream.began >= LONG_LIVED_S
         if stream.path in self._server.grpc.blocking:
             return True
         # Many clients open a stream for each keepalive. Until its response, that is a call like any other.
         return not isinstance(stream, UnaryStream) and not stream.awaits_first_response
 
-    def _set_lasting(self, count: int) -> None:
-        """Tells the client the new limit, if `count` lasting streams change it."""
-        self._lasting = count
-        streams_max = FREE_CALLS_MAX + count - count % LASTING_STEP
+    def _set_long_lived(self, count: int) -> None:
+        """Tells the client the new limit, if `count` long-lived streams change it."""
+        self._long_lived = count
+        streams_max = FREE_CALLS_MAX + count - count % LONG_LIVED_STEP
         if streams_max != self._announced and not self._goaway_sent:
             self._announced = streams_max
             self._announced_max = max(self._announced_max, streams_max)
-            self._control_credit += 1  # for the acknowledgement
+            self._control_credit += 1  # The client's acknowledgement will cost one credit.
             self.send(frames.settings({frames.STREAMS_MAX: streams_max}))
 
     def finished(self, stream: Stream) -> None:
@@ -787,7 +789,7 @@ class Http2Connection(Link):
         elif self._state is CLOSED:
             return
         elif self._is_overdue(now):
-            self._fail(Broken(ENHANCE_YOUR_CALM, "a frame or a header block took too long"))
+            self._fail(Http2Error(ENHANCE_YOUR_CALM, "a frame or a header block took too long"))
         else:
             self._check_silence(now)
         if self._server.phase is RETIRED:
@@ -810,7 +812,7 @@ class Http2Connection(Link):
                 stream.check_timeouts(now, self._server.limits)
             elif now - stream.moved_at > LINGER_S:  # The response is complete, so the body is not needed.
                 self.reset(stream.number, NO_ERROR)
-        self._set_lasting(sum(self._lasts(stream, now) for stream in self._streams.values()))
+        self._set_long_lived(sum(self._is_long_lived(stream, now) for stream in self._streams.values()))
 
     def _is_overdue(self, now: float) -> bool:
         """Returns whether an incomplete header block or frame has timed out."""
@@ -853,7 +855,7 @@ class Http2Connection(Link):
             self.leave()
             self._close()
 
-    def _fail(self, error: Broken) -> None:
+    def _fail(self, error: Http2Error) -> None:
         """Sends GOAWAY for a connection error, and closes the connection."""
         self._ping_acks = b""  # Nothing may follow this GOAWAY.
         self.send(frames.goaway(self._newest, error.code, str(error)))
@@ -920,20 +922,20 @@ def _is_valid_setting(name: int, value: int) -> bool:
 
 def _check_goaway(stream_id: int, payload: bytes) -> None:
     if stream_id:
-        raise Broken(PROTOCOL_ERROR, "a GOAWAY frame is on a stream")
+        raise Http2Error(PROTOCOL_ERROR, "a GOAWAY frame is on a stream")
     if len(payload) < GOAWAY_BYTES_MIN:
-        raise Broken(FRAME_SIZE_ERROR, "a GOAWAY frame is too short")
+        raise Http2Error(FRAME_SIZE_ERROR, "a GOAWAY frame is too short")
 
 
 def _check_priority(stream_id: int, payload: bytes) -> None:
     if not stream_id:
-        raise Broken(PROTOCOL_ERROR, "a PRIORITY frame is on stream 0")
+        raise Http2Error(PROTOCOL_ERROR, "a PRIORITY frame is on stream 0")
     if len(payload) != PRIORITY_BYTES:
-        raise Broken(FRAME_SIZE_ERROR, "a PRIORITY frame has the wrong size", stream_id)
+        raise Http2Error(FRAME_SIZE_ERROR, "a PRIORITY frame has the wrong size", stream_id)
     _check_dependency(stream_id, payload)
 
 
 def _check_dependency(stream_id: int, payload: bytes) -> None:
     """Priorities are ignored, but a stream can't depend on itself (RFC 7540 §5.3.1)."""
     if int.from_bytes(payload[:4], "big") & frames.STREAM_MAX == stream_id:
-        raise Broken(PROTOCOL_ERROR, "a stream depends on itself")
+        raise Http2Error(PROTOCOL_ERROR, "a stream depends on itself")

@@ -19,10 +19,10 @@ from raftkv.budget import STREAM
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.connection import Server, send_streamed
 from raftkv.http.http2_transport import StreamTransport
-from raftkv.wire.body import Body, no_room
-from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
+from raftkv.wire.body import Body, overload_error
+from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Http2Error, header_frames
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
-from raftkv.wire.http2.streams import Link, Stream
+from raftkv.wire.http2.streams import Stream, StreamConnection
 from raftkv.wire.request_head import NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
 from raftkv.wire.responses import Response, fields_of, streamed_fields_of
 
@@ -32,18 +32,18 @@ class RequestStream(Stream):
 
     __slots__ = ("_body", "_remaining", "_request", "_unconsumed", "caller", "certificate", "server")
 
-    def __init__(self, link: Link, number: int, received: RequestHeaders, server: Server) -> None:
+    def __init__(self, link: StreamConnection, number: int, received: RequestHeaders, server: Server) -> None:
         super().__init__(link, number, received)
         self.server = server
         self.caller = ANYONE
         self.certificate = link.certificate
         self._request: Request | None = None  # set while it counts among the requests in flight
-        self._body: Body | None = None  # None if the request was rejected at once
+        self._body: Body | None = None  # None if the request was rejected immediately
         self._remaining: int | None = None  # body bytes left, if Content-Length was given
         self._unconsumed = 0  # bytes received that the reader has not consumed
 
     def start(self, *, ops: bool, ends: bool) -> Coroutine[Any, Any, None] | None:
-        """Returns the coroutine that serves the request, or None if it was rejected at once. `ends` means
+        """Returns the coroutine that serves the request, or None if it was rejected immediately. `ends` means
         that it has no body. Raises Broken."""
         try:
             line, head = _read_head(self.received, self.server, ends=ends)
@@ -82,7 +82,8 @@ class RequestStream(Stream):
             self.reset(INTERNAL_ERROR)
         finally:
             body.release()
-            request.body_reader = request.head.refusal = None  # see `http1.py`
+            # This breaks a reference cycle through the error's traceback.
+            request.body_reader = request.head.rejection = None
 
     def responded(self, request: Request) -> None:
         response = request.response
@@ -119,7 +120,7 @@ class RequestStream(Stream):
         if response.then is None or request.method == "HEAD":
             self.end()
         elif not self.ended:
-            self._leave_to(response.then(False))
+            self._switch_protocol(response.then(False))
 
     async def _send_chunks(self, request: Request, response: Streamed) -> None:
         self._begin(request, response.head, streamed_fields_of(response.head, chunked=False), ends=False)
@@ -127,7 +128,7 @@ class RequestStream(Stream):
             async for chunk in response.chunks:
                 await self.write(chunk)
 
-    def _leave_to(self, protocol: asyncio.Protocol) -> None:
+    def _switch_protocol(self, protocol: asyncio.Protocol) -> None:
         """`protocol` sends the rest of the response, without a task."""
         self._forget()
         transport = StreamTransport(self, protocol)
@@ -140,7 +141,7 @@ class RequestStream(Stream):
 
     def _on_end(self) -> None:
         self._forget()
-        self.resume_body()  # An unread body would otherwise shrink the connection's window for good.
+        self.resume_body()  # An unread body would otherwise shrink the connection's window permanently.
         self._body = None  # It refers back to this stream.
         super()._on_end()
 
@@ -164,7 +165,9 @@ class RequestStream(Stream):
         if self._remaining is not None:
             self._remaining -= size
             if self._remaining < 0 or (ends and self._remaining):
-                raise Broken(PROTOCOL_ERROR, "the body's length does not match Content-Length", self.number)
+                raise Http2Error(
+                    PROTOCOL_ERROR, "the body's length does not match Content-Length", self.number
+                )
 
     @property
     def gone(self) -> bool:
@@ -191,10 +194,10 @@ class RequestStream(Stream):
         return super().is_idle or (self._body is not None and self._body.is_stalled)
 
     def evict(self) -> bool:
-        return (self._body is not None and self._body.refuse(self.no_room())) or super().evict()
+        return (self._body is not None and self._body.reject(self.overload_error())) or super().evict()
 
-    def no_room(self) -> Overloaded:
-        return no_room(self.server)
+    def overload_error(self) -> Overloaded:
+        return overload_error(self.server)
 
     def throttle(self) -> None:
         """Does nothing, since streams are independent."""

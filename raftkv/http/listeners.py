@@ -22,9 +22,11 @@ from raftkv.net.tls.slices import SlicedWrites
 log = logging.getLogger("raftkv.http")
 
 BACKLOG = 4096  # connections that the kernel holds while the loop is busy; capped at somaxconn
-FILES_RESERVED = 320  # for the journal, snapshots, peers, connections to a leader, probes and the TLS spare
-TLS_CONNECTIONS_SPARE = 64  # beyond --connections-max, so that a new connection can evict an idle one
-OPEN_FILES_MAX = 1 << 20  # if there is no hard limit
+# File descriptors for the journal, snapshots, peers, relayed requests, probes and spare TLS connections.
+FILES_RESERVED = 320
+# Connections beyond --connections-max, so that a new connection can evict an idle one.
+TLS_CONNECTIONS_SPARE = 64
+OPEN_FILES_MAX = 1 << 20  # used if there is no hard limit
 # How much of a response the kernel buffers unsent. By default that is megabytes, even for a client that never
 # reads. They cost a copy, and no budget counts them.
 UNSENT_BYTES_MAX = 256 << 10
@@ -38,7 +40,8 @@ class Listeners:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._open: list[asyncio.Server | SecurePort] = []
-        self._tls_sockets: set[socket.socket] = set()  # of all addresses, which share one limit
+        # The connections of all addresses, which share one limit.
+        self._tls_sockets: set[socket.socket] = set()
 
     async def listen(self, host: str, port: int, connect: Connect, credentials: Credentials | None) -> int:
         """Opens a listener, with TLS if there are credentials, and returns its port. Port 0 picks a free

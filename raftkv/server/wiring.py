@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from raftkv.access.certificates import Notes
+from raftkv.access.certificates import Attestations
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.buckets.urls import open_bucket
@@ -279,9 +279,9 @@ def issuers_of(config: Config) -> Issuers | None:
     )
 
 
-def notes_of(config: Config) -> Notes | None:
+def notes_of(config: Config) -> Attestations | None:
     """Returns None unless client certificates are required."""
-    return None if config.tls_client_ca is None else Notes(config.secrets)
+    return None if config.tls_client_ca is None else Attestations(config.secrets)
 
 
 def make_service(config: Config, node: RaftNode) -> KVService:

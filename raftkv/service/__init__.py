@@ -19,15 +19,15 @@ read the state machine directly once the read barrier has found it fresh enough.
     queue_waiters.py  wakes one waiting worker for each job that is ready
     capacity.py       rejects writes that add data while the quota, the memory or a disk (`disk/`) is short
     resources.py      measures free memory and disk space
-    stored_values.py  turns values in the store on and off, and runs the leader's work on them
-    reservations.py   reserves objects in the store for uploads
+    stored_values.py  enables and disables tiered storage, and runs its background jobs
+    reservations.py   reserves objects in the backup store for uploads
 
 **Threads.** Everything here runs on the node's event loop, so nothing needs a lock. A long read that runs in
 a thread works on a copy of the items (`reads/scans.py`).
 
 **Concepts.**
 
-- A request is **admitted** or rejected at once. Queues are bounded, so an overloaded node fails fast.
+- A request is **admitted** or rejected immediately. Queues are bounded, so an overloaded node fails fast.
 - **Freshness** is what a read must include: every acknowledged write, a given revision, or whatever this node
   has applied.
 - A retry under a known **idempotency key** gets the stored result, even when the node is overloaded.

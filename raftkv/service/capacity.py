@@ -1,4 +1,4 @@
-"""Enforces the quota and the minimum of free disk space and memory. PURE, except for logging.
+"""Enforces the quota and the minimum of free disk space and memory. PURE (no I/O except for logging).
 
 A write that grows the data is rejected if it would exceed `--quota-bytes`, or while disk or memory is low.
 Deletes are always accepted, so a client can always get back below the quota. So are values that don't grow,
@@ -12,9 +12,9 @@ how much data it can hold (`data_bytes_max`). Unlike an amount of free memory, t
 during a burst of writes, or while the member is behind.
 
 Rejecting writes does not bring back memory that another program has taken. So while the other voters form a
-majority with room, a node is *dispensable*, and only its own memory (`resources.py`) stops the data from
-growing. It still raises the alarm and gives up the leadership. At worst it is killed, which the cluster
-survives.
+majority with free capacity, a node is *dispensable*, and it stops the data from growing only if it would be
+short of memory even without those programs (`resources.py`). It still raises the alarm and gives up the
+leadership. At worst it is killed, which the cluster survives.
 
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
@@ -45,8 +45,8 @@ OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
 
 # The data rarely reaches the quota, because a write that would exceed it is rejected. So the quota counts
 # as full once a large value no longer fits, or, if the quota is small, when a 64th of it is left.
-FULL_ROOM_BYTES = 2 << 20
-FULL_ROOM_DIVISOR = 64
+FULL_MARGIN_BYTES = 2 << 20
+FULL_MARGIN_DIVISOR = 64
 
 KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
 # Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.
@@ -76,13 +76,13 @@ class Capacity:
         self._own_memory = Memory()
         self._limiting_memory = self._memory  # the one of these two that the data must fit into
         self.memory_available_bytes_min = memory_available_bytes_min
-        self.refused = 0  # the writes that got a OutOfSpace error, for the metrics
+        self.rejected_writes = 0  # the number of writes that were rejected for lack of space, for the metrics
         # While it is False, no limit can be reached before the next reading, so writes skip `fits`.
         self.bounded = quota_bytes > 0
-        self.reading = Reading()  # the latest
+        self.reading = Reading()  # the latest measurement
         self._quota_guards_memory = quota_guards_memory
-        self._tightest = VoterMemory(None)
-        self._state_bytes = 0  # at the latest `read_voter`
+        self._smallest_voter = VoterMemory(None)
+        self._state_bytes = 0  # the size of the data at the latest `read_voter`
 
     def read(self, reading: Reading, data_bytes: int = 0) -> None:
         """Records the current free disk space and memory. `data_bytes` is the state's `memory_of`."""
@@ -91,13 +91,13 @@ class Capacity:
         self._read_memory(reading, data_bytes)
         self._update_bounded()
 
-    def read_voter(self, tightest: MemberRecord | None, state_bytes: int) -> None:
+    def read_voter(self, smallest_voter: MemberRecord | None, state_bytes: int) -> None:
         """Records which other voter has the least memory. Only a leader passes one."""
-        self._tightest, self._state_bytes = VoterMemory(tightest), state_bytes
+        self._smallest_voter, self._state_bytes = VoterMemory(smallest_voter), state_bytes
         self._update_bounded()
 
     def read_majority(self, *, is_dispensable: bool) -> None:
-        """Records whether the other voters form a majority that has room."""
+        """Records whether the other voters form a majority that has free capacity."""
         self._limiting_memory = self._own_memory if is_dispensable else self._memory
         self._update_bounded()
 
@@ -106,7 +106,7 @@ class Capacity:
             self.quota.limit_bytes > 0
             or self.disks.may_run_short
             or self._stops_growth
-            or self._tightest.is_exceeded_by(self._state_bytes + CHECKED_MEMORY_BYTES)
+            or self._smallest_voter.is_exceeded_by(self._state_bytes + CHECKED_MEMORY_BYTES)
         )
 
     def data_bytes_max(self, state_bytes: int) -> int | None:
@@ -131,23 +131,23 @@ class Capacity:
         spares = []
         if self.reading.memory_available is not None and minimum:
             spares.append(self._limiting_memory.left_bytes - minimum)
-        voter_bytes_max = self._tightest.limit_bytes
+        voter_bytes_max = self._smallest_voter.limit_bytes
         if voter_bytes_max is not None and not self._voters_hold_quota:
             spares.append(voter_bytes_max - self._state_bytes - minimum // 2)  # See `data_bytes_max`.
         return min(spares, default=None)
 
     def check_voters_hold(self, state_bytes: int) -> None:
         """Raises MemoryLow if another voter has no memory for this much data."""
-        if self._tightest.is_exceeded_by(state_bytes):
-            raise self._tightest.error()
+        if self._smallest_voter.is_exceeded_by(state_bytes):
+            raise self._smallest_voter.error()
 
     @property
     def _stops_growth(self) -> bool:
         return self._limiting_memory.is_low or self.disks.stage >= Stage.RECLAIMING
 
     def successor_headroom_bytes_min(self, state_bytes: int) -> int | None:
-        """Returns the room on disk that makes another member a better leader. Returns None unless this node's
-        disk is LOW and nothing else is short."""
+        """Returns how much free disk space another member needs to be a better leader. Returns None unless
+        this node is low on disk space, and on nothing else."""
         if self._memory.is_low or self.quota.is_full(state_bytes):
             return None
         return self.disks.successor_headroom_bytes_min()
@@ -155,15 +155,15 @@ class Capacity:
     @property
     def memory_is_low(self) -> bool:
         """Whether this node lacks memory, or another voter could not take one more large value."""
-        return self._memory.is_low or self._voter_is_full(self._state_bytes + FULL_ROOM_BYTES)
+        return self._memory.is_low or self._voter_is_full(self._state_bytes + FULL_MARGIN_BYTES)
 
     def _voter_is_full(self, state_bytes: int) -> bool:
-        return not self._voters_hold_quota and self._tightest.is_full(state_bytes)
+        return not self._voters_hold_quota and self._smallest_voter.is_full(state_bytes)
 
     @property
     def _voters_hold_quota(self) -> bool:
-        """A voter that holds this node's whole quota is no obstacle of its own."""
-        return self.quota.limit_bytes > 0 and not self._tightest.is_exceeded_by(self.quota.limit_bytes)
+        """Whether every voter has memory for this node's whole quota, so that the quota is reached first."""
+        return self.quota.limit_bytes > 0 and not self._smallest_voter.is_exceeded_by(self.quota.limit_bytes)
 
     @property
     def memory_is_tight(self) -> bool:
@@ -186,17 +186,17 @@ class Capacity:
             )
         log_shortage("memory", memory.left_bytes, minimum, was_low=was_low, is_low=memory.is_low)
 
-    def refusing(self, state_bytes: int) -> dict[str, str]:
+    def shortages(self, state_bytes: int) -> dict[str, str]:
         """Returns a message for each reason why writes that grow the state are currently rejected."""
         reasons = self.own_shortages(state_bytes)
         if self.reading.followers_stage >= Stage.LOW:
             reasons.setdefault("disk", FOLLOWERS_ARE_LOW)
         if self._voter_is_full(state_bytes):
-            reasons.setdefault("memory", str(self._tightest.error()))
+            reasons.setdefault("memory", str(self._smallest_voter.error()))
         return reasons
 
     def own_shortages(self, state_bytes: int) -> dict[str, str]:
-        """Like `refusing`, without what any other leader would lack as well: room on the followers."""
+        """Like `shortages`, but omits those of followers, which would affect any other leader too."""
         reasons: dict[str, str] = {}
         if self.quota.is_full(state_bytes):
             reasons["quota"] = str(self.quota.error(state_bytes))
@@ -234,7 +234,7 @@ class Capacity:
             growth = command.growth(sizes)
             if only_deletes and _stores_bytes(command, sizes):
                 return number
-            if is_low and is_long_lived(command):  # Its outcome is data that stays, even if no key grows.
+            if is_low and is_long_lived(command):  # Its stored response adds data, even if no key grows.
                 return number
             if growth > 0 and (is_low or self._exceeds_a_limit(used_bytes + growth)):
                 return number
@@ -242,14 +242,14 @@ class Capacity:
         return len(commands)
 
     def _exceeds_a_limit(self, state_bytes: int) -> bool:
-        return self.quota.is_exceeded_by(state_bytes) or self._tightest.is_exceeded_by(state_bytes)
+        return self.quota.is_exceeded_by(state_bytes) or self._smallest_voter.is_exceeded_by(state_bytes)
 
     def reject(
-        self, command: Command, machine: Machine, in_flight_bytes: int = 0, *, values_leave: bool = False
+        self, command: Command, machine: Machine, in_flight_bytes: int = 0, *, is_offloading: bool = False
     ) -> OutOfSpace | Overloaded:
-        """Records that a command did not fit, and returns its error: Overloaded if the obstacle goes away by
-        itself. `values_leave` says that values are moving from memory to the store."""
-        if values_leave and self.disks.stage < Stage.RECLAIMING:
+        """Records that a command did not fit, and returns its error, which is Overloaded if the shortage is
+        temporary. `is_offloading` means that values are being offloaded to the backup store."""
+        if is_offloading and self.disks.stage < Stage.RECLAIMING:
             return Overloaded(
                 "memory is full until more values have been offloaded to the backup store; try again shortly"
             )
@@ -262,17 +262,19 @@ class Capacity:
             return Overloaded(
                 "writes in flight may use the rest of the quota (--quota-bytes); try again shortly"
             )
-        error = self._reject_for_good(command, machine, in_flight_bytes)
+        error = self._persistent_error(command, machine, in_flight_bytes)
         if error is None:
             return Overloaded(
                 "a disk is nearly full, and writes arrive faster than the node can trim its journal and "
                 "history; try again shortly"
             )
-        self.refused += 1
+        self.rejected_writes += 1
         return error
 
-    def _reject_for_good(self, command: Command, machine: Machine, in_flight_bytes: int) -> OutOfSpace | None:
-        """Returns the error for a shortage that somebody must resolve, or None if it ends by itself."""
+    def _persistent_error(
+        self, command: Command, machine: Machine, in_flight_bytes: int
+    ) -> OutOfSpace | None:
+        """Returns the error for a shortage that an operator must resolve, or None if it is temporary."""
         if self._limiting_memory.is_low and self.disks.own_stage < Stage.LOW:
             return MemoryLow(self._describe_memory_shortage())
         error = self.disks.error_for(command.size_bytes)
@@ -284,7 +286,7 @@ class Capacity:
             return None
         if self.quota.is_exceeded_by(grown_bytes):
             return self.quota.reject(machine.bytes)
-        return self._tightest.error()
+        return self._smallest_voter.error()
 
 
 class VoterMemory:
@@ -310,7 +312,7 @@ class VoterMemory:
 
 
 def _margin_bytes(limit_bytes: int) -> int:
-    return min(FULL_ROOM_BYTES, limit_bytes // FULL_ROOM_DIVISOR)
+    return min(FULL_MARGIN_BYTES, limit_bytes // FULL_MARGIN_DIVISOR)
 
 
 class Quota:
@@ -322,7 +324,7 @@ class Quota:
     def __init__(self, limit_bytes: int, *, has_margin: bool) -> None:
         self.limit_bytes = limit_bytes
         self._has_margin = has_margin
-        self._was_full = False  # as last logged
+        self._was_full = False  # the state that was last logged
         # The size of the state when a write was last rejected, or None if no rejection is remembered.
         self._rejected_at_bytes: int | None = None
 
@@ -371,7 +373,7 @@ class Quota:
 
 class Memory:
     """Decides whether memory is too low for writes that add data. Once it is, it stays so until it is clearly
-    above the minimum, or writes would be accepted and rejected in turns.
+    above the minimum, or writes would be alternately accepted and rejected.
 
     Python returns the memory of small objects to the system only in arenas of 1 MiB, and a single live object
     pins an arena. So deleting small keys hardly lowers the resident memory, although new keys reuse it. Such
@@ -416,17 +418,18 @@ class Memory:
 
 
 def is_dispensable(name: str, records: Sequence[MemberRecord]) -> bool:
-    """Whether this is a voter without which a majority still has room for more data.
+    """Whether this is a voter without which a majority still has capacity for more data.
 
-    A voter that is down counts as having room. Otherwise a restart that seems safe could stop writes.
+    A voter that is down counts as having capacity. Otherwise a restart that seems safe could stop writes.
     """
     voters = {record.name: record for record in records if record.is_voter}
-    with_room = sum(other != name and "no_room" not in voter.unfit for other, voter in voters.items())
-    return name in voters and with_room >= majority(len(voters))
+    with_capacity = sum(other != name and "no_room" not in voter.unfit for other, voter in voters.items())
+    return name in voters and with_capacity >= majority(len(voters))
 
 
 def memory_of(machine: Machine) -> int:
-    """Estimates the memory that the keys, the values and the long-lived outcomes take, in bytes."""
+    """Estimates the memory that the keys, the values and the stored responses of long-lived idempotency keys
+    take, in bytes."""
     outcome_bytes = machine.idempotency.long_lived.memory_bytes
     return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys + outcome_bytes
 

@@ -4,7 +4,7 @@
 can run on a stand-in.
 
 A method that ends in `_soon` reports its result to a callback, which saves a task for each request. It either
-raises at once, or calls the callback exactly once.
+raises immediately, or calls the callback exactly once.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class Consensus(Protocol):
         ...
 
     def on_tunnel(self, accept: Callable[[], asyncio.Protocol | None]) -> None:
-        """`accept` returns the protocol for each such connection to this node, or None to refuse it."""
+        """`accept` returns the protocol for each such connection to this node, or None to reject it."""
         ...
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, deadline: Deadline) -> None:
@@ -123,11 +123,13 @@ class Consensus(Protocol):
 
     @property
     def leadership_moves(self) -> bool:
-        """Whether an election or a handover is under way. Reads and forwarded writes wait for it anyway."""
+        """Whether an election or a leadership transfer is in progress. Reads and forwarded writes wait for it
+        anyway."""
         ...
 
     async def wait_for_leader(self, *, deadline: Deadline) -> None:
-        """Returns when leadership no longer moves, or at the deadline. There may still be no leader."""
+        """Returns when the election or transfer has ended, or at the deadline. There may still be no
+        leader."""
         ...
 
     def on_applied(self, callback: Callable[[], None]) -> None:
@@ -136,8 +138,8 @@ class Consensus(Protocol):
 
     def status(self) -> NodeStatus: ...
     def keep_lease(self, lease: int) -> int | None:
-        """Renews a lease in the leader's memory, below level 5. Returns its TTL in ms, or None if it has
-        ended or its end was proposed. The caller must confirm afterwards that this node still leads."""
+        """Renews a lease in the leader's memory, below protocol level 5. Returns its TTL in ms, or None if it
+        has ended or its end was proposed. The caller must confirm afterwards that this node still leads."""
         ...
 
     def lease_left_ms(self, lease: int) -> int | None:
@@ -146,7 +148,8 @@ class Consensus(Protocol):
 
     @property
     def expects_leader(self) -> bool:
-        """Whether a leader is known, or is probably about to be, as in a handover or just after a start."""
+        """Whether a leader is known, or is probably about to be, as in a leadership transfer or just after a
+        start."""
         ...
 
     @property

@@ -2,8 +2,8 @@
 
 Both APIs get one `KVService`. It builds the parts, and exposes them as fields: `writes`, `reads`, `queries`,
 `leases`, `watches` and `exports`. Its own methods concern the node as a whole, such as its membership and its
-readiness, or need several parts. For example, the result of a write may refer to a *cold* value, which is in
-the store and must be fetched first.
+readiness, or need several parts. For example, the result of a write may refer to an offloaded value, which
+must first be fetched from the backup store.
 
 A node stops in two stages. After `retire` it reports that it is not ready, so that clients move away. After
 `drain` it also stops proposing writes, although a follower still forwards them.
@@ -70,16 +70,19 @@ class KVService:
         has_peer_tls: bool = False,
     ) -> None:
         """`name` is the node's name. `response_bytes_max` limits the response to one write or transaction.
-        With `requires_token`, the node is not ready until the cluster has a token."""
+        With `requires_token`, the node is not ready until the cluster has a token.
+
+        `marks` are the data sizes at which tiered storage starts to offload values and to throttle writes.
+        """
         self.name = name
         self.consensus = consensus
-        self.values = values  # None if the node has no store
+        self.values = values  # None if the node has no backup store
         self.resolver = Resolver(None if values is None else values.cache)
         self.retiring = False  # Once set, the node reports that it is not ready, but still serves.
         self.has_peer_tls = has_peer_tls
         self.list_bytes_max = list_bytes_max
         self._requires_token = requires_token
-        self._extends_history = False  # whether a `MakeHistoryLast` is in flight
+        self._extends_history = False  # whether a command to extend the history's retention is in flight
         self.capacity = capacity or Capacity()
         keys = IdempotencyKeys(
             consensus, outcome_bytes_max=idempotency_bytes_max, outcomes_max=idempotency_records_max
@@ -92,7 +95,7 @@ class KVService:
             bytes_in_flight_max=write_bytes_in_flight_max,
             response_bytes_max=response_bytes_max,
             # `StoredValues` makes writes of its own, so it can only be built further down.
-            expects_room=lambda: self.stored_values.makes_room(),
+            is_offloading=lambda: self.stored_values.is_offloading(),
         )
         self.writes = Writes(
             consensus, self.admission, name=name, resolver=self.resolver, stall_bytes=marks.stall
@@ -103,7 +106,7 @@ class KVService:
         )
         self.holds = self.stored_values.holds
         self.reads = Reads(consensus, in_flight_max=reads_in_flight_max)
-        self.queries = Queries(consensus, self.admission, self.writes.cold, self.resolver)
+        self.queries = Queries(consensus, self.admission, self.writes.offloaded, self.resolver)
         self.leases = Leases(consensus, self.writes, self.reads)
         self.exports = Exports(lambda: consensus.machine, self.holds, count_max=exports_max)
         self.lock_queues = LockQueues(lambda: consensus.machine)
@@ -116,7 +119,7 @@ class KVService:
             progress_s=progress_s,
         )
         self.queue_waiters = QueueWaiters(lambda: consensus.machine, self.watches)
-        self._seen_log_time_ms, self._seen_at = -1, 0.0  # for `estimate_log_time_ms`
+        self._seen_log_time_ms, self._seen_at = -1, 0.0  # used by `estimate_log_time_ms`
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these, so they are bound here instead of being wrapped.
         self.check_leads = self.writes.check_leads
@@ -129,8 +132,9 @@ class KVService:
         return self.consensus.machine
 
     def estimate_log_time_ms(self) -> int:
-        """The state machine's time stands still between writes. This one runs on, so that an alarm ends in an
-        idle cluster too. Call it regularly."""
+        """Returns the timestamp of the last applied entry, plus the time that has passed since. The state
+        machine's own clock advances only with writes, so an alarm would never clear in an idle cluster. Call
+        this regularly."""
         if self.machine.log_time_ms != self._seen_log_time_ms:
             self._seen_log_time_ms, self._seen_at = self.machine.log_time_ms, now_s()
         return self._seen_log_time_ms + int(1000 * (now_s() - self._seen_at))
@@ -170,11 +174,11 @@ class KVService:
         return applied
 
     def resolving(self, done: GroupDone, deadline: Deadline) -> GroupDone:
-        """Wraps a callback of `Writes.write_all`, so that its results have their cold values. Only the writes
-        with such results wait for the store."""
+        """Wraps a callback of `Writes.write_all`, so that its results have their offloaded values. Only the
+        writes with such results wait for the backup store."""
 
         def resolve(start: int, count: int, outcome: Outcome) -> None:
-            if isinstance(outcome, RaftkvError) or not self._has_cold_values(outcome):
+            if isinstance(outcome, RaftkvError) or not self._has_offloaded_values(outcome):
                 done(start, count, outcome)
                 return
             for at, applied in enumerate(outcome, start):
@@ -185,12 +189,12 @@ class KVService:
 
         return done if self.values is None else resolve
 
-    def _has_cold_values(self, outcome: Sequence[Applied]) -> bool:
+    def _has_offloaded_values(self, outcome: Sequence[Applied]) -> bool:
         return self.machine.objects.count > 0 and any(
             has_offloaded_value(applied.result) for applied in outcome
         )
 
-    def make_history_last(self) -> None:
+    def extend_history_retention(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
         history = self.consensus.machine.open_history
         if history.lasts or history.rules_level < WITH_LASTING_HISTORY or self._extends_history:
@@ -203,7 +207,7 @@ class KVService:
         self.writes.write_own(MakeHistoryLast(), ended)
 
     def has_long_value(self, key: Key) -> bool:
-        """Whether the value is so large that a read has to wait for its turn."""
+        """Whether the value is so large that reading it must wait for a time slice on the event loop."""
         stored = self.machine.lookup(key)
         return stored is not None and len(stored) + offloaded_bytes(stored) > LONG_BYTES
 
@@ -249,7 +253,7 @@ class KVService:
         authenticate."""
         if self.retiring:
             raise Draining("the node is shutting down")
-        await self.consensus.wait_for_leader(deadline=deadline)  # as any request would
+        await self.consensus.wait_for_leader(deadline=deadline)  # Any other request would wait too.
         status = self.consensus.status()
         if not status.ready:
             raise NotReady(status.ready_reason or "the node is not ready yet")

@@ -40,7 +40,7 @@ class _RenewalBatch:
     # Once `done` is set: the TTL in ms of each lease, or the error for all of them.
     outcome: dict[int, int] | RaftkvError = field(default_factory=dict)
     done: asyncio.Event = field(default_factory=asyncio.Event)
-    callbacks: list[tuple[int, Renewed]] = field(default_factory=list)  # each with its lease
+    callbacks: list[tuple[int, Renewed]] = field(default_factory=list)  # pairs of a lease ID and its callback
     leader_check: asyncio.TimerHandle | None = None
 
 
@@ -51,7 +51,7 @@ class Leases:
         self._consensus = consensus
         self._writes = writes
         self._reads = reads
-        self._open: dict[int, _RenewalBatch] = {}  # by their deadline, in steps of `DEADLINE_STEP_S`
+        self._open: dict[int, _RenewalBatch] = {}  # keyed by their deadline, in steps of `DEADLINE_STEP_S`
 
     @property
     def are_logged(self) -> bool:
@@ -94,8 +94,8 @@ class Leases:
         return ttls_ms
 
     async def _renew_in_memory(self, ids: Sequence[int], deadline: Deadline) -> list[int] | None:
-        """Below level 5, renewals are not logged, and only the leader renews. Returns None if the level has
-        risen meanwhile, so that only the log counts.
+        """Below protocol level 5, renewals are not logged, and only the leader renews. Returns None if the
+        level has risen meanwhile, so that only the log counts.
 
         It renews before the read barrier, so that no lease ends during it. It renews again afterwards,
         because only then is it certain that this node still led when the request arrived.
@@ -115,8 +115,8 @@ class Leases:
 
     def left_ms(self, lease: int) -> int | None:
         """Returns the lease's remaining time, or None if it does not exist or this node can't tell. Only the
-        leader knows which leases were renewed, but a single key's own lease is rarely renewed, so any node
-        reports those."""
+        leader knows which leases were renewed, but the implicit lease behind a key's TTL is rarely renewed,
+        so any node reports those."""
         entry = self._consensus.machine.leases.get(lease)
         if entry is None or not (entry.own or self._consensus.leadership.role == "leader"):
             return None

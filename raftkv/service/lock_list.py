@@ -1,10 +1,11 @@
 """Finds the locks and elections in a range of keys. `lock_queue.py` explains their keys.
 
-Nothing registers a lock. It exists while it has a claim that is named after its lease, as those of raftkv and
-of etcd's clients are. A key that merely has a time to live makes no lock of its folder.
+Nothing registers a lock. It exists while it has a *claim*: a key `NAME/LEASE_ID`, which raftkv and etcd
+clients write for each holder and waiter. A key that merely has a time to live is not a claim.
 
 Locks may nest, so their claims don't come in the order of their names: `a/b/7` sorts before `a/c4`. Each page
-therefore searches the rest of its range. Blocks without a lease are skipped, so other keys cost little.
+therefore searches the rest of its range. Blocks of the key table that contain no leased key are skipped, so
+other keys cost little.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import StoredBlock, Table
 
-KEYS_AT_ONCE: Final = 2_000  # examined between two pauses
-_SELECTION_KEYS: Final = 40  # what it counts as to select a few keys from a block
+KEYS_AT_ONCE: Final = 2_000  # how many keys are examined before other requests may run
+_SELECTION_KEYS: Final = 40  # Selecting even a few keys from a block costs as much as examining this many.
 
 
 class Queue(NamedTuple):
     first: list[tuple[Key, Record]]  # the holder's claim, and those of the next waiters
-    claims: int  # of the holder and all waiters
+    claims: int  # the number of claims, including the holder's
 
 
 class LockSearch:

@@ -6,10 +6,10 @@ and ours exclude each other:
     jobs/6d2f10000   created at revision 57     holds the lock, and 57 is its fencing token
     jobs/6d3010000   created at revision 61     is next
 
-Each key belongs to a lease and is named after its id. Any other key below `jobs/` counts too if it has a
-lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The oldest key holds the lock.
-Each waiting client watches only its own key and the one before it, so the end of a holder wakes one client.
-An election is a lock whose holder announces the value of its key.
+Each of these keys is a *claim*. It belongs to a lease and is named after its id. Any other key below `jobs/`
+counts too if it has a lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The oldest
+key holds the lock. Each waiting client watches only its own key and the one before it, so the end of a holder
+wakes one client. An election is a lock whose holder announces the value of its key.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from raftkv.kv.record import Key, Record
 from raftkv.model import Item
 from raftkv.service.reads.past import STEPS_AT_ONCE
 
-KEPT_QUEUE_KEYS_MIN: Final = 8  # A shorter queue is read again each time.
-KEPT_KEYS_MAX: Final = 3 * LOCK_KEYS_MAX  # of all queues that a node keeps
+CACHED_QUEUE_KEYS_MIN: Final = 8  # Shorter queues are not cached.
+CACHED_KEYS_MAX: Final = 3 * LOCK_KEYS_MAX  # the total number of keys in all cached queues
 HOLDERS_AT_ONCE: Final = 8  # Finding each takes a pass over the queue.
 
 
@@ -58,23 +58,24 @@ class LockQueues:
     """Looks up claims, at a cost that does not grow with the length of their queue.
 
     Each waiter needs the claim ahead of its own. If each read the whole queue, passing a lock through all of
-    them would cost the square of their number. So long queues are kept in order, and follow the history.
+    them would cost the square of their number. So long queues are cached in sorted order, and updated from
+    the revision history.
     """
 
     def __init__(self, machine: Callable[[], Machine]) -> None:
         self._machine = machine
-        self._queues: dict[bytes, LockQueue] = {}  # by prefix, the least recently used first
-        self._kept_keys = 0  # in all of those
+        self._queues: dict[bytes, LockQueue] = {}  # keyed by prefix, the least recently used first
+        self._cached_keys = 0  # the total number of keys in `_queues`
 
     def of(self, prefix: bytes) -> LockQueue:
         """Returns the lock's queue, which is valid until the next write. Raises as `claims` does."""
         machine, queue = self._machine(), self._take(prefix)
         if queue is None or not queue.catch_up(machine):
             queue = LockQueue(machine, prefix)
-        if queue.keys >= KEPT_QUEUE_KEYS_MIN:
+        if queue.keys >= CACHED_QUEUE_KEYS_MIN:
             self._queues[prefix] = queue
-            self._kept_keys += queue.keys
-            while self._kept_keys > KEPT_KEYS_MAX:
+            self._cached_keys += queue.keys
+            while self._cached_keys > CACHED_KEYS_MAX:
                 self._take(next(iter(self._queues)))
         return queue
 
@@ -91,7 +92,7 @@ class LockQueues:
     def _take(self, prefix: bytes) -> LockQueue | None:
         queue = self._queues.pop(prefix, None)
         if queue is not None:
-            self._kept_keys -= queue.keys
+            self._cached_keys -= queue.keys
         return queue
 
 
@@ -101,7 +102,7 @@ class LockQueue:
     def __init__(self, machine: Machine, prefix: bytes) -> None:
         self._prefix = prefix
         self._revision, self._gaps = machine.revision, machine.history.gaps
-        # The token of each key with the prefix. It is 0 for a key that is no claim.
+        # The token of each key with the prefix. It is 0 for a key that is not a claim.
         self._tokens = {key: _token_of(stored) for key, stored in _records_under(machine, prefix)}
         self._claims = sorted((token, key) for key, token in self._tokens.items() if token)
 
@@ -171,7 +172,7 @@ class Holders:
     def __init__(self, prefix: bytes) -> None:
         self.revision = 0  # The holders up to this revision have been returned. 0 before the first call.
         self._prefix = prefix
-        self._claims: dict[Key, Record] = {}  # as of `revision`
+        self._claims: dict[Key, Record] = {}  # the claims as of `revision`
         self._holder: Key | None = None
         self._returned: tuple[Key, int] | None = None  # the key and mod_revision of the last holder
 
@@ -179,24 +180,25 @@ class Holders:
         """Returns the next holders and changes of their values, each with its revision. It does a bounded
         amount of work, so `revision` may still be behind afterwards.
 
-        The first call returns the current holder, if any. So does a call after the history has moved on.
-        Raises as `claims` does."""
+        The first call returns the current holder, if any. So does a call after the history has been
+        compacted. Raises as `claims` does.
+        """
         position = machine.history.position_for(self.revision, [(self._prefix, prefix_end(self._prefix))])
         if not self.revision or position is None:
             self._claims = {key: data for _, key, data in claim_records(machine, self._prefix)}
             self._holder, self.revision = None, machine.revision
-            return self._news()
+            return self._holder_updates()
         self.revision = position
-        news: list[tuple[int, Item]] = []
+        updates: list[tuple[int, Item]] = []
         for revision, changes in groupby(self._changes(machine), itemgetter(0)):
             for _, key, new in changes:
                 self._apply(key, new)
             self.revision = revision
-            news += self._news()
-            if len(news) >= HOLDERS_AT_ONCE:
-                return news
+            updates += self._holder_updates()
+            if len(updates) >= HOLDERS_AT_ONCE:
+                return updates
         self.revision = machine.revision
-        return news
+        return updates
 
     def _changes(self, machine: Machine) -> Iterator[tuple[int, Key, Record]]:
         for segment in machine.history.after(self.revision):
@@ -212,7 +214,7 @@ class Holders:
         if key == self._holder or (is_new and key in self._claims and record.version(new) > 1):
             self._holder = None  # The holder may have left, or an older key has got a lease.
 
-    def _news(self) -> list[tuple[int, Item]]:
+    def _holder_updates(self) -> list[tuple[int, Item]]:
         if not self._claims:
             return []
         if self._holder is None:

@@ -10,8 +10,8 @@
 If the node has granted the lease for this request, it also renews the lease during the wait.
 
 A claim that nobody waits for would get the lock and keep it for as long as its lease lives. So when a request
-fails or its client leaves, the node removes the claim, unless another request will take it over (`Comeback`).
-It retries until that succeeds or the node shuts down.
+fails or its client leaves, the node removes the claim, unless another request will take it over (see
+`ResumePolicy`). It retries until that succeeds or the node shuts down.
 """
 
 from __future__ import annotations
@@ -75,22 +75,24 @@ from raftkv.system.futures import while_wanted
 
 RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
-WATCH_S_MAX: Final = 60.0  # for a waiter that has no deadline and nothing to renew
-HOLDER_FETCH_S: Final = 1.0  # to fetch the holder's value for LockHeld, if that value is cold
-UNAVAILABLE_GRACE_S: Final = 2.0  # an election takes less
-CLOSING_GRACE_S: Final = 1.0  # on a node that stops; most locks are held for less, so the request succeeds
-REMOVAL_WAIT_S: Final = 60.0  # for a request that has no deadline
-RETRY_S: Final = 0.1  # while the cluster is unavailable
-DRAINING_RETRIES_MAX: Final = 20  # of a removal, while a leader that is shutting down hands over
-REMOVAL_RETRY_S: Final = 1.0  # once no client waits for the removal
+WATCH_S_MAX: Final = 60.0  # the longest sleep for a waiter that has no deadline and nothing to renew
+HOLDER_FETCH_S: Final = 1.0  # the timeout for fetching the holder's offloaded value, for a LockHeld error
+UNAVAILABLE_GRACE_S: Final = 2.0  # how long a waiter tolerates an outage; an election takes less
+# How long a waiter may stay during a shutdown. Most locks are held for less, so the request succeeds.
+CLOSING_GRACE_S: Final = 1.0
+REMOVAL_WAIT_S: Final = 60.0  # how long a request without a deadline waits for the removal of its claim
+RETRY_S: Final = 0.1  # the retry interval while the cluster is unavailable
+# How often a removal is retried while a stopping leader transfers leadership.
+DRAINING_RETRIES_MAX: Final = 20
+REMOVAL_RETRY_S: Final = 1.0  # the retry interval once no client waits for the removal
 
-_LONG_AGO: Final = -math.inf  # as the time of the last renewal, it makes the next one due at once
+_LONG_AGO: Final = -math.inf  # as the time of the last renewal, it makes the next one due immediately
 _FINAL: Final = (LockHeld, OverQuota, Unauthenticated, Forbidden)  # No client repeats these requests.
 _UNAVAILABLE: Final = (NoLeader, LeaderChanged, CommitTimeout, NotReady)
 
 
-class Comeback(Enum):
-    """When a client comes back for its position in the queue, after a request that did not get the lock."""
+class ResumePolicy(Enum):
+    """When a client resumes its position in the queue, after a request that did not get the lock."""
 
     NEVER = auto()
     AFTER_ERRORS = auto()  # It repeats the request under its idempotency key, unless the error is final.
@@ -105,12 +107,12 @@ class LockRequest:
     key: Key
     lease: int
     value: bytes
-    deadline: Deadline  # of the response, if the request does not wait
-    timeout_s: float  # of each write and read barrier while it waits
+    deadline: Deadline  # when the response is due, not counting `wait_s`
+    timeout_s: float  # the timeout of each write and read barrier during the wait
     wait_s: float = math.inf  # how long it may wait for the lock; infinity is no limit
-    ttl_ms: int = 0  # of the lease to grant; 0 if the client manages its lease
-    replaces_value: bool = False  # of a claim that an earlier request made
-    comeback: Comeback = Comeback.NEVER
+    ttl_ms: int = 0  # the TTL of the lease to grant; 0 if the client manages its lease
+    replaces_value: bool = False  # whether to overwrite the value of a claim that an earlier request made
+    resume_policy: ResumePolicy = ResumePolicy.NEVER
     owner: str = ""  # the id of the caller's token
     forwards: bool = True  # a follower may forward the writes
 
@@ -137,8 +139,8 @@ class Acquired(NamedTuple):
     """A lock that the request now holds."""
 
     item: Item  # the claim; its `create_revision` is the fencing token
-    claimed: int  # the store's revision when the request joined the queue
-    ttl_ms: int  # of the lease, which may have existed before with another TTL
+    claimed: int  # the current revision when the request joined the queue
+    ttl_ms: int  # the actual TTL, which differs from the requested one if the lease already existed
 
 
 async def acquire(service: KVService, request: LockRequest, client: WaitingClient) -> Acquired:
@@ -152,9 +154,9 @@ async def acquire(service: KVService, request: LockRequest, client: WaitingClien
     try:
         return await _Waiter(service, request, client, claim).run()
     except BaseException as error:  # A cancelled request must not leave its claim behind either.
-        if not _comes_back(request.comeback, error):
+        if not _will_resume(request.resume_policy, error):
             await claim.remove()
-        if claim.state is ClaimState.IN_DOUBT and isinstance(error, NoLeader | NotReady | Overloaded):
+        if claim.state is ClaimState.UNKNOWN and isinstance(error, NoLeader | NotReady | Overloaded):
             # These errors would promise the client that nothing was applied.
             raise CommitTimeout(
                 f"an earlier attempt to join the lock's queue may still be applied; the last got {error.code}"
@@ -162,11 +164,11 @@ async def acquire(service: KVService, request: LockRequest, client: WaitingClien
         raise
 
 
-def _comes_back(comeback: Comeback, error: BaseException) -> bool:
+def _will_resume(resume_policy: ResumePolicy, error: BaseException) -> bool:
     """Whether another request will take over the claim after this error."""
-    if comeback is Comeback.ALWAYS or isinstance(error, NotLeader):
+    if resume_policy is ResumePolicy.ALWAYS or isinstance(error, NotLeader):
         return True
-    if comeback is Comeback.NEVER or isinstance(error, _FINAL):
+    if resume_policy is ResumePolicy.NEVER or isinstance(error, _FINAL):
         return False
     return isinstance(error, RaftkvError | ConnectionError)
 
@@ -179,10 +181,10 @@ class _Waiter:
         self._request = request
         self._client = client
         self._claim = claim
-        self._ttl_ms = request.ttl_ms  # the lease's, as of its last renewal
+        self._ttl_ms = request.ttl_ms  # the lease's TTL as of its last renewal
         # Such a client keeps its position if the request fails, so it can be sent to another node.
-        self._client_can_move = request.comeback is not Comeback.NEVER
-        self._move_at = math.inf  # when that happens; set by the first failure since the last renewal
+        self._client_can_move = request.resume_policy is not ResumePolicy.NEVER
+        self._move_at = math.inf  # when to send it there; set by the first failure since the last renewal
 
         # The waiter sleeps until the earliest of these, on the monotonic clock. Infinity means never.
         self._wait_ends = monotonic() + request.wait_s  # then it raises LockHeld
@@ -211,7 +213,7 @@ class _Waiter:
                 await self._wait_for(predecessor)
 
     async def _join_queue(self) -> int:
-        """Writes the claim, again and again while its outcome is unknown. Returns the store's revision."""
+        """Writes the claim, again and again while its outcome is unknown. Returns the current revision."""
         claim = self._claim
         while True:
             began = monotonic()
@@ -290,7 +292,7 @@ class _Waiter:
         """Whether the request fails now, because the cluster is unavailable.
 
         This node may be the partitioned one, so a client that can move is sent to another node after a while.
-        Any other client would lose its position in the queue, so its request goes on waiting.
+        Any other client would lose its position in the queue, so its request continues waiting.
         """
         now = monotonic()
         if now >= self._wait_ends:
@@ -311,11 +313,12 @@ class _Waiter:
     async def _lock_held(self) -> LockHeld:
         """Returns the error for a wait that has timed out. It names the holder."""
         queues, prefix = self._service.lock_queues, self._request.prefix
-        others = len(queues.of(prefix)) - 2  # without the holder and this request
+        others = len(queues.of(prefix)) - 2  # This excludes the holder and this request.
         claim = queues.claim(prefix)
         assert claim is not None
         token, holder = claim
-        with suppress(StoreUnavailable, ValueLost):  # locks work without the store; the holder is only a hint
+        # Locks work without the backup store; the holder is only a hint.
+        with suppress(StoreUnavailable, ValueLost):
             holder = await self._service.resolver.items(holder, self._request.step_deadline(HOLDER_FETCH_S))
         return LockHeld(
             _why_held(prefix, claim, others),
@@ -351,7 +354,7 @@ def claim_for(service: KVService, request: LockRequest) -> Claim:
 
 class ClaimState(Enum):
     ABSENT = auto()  # No write of this request can have taken effect.
-    IN_DOUBT = auto()  # The key may exist, or may still be written.
+    UNKNOWN = auto()  # The key may exist, or may still be written.
     QUEUED = auto()  # This node has applied the key, and knows its token.
 
 
@@ -376,7 +379,7 @@ class Claim:
         return True
 
     async def write(self) -> int:
-        """Joins the queue, and returns the store's revision at that point. Raises NoSuchLease, TooManyLeases,
+        """Joins the queue, and returns the current revision at that point. Raises NoSuchLease, TooManyLeases,
         and the errors of any write."""
         revision = self._service.machine.revision
         result = await self._write()
@@ -427,7 +430,7 @@ class Claim:
     def _removal(self) -> Command:
         request = self._request
         # Nobody else knows the lease of a client that won't come back, so it can end unconditionally.
-        if request.manages_lease and request.comeback is Comeback.NEVER:
+        if request.manages_lease and request.resume_policy is ResumePolicy.NEVER:
             return EndLease(request.lease)
         return AbandonLock(request.key, request.lease, self._waiter_id, revokes=request.manages_lease)
 
@@ -435,7 +438,7 @@ class Claim:
         """Writes the command. The claim is then IN_DOUBT, unless the write was certainly not applied."""
         request = self._request
         before = self.state
-        self.state = ClaimState.IN_DOUBT  # It is set first, because the request may be cancelled meanwhile.
+        self.state = ClaimState.UNKNOWN  # It is set first, because the request may be cancelled meanwhile.
         try:
             applied = await self._service.write(
                 command,
@@ -500,14 +503,14 @@ class _Removal:
 class _OlderClaim(Claim):
     """A claim in a cluster that has members of an earlier release.
 
-    Level 5 has `ClaimLock`, which does not recognize its own repetition. Below that there is no command for
-    locks at all, so a claim is built from a lease and a conditional write. The level may rise while a request
-    waits, so each step checks it again.
+    Protocol level 5 has `ClaimLock`, which does not recognize its own repetition. Below that there is no
+    command for locks at all, so a claim is built from a lease and a conditional write. The level may rise
+    while a request waits, so each step checks it again.
     """
 
     def __init__(self, service: KVService, request: LockRequest) -> None:
         super().__init__(service, request)
-        self._used_lock_command = False  # in any of its attempts
+        self._used_lock_command = False  # whether any attempt has used `ClaimLock`
 
     @property
     def renews_lease(self) -> bool:
@@ -515,7 +518,7 @@ class _OlderClaim(Claim):
 
     @property
     def _retries_removal(self) -> bool:
-        """Below level 5, a late removal could hit the claim of a newer request."""
+        """Below protocol level 5, a late removal could hit the claim of a newer request."""
         return self._service.machine.rules_level >= WITH_LOCK_CLAIMS
 
     async def _write(self) -> Result | None:
@@ -535,7 +538,7 @@ class _OlderClaim(Claim):
         old = machine.lookup(request.key)
         if old is None:
             return await self._send(put(condition=Condition(exists=False)))
-        self.state = ClaimState.IN_DOUBT
+        self.state = ClaimState.UNKNOWN
         if request.replaces_value and not record.has_value(old, request.value):
             await self._send(put())
         return None

@@ -26,7 +26,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations.queues import next_attempt
 from raftkv.kv.queues import JobKeys, range_of
 from raftkv.service.watch_feeds import Feed
-from raftkv.service.watchers import Taken
+from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import WAIT_S_MIN, AnyChange, Watches
 
 RECHECK_S: Final = 1.0
@@ -190,11 +190,11 @@ class _Queue:
             self._watches.leave(self._feed, self)
             self._timer.cancel()
 
-    def take(self, *, last: bool) -> Taken:
+    def take(self, *, last: bool) -> TakeResult:
         """Reads the state instead of the changes, so it needs no history."""
         self.position = self._machine().revision
         self.dispatch()
-        return Taken.CAUGHT_UP
+        return TakeResult.CAUGHT_UP
 
     def progress(self, revision: int) -> None:
         pass

@@ -1,4 +1,4 @@
-"""Reserves an object for an upload through the log, on any node.
+"""Reserves an object in the backup store for the upload of a large value. Any node can do so, via the log.
 
 The garbage collector deletes an unused object up to its reserved size, without a listing. So an uploader must
 write neither past that size nor after the reservation has expired.

@@ -25,7 +25,7 @@ class Reading(DiskReading):
     memory_available: int | None = None
     memory_resident: int | None = None
     memory_bytes_max: int = 0  # the node's own limit, which `memory_available` respects; 0 means none
-    memory_reserved: int = 0  # must stay available too, on top of the minimum
+    memory_reserved: int = 0  # memory that must stay available in addition to the minimum
     memory_crowded_out: int = 0  # The node's own memory is this much more than what is available.
 
 

@@ -1,7 +1,7 @@
-"""Shares a limit on requests in flight among tokens, so that no flood gets another token refused.
+"""Shares a limit on requests in flight among tokens, so that one token's flood can't block another.
 
-One token may use all of a limit. Beyond the limit, **a token is refused only if it would hold more than its
-equal share**, among the tokens that hold something. So the largest holders are refused, however many they
+One token may use all of a limit. Beyond the limit, **a token is rejected only if it would hold more than its
+equal share**, among the tokens that hold something. So the largest holders are rejected, however many they
 are, and a token that holds nothing always gets a small request in. That lets an administrator revoke the
 others. The node's own requests, such as probes, count as one more token.
 
@@ -11,8 +11,8 @@ the third a third, and so on. That sum grows only with the logarithm of the numb
 would still be too much memory, so there the equal shares are taken of a quarter of the limit.
 
 For example, with a limit of 100 requests, token A alone may hold all 100. Token B then arrives, and may still
-take 50. A is refused until it holds fewer than 50, or until both together hold fewer than 100. This is not a
-rate limit, and nothing waits here: a request is admitted or refused at once.
+take 50. A is rejected until it holds fewer than 50, or until both together hold fewer than 100. This is not a
+rate limit, and nothing waits here: a request is admitted or rejected immediately.
 
 This is the hot path, and it is compiled.
 """
@@ -25,8 +25,8 @@ BYTES_DIVISOR: Final = 4
 
 
 class Shares:
-    """What each owner holds of `limit`. An owner is the id of a token, or a name for the node itself. Equal
-    shares are taken of `limit // divisor`.
+    """How much of `limit` each owner holds. An owner is the id of a token, or a name for the node itself. The
+    fair share is `limit // divisor`, divided by the number of owners.
 
     The user keeps the total, which includes the requests without an owner. Those can't be told apart, so they
     get no share, and need not be added here.
@@ -39,8 +39,8 @@ class Shares:
         self._shared = limit // divisor
         self._held: dict[str, int] = {}  # only the owners that hold something
 
-    def room(self, owner: str, total: int) -> int:
-        """Returns how much more the owner may take while all hold `total`. It is 0 or less if nothing."""
+    def available(self, owner: str, total: int) -> int:
+        """Returns how much more the owner may take while `total` is in use. The result may be negative."""
         free = self.limit - total
         if not owner:
             return free

@@ -1,8 +1,8 @@
-"""Turns values in the store on and off, and runs the mover, the garbage collector and the readers' holds.
+"""Enables and disables tiered storage, and runs its jobs, such as offloading and garbage collection.
 
-The mode is replicated. The first member that runs with `--values-in-store` and reaches the store turns it on,
-and every member follows it from then on, with or without the flag. Once an administrator has turned it off,
-only an administrator turns it on again.
+The mode is replicated. The first member that runs with `--values-in-store` and reaches the backup store turns
+it on, and every member follows it from then on, with or without the flag. Once an administrator has turned it
+off, only an administrator turns it on again.
 """
 
 from __future__ import annotations
@@ -38,15 +38,16 @@ log = logging.getLogger("raftkv.values")
 PROPOSE_S: Final = 10.0  # the timeout of a proposal that has no deadline of its own
 POLL_S: Final = 0.05  # At 100 MB/s, the data grows by 5 MB in this time.
 RETRY_S: Final = 1.0
-COLLECT_S: Final = 10.0  # between two rounds of the garbage collector
-ANNOUNCE_S: Final = 0.25  # between two rounds
+COLLECT_S: Final = 10.0  # the interval between two rounds of the garbage collector
+ANNOUNCE_S: Final = 0.25  # the interval between checks that this member's storage settings are published
 
 
 class StoredValues:
-    """One node's part in keeping values in the store. `store` is None on a node without one.
+    """Runs tiered storage on one node. `store` is None on a node without one.
 
-    `marks` are the sizes of the data in memory at which values begin to move, and at which writes wait for
-    them. `holds` keeps the garbage collector from deleting objects that this node's readers still need.
+    `marks` are the watermarks: the sizes of the data in memory at which offloading starts, and at which
+    writes are throttled. `holds` keeps the garbage collector from deleting objects that this node's readers
+    still need.
     """
 
     def __init__(
@@ -66,9 +67,9 @@ class StoredValues:
         self._store = store
         self._name = name
         self._marks = marks
-        self._mover: Offloader | None = None  # once the jobs run
+        self._offloader: Offloader | None = None  # None until the jobs have started
         self._turning_on = _Job("turn_on")
-        self._moving = _Job("move")
+        self._offloading = _Job("move")
         self._collecting = _Job("collect")
 
     def propose(self, command: Command, deadline: Deadline | None = None) -> asyncio.Future[Result]:
@@ -141,7 +142,7 @@ class StoredValues:
         store, consensus = self._store, self._consensus
         if store is None:
             return
-        self._mover = mover = Offloader(
+        self._offloader = offloader = Offloader(
             store,
             lambda: consensus.machine,
             self.propose,
@@ -160,29 +161,29 @@ class StoredValues:
                     await self._turning_on.attempt(lambda: self.turn_on(deadline_in(PROPOSE_S), initial=True))
                 return POLL_S if store.enabled else RETRY_S
             supervisor.repeat("hold_objects", self.holds.renew)
-            supervisor.repeat("share_marks", partial(self._share_marks, mover, announcements))
-            supervisor.repeat("move_values", partial(self._move, mover))
-            supervisor.repeat("collect_garbage", partial(self._collect, collector, mover))
+            supervisor.repeat("share_marks", partial(self._share_marks, offloader, announcements))
+            supervisor.repeat("move_values", partial(self._offload, offloader))
+            supervisor.repeat("collect_garbage", partial(self._collect, collector, offloader))
             return None
 
         supervisor.repeat("turn_on_values", start_once_configured)
         supervisor.repeat("nominate_store", announcements.announce_stores)
 
-    async def _share_marks(self, mover: Offloader, announcements: _Announcements) -> float:
-        """Publishes this member's marks, and adopts the lowest ones of all members."""
-        mover.adopt_lowest_marks()
-        self._writes.throttle.stall_bytes = mover.marks.stall
+    async def _share_marks(self, offloader: Offloader, announcements: _Announcements) -> float:
+        """Publishes this member's watermarks, and adopts the lowest ones of all members."""
+        offloader.adopt_lowest_marks()
+        self._writes.throttle.stall_bytes = offloader.marks.stall
         await announcements.announce_marks(self._marks)
         return RETRY_S
 
-    def makes_room(self) -> bool:
+    def is_offloading(self) -> bool:
         """Whether values are leaving memory, so that a write that does not fit now will fit soon."""
-        mover = self._mover
-        if mover is None:
+        offloader = self._offloader
+        if offloader is None:
             return False
         should_move = self._is_responsible() and self._consensus.machine.objects.mode == "on"
-        can_move = not mover.is_exhausted and not self._moving.is_failing
-        has_work = mover.is_under_pressure or self._writes.bytes_in_flight > 0
+        can_move = not offloader.is_exhausted and not self._offloading.is_failing
+        has_work = offloader.is_under_pressure or self._writes.bytes_in_flight > 0
         return should_move and can_move and has_work
 
     def _is_responsible(self) -> bool:
@@ -191,21 +192,21 @@ class StoredValues:
         leads = consensus.leadership.role == "leader" and not self._writes.draining
         return leads and self._store is not None and self._store.ready
 
-    async def _move(self, mover: Offloader) -> float:
-        if not (self._is_responsible() and mover.is_due):
+    async def _offload(self, offloader: Offloader) -> float:
+        if not (self._is_responsible() and offloader.is_due):
             return POLL_S
-        await self._moving.attempt(mover.step)
+        await self._offloading.attempt(offloader.step)
         return 0
 
-    async def _collect(self, collector: Collector, mover: Offloader) -> float:
+    async def _collect(self, collector: Collector, offloader: Offloader) -> float:
         if self._is_responsible():
             await self._collecting.attempt(collector.collect)
-            await mover.find_sparse_packs()
+            await offloader.find_sparse_packs()
         return COLLECT_S
 
 
 class _Announcements:
-    """Tells the cluster about the settings that the member `name` has for the store, through the log.
+    """Tells the cluster about the settings that the member `name` has for the backup store, through the log.
 
     The settings are flags of each member, but the leader decides for all of them. So each member compares its
     own settings with what the state machine has recorded for it, and proposes any difference. A failed
@@ -244,7 +245,7 @@ class _Announcements:
         return ANNOUNCE_S
 
     async def announce_marks(self, marks: Marks) -> None:
-        """Announces the sizes of the data at which this member needs values to move, and writes to stall."""
+        """Publishes the data sizes at which this member needs offloading to start, and writes to stall."""
         objects = self._machine().objects
         if objects.mode == "on" and objects.marks(self._name) != (marks.move, marks.stall):
             await self._announce(SetMarks(self._name, marks.move, marks.stall))
@@ -259,7 +260,7 @@ class _Job:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._error_code: str | None = None  # of the last attempt, if that failed
+        self._error_code: str | None = None  # None unless the last attempt failed
 
     @property
     def is_failing(self) -> bool:

@@ -1,12 +1,16 @@
 """Turns the history of changes into messages for watchers, independent of protocol and I/O.
 
 Watchers with the same keys and message format share a `Feed`, which encodes each message once.
-`service/watches.py` schedules them. If a message needs cold values, the feed stops at that change, and
-`Watches` has them fetched. Its other watchers, and all other feeds, go on meanwhile.
+`service/watches.py` schedules them. If a message needs offloaded values, the feed stops at that change, and
+`Watches` has them fetched. Its other watchers, and all other feeds, continue meanwhile.
 
 A *position* is a revision up to which a watcher has every change. A *batch* is the message that takes a
 watcher from one position to a later one. One revision can change millions of keys, so a batch is built in
 *steps*, each with a bounded amount of work.
+
+For example, 1,000 clients watch `app/` from position 57, and revisions 58 and 60 change keys under it. The
+first watcher calls `feed.after(57)`, which encodes both changes and returns a batch with position 60. The
+other 999 get the same bytes from the feed's cache.
 """
 
 from __future__ import annotations
@@ -24,36 +28,39 @@ from raftkv.kv.history.history import Change, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
-from raftkv.service.watchers import Roster
+from raftkv.service.watchers import WatcherSet
 from raftkv.values.cache import Values
 from raftkv.values.resolver import BATCH_BYTES, filled_change, offloaded_references
 
 Range = tuple[Key, Key | None]  # start <= key < end; None: no end
-Revision = tuple[int, list[bytes]]  # a revision, and its changes as `Form.encode` returned them
+Revision = tuple[int, list[bytes]]  # a revision, and its changes as `MessageFormat.encode` returned them
 
 PIECE_BYTES: Final = 16 << 10  # a batch ends with the revision that reaches this size
 PIECES_KEPT: Final = 16  # batches that a feed caches if it has several watchers
-REVISION_BYTES_MAX: Final = 64 << 20  # with cold values, a revision could otherwise exceed the node's memory
+# With offloaded values, a revision could otherwise exceed the node's memory.
+REVISION_BYTES_MAX: Final = 64 << 20
 # The unit of work is one write to a socket: about 10 µs, or 30 on a busy machine.
-STEP_WORK: Final = 50  # in one call of `Feed.after`
+STEP_WORK: Final = 50  # the limit on work in one call of `Feed.after`
 CHANGES_ENCODED_PER_WORK_UNIT: Final = 2
 CHANGES_INDEXED_PER_WORK_UNIT: Final = 48
 CHANGES_SCANNED_PER_WORK_UNIT: Final = 160
 SEGMENTS_SKIPPED_PER_WORK_UNIT: Final = 8
-BYTES_SENT_PER_WORK_UNIT: Final = 16 << 10  # beyond the first
+# Every message costs one unit, plus one for each multiple of this size.
+BYTES_SENT_PER_WORK_UNIT: Final = 16 << 10
 KEY_BYTES_MATCHED_PER_WORK_UNIT: Final = 64
-MATCHED_AHEAD_MAX: Final = 64  # changes that are matched with a glob only to fetch their cold values early
+# Changes that are matched with a glob only to fetch their offloaded values early.
+MATCHED_AHEAD_MAX: Final = 64
 
 INDEXED_CHANGES_MIN: Final = 64  # A shorter segment is simply scanned.
-POSITIONS_MAX: Final = 16  # Each keeps two copied segments.
+POSITIONS_MAX: Final = 16  # how many positions `Backlog` caches; each keeps two copied history segments
 
 
-class Form(Protocol):
-    """A message format. Watchers with equal forms and equal ranges share their messages."""
+class MessageFormat(Protocol):
+    """A message format. Watchers with equal formats and equal ranges share their messages."""
 
     def __hash__(self) -> int: ...
     def encode(self, changes: Sequence[Change]) -> bytes:
-        """Encodes some changes of one revision. Returns b"" if the form filters all of them out."""
+        """Encodes some changes of one revision. Returns b"" if the format filters all of them out."""
 
     def records(self, change: Change) -> Iterable[Record]:
         """Returns the change's records whose values `encode` needs."""
@@ -70,7 +77,8 @@ class EventBatch(NamedTuple):
     message: bytes
 
 
-# Builds one batch. After each step it yields the cold values that it needs, if any, and is then sent them.
+# Builds one batch. After each step it yields the offloaded values that it needs, if any, and is then sent
+# them.
 Steps = Generator[Sequence[Reference], Values, EventBatch]
 _revision_of: Final = attrgetter("revision")
 
@@ -85,33 +93,34 @@ class _Unfinished:
 
 
 class Feed:
-    """The messages for all watchers with the same ranges, form and glob. A glob narrows the ranges."""
+    """The messages for all watchers with the same ranges, format and glob. A glob narrows the ranges."""
 
     def __init__(
         self,
         machine: Callable[[], Machine],
         ranges: tuple[Range, ...],
-        form: Form,
+        format: MessageFormat,
         backlog: Backlog,
         glob: Glob | None = None,
     ) -> None:
         self.ranges = ranges
-        self.form = form
+        self.format = format
         self.glob = glob
-        self.watchers = Roster()
-        self.work = 0.0  # spent on encoding and sending, since the start
+        self.watchers = WatcherSet()
+        self.work = 0.0  # the total work units spent on encoding and sending
         self._step_work_max = 0.0  # the `work` at which the current step should end
         self._machine = machine
         self._backlog = backlog
-        self._batches: dict[int, EventBatch] = {}  # by the position that they follow, for other watchers
-        self._unfinished: dict[int, _Unfinished] = {}  # also by the position that they follow
+        self._batches: dict[int, EventBatch] = {}  # cached for other watchers, by starting position
+        self._unfinished: dict[int, _Unfinished] = {}  # keyed by starting position
         self._read_ahead: Values = {}  # the values that were fetched last
 
     def after(self, position: int) -> EventBatch:
         """Returns the next batch. Raises Compacted if the history no longer has it, or ValueNotInline.
 
-        One call does a bounded amount of work. If a revision needs more, or needs cold values, the batch is
-        empty and stays at `position`, and a later call continues."""
+        One call does a bounded amount of work. If a revision needs more, or needs offloaded values, the batch
+        is empty and stays at `position`, and a later call continues.
+        """
         if self._unfinished and self.needs(position):
             return EventBatch(position, b"")
         batch = self._batches.get(position) or self._continue(position)
@@ -144,7 +153,7 @@ class Feed:
         self._read_ahead = {}
 
     def needs(self, position: int) -> Sequence[Reference]:
-        """Returns the cold values that the batch after `position` waits for."""
+        """Returns the offloaded values that the batch after `position` waits for."""
         unfinished = self._unfinished.get(position)
         return () if unfinished is None else unfinished.needs
 
@@ -180,15 +189,15 @@ class Feed:
         """Builds the batch after `position`, which always ends between two revisions.
 
         It ends once it has `PIECE_BYTES`, or has used up the work of one step. Further steps only serve to
-        complete a segment of the history or a revision that spans several, or to wait for cold values.
+        complete a segment of the history or a revision that spans several, or to wait for offloaded values.
         """
         machine = self._machine()
         position = (
             machine.history.position_for(position, self.ranges) or position
-        )  # The overflow may have it.
+        )  # If the position was compacted, the history may still buffer its changes for watchers.
         segments, newest = self._backlog.after(machine, position), machine.revision
         parts: dict[int, list[bytes]] = {}  # the encoded changes, by revision
-        size = 0  # of all parts
+        size = 0  # the total size of all parts
         scanned = position  # The last revision of the previous segment. It may continue in the next one.
         batch_work_max = self._step_work_max
         for segment in segments:
@@ -211,7 +220,7 @@ class Feed:
                 if not changes:
                     continue
                 if machine.objects.count:
-                    changes = yield from self._with_cold_values(changes, segment, size)
+                    changes = yield from self._with_offloaded_values(changes, segment, size)
                 part = self._encode(changes)
                 if part:
                     parts.setdefault(revision, []).append(part)
@@ -234,40 +243,40 @@ class Feed:
         self.work += len(change.key) / KEY_BYTES_MATCHED_PER_WORK_UNIT
         return glob.matches(change.key)
 
-    def _with_cold_values(
+    def _with_offloaded_values(
         self, changes: list[Change], segment: Segment, batch_bytes: int
     ) -> Generator[Sequence[Reference], Values, list[Change]]:
-        """Returns these changes of one revision with their cold values. Unless the last fetch has read those
-        ahead, the step ends here. Raises ValueNotInline if they would take the batch from `batch_bytes` to
-        more than `REVISION_BYTES_MAX`."""
-        cold, revision = self._cold(changes), changes[0].revision
-        if not cold:
+        """Returns these changes of one revision with their offloaded values. Unless the last fetch has read
+        those ahead, the step ends here. Raises ValueNotInline if they would take the batch from `batch_bytes`
+        to more than `REVISION_BYTES_MAX`."""
+        offloaded, revision = self._offloaded(changes), changes[0].revision
+        if not offloaded:
             return changes
-        _check_size(revision, batch_bytes + sum(reference.length for reference in cold))
+        _check_size(revision, batch_bytes + sum(reference.length for reference in offloaded))
         values = self._read_ahead
-        if any(reference.digest not in values for reference in cold):
-            values = yield cold + self._cold_after(segment, revision)
+        if any(reference.digest not in values for reference in offloaded):
+            values = yield offloaded + self._offloaded_after(segment, revision)
         return [filled_change(change, values) for change in changes]
 
-    def _cold(self, changes: Iterable[Change]) -> list[Reference]:
-        return offloaded_references([data for change in changes for data in self.form.records(change)])
+    def _offloaded(self, changes: Iterable[Change]) -> list[Reference]:
+        return offloaded_references([data for change in changes for data in self.format.records(change)])
 
-    def _cold_after(self, segment: Segment, revision: int) -> list[Reference]:
-        """Returns what the next batches need, so that a watcher does not wait for the store at each
+    def _offloaded_after(self, segment: Segment, revision: int) -> list[Reference]:
+        """Returns what the next batches need, so that a watcher does not wait for the backup store at each
         change."""
         later: Iterable[Change] = (change for change in self._search(segment) if change.revision > revision)
         if self.glob is not None:
             later = [each for each in islice(later, MATCHED_AHEAD_MAX) if self._matches(self.glob, each)]
-        cold = self._cold(later)
-        total_bytes = list(accumulate(reference.length for reference in cold))
-        return cold[: bisect_right(total_bytes, BATCH_BYTES)]
+        offloaded = self._offloaded(later)
+        total_bytes = list(accumulate(reference.length for reference in offloaded))
+        return offloaded[: bisect_right(total_bytes, BATCH_BYTES)]
 
     def _encode(self, changes: Sequence[Change]) -> bytes:
         self.work += len(changes) / CHANGES_ENCODED_PER_WORK_UNIT
-        return self.form.encode(changes)
+        return self.format.encode(changes)
 
     def _make_batch(self, position: int, parts: dict[int, list[bytes]]) -> EventBatch:
-        return EventBatch(position, self.form.changes(list(parts.items())) if parts else b"")
+        return EventBatch(position, self.format.changes(list(parts.items())) if parts else b"")
 
     def _may_match(self, segment: Segment) -> bool:
         for start, end in self.ranges:  # noqa: SIM110  # `any` would make a generator for each segment
@@ -297,9 +306,10 @@ class Backlog:
     """
 
     def __init__(self) -> None:
-        self._revision = 0  # the machine's, when the following were filled
-        self._requested: set[int] = set()  # positions
-        self._shared: dict[int, list[Segment]] = {}  # for those that were requested more than once
+        self._revision = 0  # the revision at which the two fields below were filled
+        self._requested: set[int] = set()  # the positions that feeds have requested
+        # The changes after each position that was requested more than once.
+        self._shared: dict[int, list[Segment]] = {}
 
     def after(self, machine: Machine, position: int) -> Iterable[Segment]:
         """Returns the changes after `position`, oldest first. Raises Compacted."""
@@ -312,7 +322,8 @@ class Backlog:
         segments = history.for_watchers(position)
         if segments is None:
             raise Compacted(position, oldest_revision=history.floor)
-        # An index would not pay off for a single reader, nor for the overflow, which is not shared.
+        # An index would not pay off for a single reader, nor for compacted changes that are buffered only for
+        # watchers, since those are not shared.
         if position not in self._requested or not history.has(position):
             self._requested.add(position)
             return segments

@@ -3,9 +3,9 @@
 From `Watches.follow` to `Watches.leave`, a watcher is in exactly one state, at first DUE:
 
     from      when                                       to
-    DUE       its turn leaves more to take               DUE, at the end of the queue
-              its turn has taken everything              WAITING
-              its next message needs cold values         BLOCKED
+    DUE       it has run, and has more to send           DUE, at the end of the queue
+              it has run, and has caught up              WAITING
+              its next message needs offloaded values    BLOCKED
               its client is not reading                  PAUSED
     WAITING   one of its keys changes, or on `close`     DUE
     BLOCKED   the values have arrived                    DUE
@@ -23,18 +23,18 @@ from raftkv.errors import RaftkvError
 
 
 class WatcherState(Enum):
-    DUE = auto()  # It may have something to take, and is queued for its turn.
+    DUE = auto()  # It may have changes to send, and is in the run queue.
     WAITING = auto()  # It has caught up. Its position is not kept current, or every write would move it.
-    BLOCKED = auto()  # Its next message needs cold values, which are being fetched.
-    PAUSED = auto()  # It gets no further turn until it asks for one, usually because its client is slow.
+    BLOCKED = auto()  # Its next message needs offloaded values, which are being fetched.
+    PAUSED = auto()  # It does not run until it calls `resume`, usually because its client is slow.
 
 
-class Taken(Enum):
-    """The result of a watcher's turn."""
+class TakeResult(Enum):
+    """The result of `Watcher.take`."""
 
-    MORE = auto()  # It needs another turn.
+    MORE = auto()  # It has more changes to send, and must run again.
     CAUGHT_UP = auto()
-    NOT_READING = auto()  # It has ended, or asks for its next turn itself once its client reads again.
+    NOT_READING = auto()  # It has ended, or will call `resume` once its client reads again.
 
 
 class Watcher(Protocol):
@@ -42,7 +42,7 @@ class Watcher(Protocol):
 
     position: int
 
-    def take(self, *, last: bool) -> Taken:
+    def take(self, *, last: bool) -> TakeResult:
         """Takes one batch from the feed. With `last`, the watcher must end once it has caught up."""
 
     def progress(self, revision: int) -> None:
@@ -52,8 +52,8 @@ class Watcher(Protocol):
         """Ends the watch with an error."""
 
 
-class Roster:
-    """The watchers of one feed, by state. Whoever makes a watcher DUE must also queue it for a turn."""
+class WatcherSet:
+    """The watchers of one feed, by state. Whoever makes a watcher DUE must also add it to the run queue."""
 
     def __init__(self) -> None:
         self.states: dict[Watcher, WatcherState] = {}
@@ -86,21 +86,21 @@ class Roster:
             self.states[watcher] = WatcherState.DUE
         return woken
 
-    def give_turn(self, watcher: Watcher, *, last: bool) -> bool:
-        """Lets the watcher take a batch, unless it has left since it was queued. Returns whether it needs
-        another turn. If so, it is PAUSED until `make_due` or `block`."""
+    def run_watcher(self, watcher: Watcher, *, last: bool) -> bool:
+        """Lets the watcher take a batch, unless it has left since it was queued. Returns whether it must run
+        again. If so, it is PAUSED until `make_due` or `block`."""
         states = self.states
         if states.get(watcher) is not WatcherState.DUE:
             return False
         states[watcher] = WatcherState.PAUSED  # stays if it is not reading, and lets it call `resume`
         taken = watcher.take(last=last)
         if states.get(watcher) is not WatcherState.PAUSED:
-            return False  # It has called `leave` or `resume` during its turn.
-        if taken is Taken.CAUGHT_UP:
+            return False  # It has called `leave` or `resume` from within `take`.
+        if taken is TakeResult.CAUGHT_UP:
             states[watcher] = WatcherState.WAITING
             self.waiting[watcher] = None
             return False
-        return taken is Taken.MORE
+        return taken is TakeResult.MORE
 
     def block(self, watcher: Watcher) -> bool:
         """Makes a PAUSED watcher BLOCKED, and returns whether it is the first at its position."""

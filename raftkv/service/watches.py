@@ -2,14 +2,14 @@
 
 A watcher is a cursor into the history (`kv/history/`). It holds no changes, so a slow reader costs nothing
 here; it gets Compacted once the history has dropped its changes. A watcher that has caught up *waits* until
-one of its keys changes, and is then *due* for a turn. `watchers.py` has all states and their transitions.
+one of its keys changes, and is then *due* to run. `watchers.py` has all states and their transitions.
 
-**Turns.** In its turn, a watcher takes one batch from its feed (`watch_feeds.py`). Watchers that are due take
-turns round robin. After a bounded amount of work the scheduler yields to the event loop, so that a write with
-thousands of watchers delays no heartbeat.
+**Scheduling.** Each time it runs, a watcher takes one batch from its feed (`watch_feeds.py`). Watchers that
+are due run round robin. After a bounded amount of work the scheduler yields to the event loop, so that a
+write with thousands of watchers delays no heartbeat.
 
 **Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
-proves that the node is up to date, and a share of the watchers then report their progress. If none succeeds
+proves that the node is up to date, and some of the watchers then report their progress. If none succeeds
 for `STALE_S`, the node may be missing changes, and its waiting watchers fail so that clients move to another
 node. This covers partitions, deposed leaders and followers whose disk hangs alike.
 """
@@ -32,22 +32,22 @@ from raftkv.kv.history.history import Change, History, RunSegment, Segment
 from raftkv.kv.machine import Machine
 from raftkv.kv.prefixes import beginning
 from raftkv.kv.record import Key
-from raftkv.service.watch_feeds import Backlog, Feed, Form, Range, Revision
-from raftkv.service.watchers import Taken, Watcher, WatcherState
+from raftkv.service.watch_feeds import Backlog, Feed, MessageFormat, Range, Revision
+from raftkv.service.watchers import TakeResult, Watcher, WatcherState
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.values.resolver import Resolver
 
 log = logging.getLogger("raftkv.service")
 
 # The unit of work is one write to a socket, as in `watch_feeds.py`.
-TURN_WORK: Final = 125  # for all turns of one round; then other tasks on the loop may run
-FIRST_WORK: Final = 32  # done before responding to the writes that were just applied
+TURN_WORK: Final = 125  # the limit on work in one iteration of the event loop, so that other tasks can run
+FIRST_WORK: Final = 32  # the work that is done before responding to the writes that were just applied
 LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, each feed searches for its keys instead
 TICK_S: Final = 1.0
-PROGRESS_S: Final = 9  # between two progress messages to one watcher; 10 s are promised
-STALE_S: Final = 5  # longer than an election, also with generous timeouts
+PROGRESS_S: Final = 9  # the interval between two progress messages to one watcher; 10 s are promised
+STALE_S: Final = 5  # This is longer than an election, even with generous timeouts.
 WAIT_S_MIN: Final = 0.001  # a shorter timer may fire before the clock has moved, and its caller would spin
-OVERFLOW_S: Final = 10  # for watchers to take changes that never fitted into the history's window
+OVERFLOW_S: Final = 10  # how long changes that exceed the history's limits are buffered for watchers
 
 Callback = Callable[[], None]
 Barrier = Callable[[Callable[[RaftkvError | None], None], float], None]
@@ -60,7 +60,7 @@ class Watches:
     delay. `read_barrier(done, timeout_s)` is `Consensus.read_soon`. `progress_s` shortens the time between
     progress messages.
 
-    A watcher may call `leave` or `resume` during its own turn.
+    A watcher may call `leave` or `resume` from within its `take`.
     """
 
     def __init__(
@@ -72,8 +72,8 @@ class Watches:
         resolver: Resolver | None = None,
         progress_s: float = math.inf,
     ) -> None:
-        self.closing = False  # set for good by `close`
-        self.count = 0  # of the watchers in all feeds
+        self.closing = False  # set permanently by `close`
+        self.count = 0  # the number of watchers in all feeds
         self._machine = machine
         self._read_barrier = read_barrier
         self._resolver = resolver or Resolver()
@@ -81,10 +81,11 @@ class Watches:
 
         # Each feed has at least one watcher.
         self._feeds: dict[tuple[tuple[Range, ...], Hashable, Glob | None], Feed] = {}
-        self._index = FeedIndex()  # of the same feeds
-        self._backlog = Backlog()  # shared by them
+        self._index = FeedIndex()  # finds feeds by key
+        self._backlog = Backlog()  # shared by all feeds
         self._announced = 0  # feeds have been woken for all changes up to this revision
-        self._gaps: tuple[tuple[int, int], ...] = ()  # the history's, as of `_announced`
+        # The revision ranges that restores have skipped, as of `_announced`.
+        self._gaps: tuple[tuple[int, int], ...] = ()
         self._due: deque[tuple[Feed, Watcher]] = deque()  # all that are DUE, and some that have left since
         self._feeds_in_use: dict[Feed, None] = {}  # They cache batches until `_due` is empty.
         self._next_round = _Scheduled(soon, self._run_round)  # pending while anything is due
@@ -92,18 +93,21 @@ class Watches:
         self._tick_s = min(TICK_S, progress_s)
         self._next_tick = _Scheduled(partial(later, self._tick_s), self._tick)  # An idle node does not tick.
         self._progress = _ProgressQueue(int(min(PROGRESS_S, progress_s) / self._tick_s))
-        self._unconfirmed_ticks = 0  # since a barrier last succeeded; 1 is normal while the next one runs
-        self._overflow_ticks = 0  # in a row at which the history had an overflow
+        # Ticks since a barrier last succeeded; 1 is normal while the next one runs.
+        self._unconfirmed_ticks = 0
+        self._overflow_ticks = 0  # the number of consecutive ticks with an overflow; see `_expire_overflow`
 
     def follow(
-        self, watcher: Watcher, ranges: tuple[Range, ...], form: Form, glob: Glob | None = None
+        self, watcher: Watcher, ranges: tuple[Range, ...], format: MessageFormat, glob: Glob | None = None
     ) -> Feed:
-        """Starts a watcher at its position. Its first turn comes soon. End it with `leave`."""
-        feed = self._feeds.get((ranges, form, glob))
+        """Starts a watcher at its position. It is scheduled to run soon. End it with `leave`."""
+        feed = self._feeds.get((ranges, format, glob))
         if feed is None:
             if not self._feeds:
                 self._announced = self._machine().revision
-            feed = self._feeds[ranges, form, glob] = Feed(self._machine, ranges, form, self._backlog, glob)
+            feed = self._feeds[ranges, format, glob] = Feed(
+                self._machine, ranges, format, self._backlog, glob
+            )
             self._index.add(feed)
         self.count += 1
         self._progress.add(watcher, feed)
@@ -118,7 +122,7 @@ class Watches:
         feed.watchers.remove(watcher)
         self._progress.remove(watcher)
         if not feed.watchers:
-            del self._feeds[feed.ranges, feed.form, feed.glob]
+            del self._feeds[feed.ranges, feed.format, feed.glob]
             self._index.remove(feed)
 
     def resume(self, feed: Feed, watcher: Watcher) -> None:
@@ -149,7 +153,7 @@ class Watches:
         """Returns True as soon as a key in the ranges has changed after that revision, and False when the
         time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
         if the node is cut off. With a `glob`, only the keys that match it count."""
-        follow = partial(self.follow, ranges=ranges, form=AnyChange(), glob=glob)
+        follow = partial(self.follow, ranges=ranges, format=AnyChange(), glob=glob)
         waiter = _FirstChange(after, follow, outlasts_close=outlasts_close)
         try:
             async with asyncio.timeout(max(seconds_until(deadline), WAIT_S_MIN)):
@@ -162,7 +166,7 @@ class Watches:
             del waiter  # Its error refers to this frame, and that cycle would keep the request in memory.
 
     def close(self) -> None:
-        """Gives each watcher a last turn. It ends once it has caught up."""
+        """Runs each watcher until it has caught up, and then ends it."""
         self.closing = True
         for feed in self._feeds.values():
             self._wake(feed, self._announced)
@@ -264,11 +268,11 @@ class Watches:
                 "resume the watch on another node"
             )
             waiting = [watcher for feed in self._feeds.values() for watcher in feed.watchers.waiting]
-            for watcher in waiting:  # a copy, because a watcher that fails may leave at once
+            for watcher in waiting:  # a copy, because a watcher that fails may leave immediately
                 watcher.fail(stale)
 
     def _run_round(self) -> None:
-        """Sends some of the progress messages that are due, and gives some watchers their turn."""
+        """Sends some of the progress messages that are due, and runs some of the watchers."""
         for watcher, feed in self._progress.take_due(TURN_WORK):
             revision = self.reached(feed, watcher)
             if revision is not None:
@@ -287,7 +291,7 @@ class Watches:
         while due and work < work_max:
             feed, watcher = due.popleft()
             before = feed.work
-            needs_more = feed.watchers.give_turn(watcher, last=self.closing)
+            needs_more = feed.watchers.run_watcher(watcher, last=self.closing)
             if needs_more and feed.needs(watcher.position):
                 self._block(feed, watcher)
             elif needs_more:
@@ -302,7 +306,7 @@ class Watches:
         in_use.clear()
 
     def _block(self, feed: Feed, watcher: Watcher) -> None:
-        """Parks the watcher until its cold values arrive. Watchers at one position share the fetch."""
+        """Parks the watcher until its offloaded values arrive. Watchers at one position share the fetch."""
         is_first = feed.watchers.block(watcher)
         if is_first:
             task = asyncio.create_task(self._fetch(feed, watcher.position))
@@ -340,7 +344,7 @@ class FeedIndex:
     """
 
     def __init__(self) -> None:
-        self._feeds: dict[bytes, dict[Feed, None]] = {}  # by prefix; none is empty
+        self._feeds: dict[bytes, dict[Feed, None]] = {}  # keyed by prefix; none is empty
         self._lengths: dict[int, int] = {}  # the lengths of those prefixes, ascending, with their counts
 
     def add(self, feed: Feed) -> None:
@@ -415,7 +419,7 @@ class _ProgressQueue:
 
 @dataclass(frozen=True, slots=True)
 class AnyChange:
-    """The form of callers that only need to know that something has changed. Any bytes will do."""
+    """The message format for callers that only need to know that something has changed. Any bytes will do."""
 
     def encode(self, changes: Sequence[Change]) -> bytes:
         return b"x"
@@ -437,20 +441,20 @@ class _FirstChange:
         self.changed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.feed = follow(self)
 
-    def take(self, *, last: bool) -> Taken:
+    def take(self, *, last: bool) -> TakeResult:
         if self.changed.done():
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         try:
             batch = self.feed.after(self.position)
         except Compacted as error:
             self.fail(error)
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         self.position = batch.position
         caught_up = self.feed.is_caught_up(batch.position)
         if batch.message or (last and caught_up and not self._outlasts_close):
             self.changed.set_result(bool(batch.message))
-            return Taken.NOT_READING
-        return Taken.CAUGHT_UP if caught_up else Taken.MORE
+            return TakeResult.NOT_READING
+        return TakeResult.CAUGHT_UP if caught_up else TakeResult.MORE
 
     def progress(self, revision: int) -> None:
         pass

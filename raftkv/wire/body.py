@@ -7,7 +7,7 @@ Three limits keep a client from tying up the node:
 
 - **Size.** Backpressure stops a client that is `BUFFERED_BYTES_MAX` ahead of the handler.
 - **Time.** A body must arrive at a minimum rate.
-- **Memory.** Bodies are charged to a budget that all clients share (`raftkv/budget.py`). To make room, the
+- **Memory.** Bodies are charged to a budget that all clients share (`raftkv/budget.py`). To free memory, the
   budget may evict a request, until its handler has taken the whole body.
 
 HTTP/2 marks the end of a body in its frames. In HTTP/1.1, `_FixedLength` or `Chunks` finds it.
@@ -23,7 +23,7 @@ from math import inf
 from time import monotonic
 from typing import NamedTuple, Protocol
 
-from raftkv.budget import Budget, Part
+from raftkv.budget import Allocation, Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.system.futures import wake
@@ -36,7 +36,7 @@ BUFFERED_BYTES_MAX = 128 << 10
 FREE_BYTES = 4096  # a body up to this size is not charged to the budget
 # How long a connection waits for its client before it counts as idle. Idle ones are evicted first.
 EVICTION_GRACE_S = 2.0
-LINE_BYTES_MAX = 4096  # for a chunk-size line or a trailer
+LINE_BYTES_MAX = 4096  # the limit for a chunk-size line or a trailer
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
 
 
@@ -47,13 +47,13 @@ class BodyServer(Protocol):
     """What bodies and streams need of `http.app.ApiServer`."""
 
     limits: Limits
-    slots: Budget  # for connections, streams and watches
-    memory: Budget  # for incomplete requests and unread responses
+    slots: Budget  # the budget for connections, streams and watches
+    memory: Budget  # the budget for incomplete requests and unread responses
     transfer_memory: Budget  # the share of `memory` that large values may use
-    download_memory: Budget  # the share of that for downloads, so that stalled ones leave room for uploads
+    download_memory: Budget  # the share of that for downloads, so that stalled ones leave space for uploads
 
 
-class Carrier(Protocol):
+class BodyConnection(Protocol):
     """What a body needs of its connection."""
 
     who: str  # whom the budgets charge
@@ -65,7 +65,7 @@ class Carrier(Protocol):
     @property
     def is_idle(self) -> bool: ...
     def evict(self) -> bool: ...
-    def no_room(self) -> Overloaded: ...
+    def overload_error(self) -> Overloaded: ...
     def send_continue(self) -> None:
         """Sends 100 Continue."""
         ...
@@ -75,7 +75,7 @@ class Carrier(Protocol):
         ...
 
 
-def no_room(server: BodyServer) -> Overloaded:
+def overload_error(server: BodyServer) -> Overloaded:
     """Returns the error for a client that is evicted, or for which there is no memory."""
     memory, limits = server.memory, server.limits
     return Overloaded(
@@ -90,8 +90,8 @@ class _Arrival(Enum):
 
     AWAITS_CONTINUE = auto()  # The client wants 100 Continue before it sends the body.
     ONGOING = auto()
-    COMPLETE = auto()  # All of it has arrived, though it may still be refused.
-    FAILED = auto()  # It was cut off, malformed, too slow or refused before its end.
+    COMPLETE = auto()  # All of it has arrived, though it may still be rejected.
+    FAILED = auto()  # It was cut off, malformed, too slow or rejected before its end.
 
 
 _AWAITS_CONTINUE, _ONGOING, _COMPLETE, _FAILED = _Arrival
@@ -108,7 +108,7 @@ class Body:
     def __init__(
         self,
         length: int | None,
-        carrier: Carrier,
+        connection: BodyConnection,
         *,
         awaits_continue: bool = False,
         awaits_frames: bool = False,
@@ -116,17 +116,19 @@ class Body:
         """With `awaits_frames`, even a body of length 0 is incomplete until `feed_frame` ends it."""
         self.length = length  # from Content-Length, or None if only the body's end will tell
         self.waited_s = 0.0  # how long the handler has waited for the client, in all
-        self._carrier = carrier
+        self._connection = connection
         self._framing: Chunks | _FixedLength = Chunks() if length is None else _FixedLength(length)
         self._arrival = _AWAITS_CONTINUE if awaits_continue else _ONGOING
         self._got_eof = False  # It may come long after a complete body.
         self._hangup: asyncio.Future[None] | None = None
         self._buffer = _Buffer()
         self._kept_bytes = 0  # what the handler has taken from the buffer, and still has in memory
-        self._charge: Part | None = None  # for buffered and kept bytes, once they exceed FREE_BYTES
+        # The memory charged for buffered and kept bytes, once they exceed FREE_BYTES.
+        self._charge: Allocation | None = None
         self._wait: _Wait | None = None  # set while the handler waits for the client
 
-        # What the handler finds after the last buffered byte: an error, or else claims to check.
+        # What the handler finds after the last buffered byte: an error, or else the digest and range headers
+        # to verify.
         self._failure: Exception | None = None
         self._claims: BodyClaims | None = None
         # The result of `read`. A request that is relayed to the leader reads it a second time.
@@ -135,9 +137,9 @@ class Body:
             self._arrival, self._whole = _COMPLETE, b""
 
     @classmethod
-    def from_bytes(cls, data: bytes, carrier: Carrier) -> Body:
+    def from_bytes(cls, data: bytes, connection: BodyConnection) -> Body:
         """Wraps a body that has already been read, so that no bytes are left to arrive."""
-        body = cls(0, carrier)
+        body = cls(0, connection)
         body._whole = data
         return body
 
@@ -189,7 +191,7 @@ class Body:
 
     def _take(self) -> bytes:
         piece = self._buffer.take()
-        self._carrier.resume_body()
+        self._connection.resume_body()
         return piece
 
     async def _wait_for_client(self, began: float, stall_s: float) -> None:
@@ -198,7 +200,7 @@ class Body:
         From `began` on, the client has as long as for its headers. Each byte extends that by the time that it
         takes at the minimum rate.
         """
-        loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
+        loop, limits = asyncio.get_running_loop(), self._connection.server.limits
         received, rate_min = self._buffer.added_bytes, limits.body_bytes_per_second_min
         remaining_s = began + limits.header_seconds_max + received / rate_min - loop.time()
         wait = self._wait = _Wait(loop.create_future(), since=monotonic())
@@ -218,12 +220,13 @@ class Body:
         self.waited_s += monotonic() - wait.since
 
     def check_length(self, limit: int, too_large: TooLarge) -> None:
-        """Rejects the body at once if its Content-Length is too large."""
+        """Rejects the body immediately if its Content-Length is too large."""
         if self.length is not None and self.length > limit:
             raise too_large(self.length)
 
     def expect(self, claims: BodyClaims) -> None:
-        """Makes the body end in BadRequest unless the claims hold. Raises that now if it has been read."""
+        """Makes the body end in BadRequest unless it matches its digest and range headers. Raises that now if
+        it has been read."""
         if self._whole is None:
             claims.update(b"".join(self._buffer.pieces))
             self._claims = claims
@@ -235,7 +238,7 @@ class Body:
         """Sends 100 Continue if the client waits for it. Call this before the response begins."""
         if self._arrival is _AWAITS_CONTINUE:
             self._arrival = _ONGOING
-            self._carrier.send_continue()
+            self._connection.send_continue()
 
     def keep(self, size: int) -> None:
         """Charges for `size` bytes that the caller of `pieces` holds now. That may evict the request."""
@@ -246,7 +249,7 @@ class Body:
         """Returns whether the client seems to have stopped waiting for the response. Over HTTP/1.1, a
         disconnect looks like a half-close, so both count. Otherwise a client that is gone could be granted
         the lock that it had queued for."""
-        return self._got_eof or self._carrier.gone
+        return self._got_eof or self._connection.gone
 
     def hangup(self) -> asyncio.Future[None]:
         """Returns a future that completes when the connection next reports EOF or an error. A waiter then
@@ -299,14 +302,14 @@ class Body:
             self._hangup.set_result(None)
         self._wake_handler()
 
-    def refuse(self, error: RaftkvError) -> bool:
+    def reject(self, error: RaftkvError) -> bool:
         """Drops the buffered bytes, and gives the handler `error` instead. Returns False if that is too late,
         because the handler has the whole body, or needs no more of it, or gets another error."""
         is_all_taken = self.ended and not self._buffer.pieces
         if is_all_taken or self._buffer.is_closed or self._failure is not None:
             return False
         self._buffer.close()
-        self._failure = error  # also of a complete body, which `fail` leaves alone
+        self._failure = error  # `fail` would not set this for a complete body.
         self.fail(error)
         return True
 
@@ -315,7 +318,7 @@ class Body:
         self._buffer.close()
 
     def release(self) -> None:
-        """Returns the body's memory to the budget when the request ends. The bytes are dropped at once,
+        """Returns the body's memory to the budget when the request ends. The bytes are dropped immediately,
         because other objects may refer to this one until the garbage collector runs."""
         self._buffer.close()
         if self._charge is not None:
@@ -349,20 +352,20 @@ class Body:
     @property
     def is_idle(self) -> bool:
         """With `evict`, this makes the body a `budget.Holder`."""
-        return self._carrier.is_idle
+        return self._connection.is_idle
 
     def evict(self) -> bool:
-        """Refuses the body, or else ends an idle connection. Returns False if the request is executing."""
-        if self.refuse(self._carrier.no_room()):
+        """Rejects the body, or else ends an idle connection. Returns False if the request is executing."""
+        if self.reject(self._connection.overload_error()):
             return True
-        return self.is_idle and self._carrier.evict()
+        return self.is_idle and self._connection.evict()
 
     def _charge_or_evict(self) -> None:
         size = self._buffer.size + self._kept_bytes
         if self._charge is None:
             if size <= FREE_BYTES:
                 return
-            self._charge = Part(self._carrier.server.memory, self._carrier.who, self)
+            self._charge = Allocation(self._connection.server.memory, self._connection.who, self)
         if not self._charge.resize(size):
             self.evict()
 
@@ -381,8 +384,8 @@ class _Buffer:
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
-        self.size = 0  # of `pieces`
-        self.added_bytes = 0  # including those that were taken
+        self.size = 0  # the total size of `pieces`
+        self.added_bytes = 0  # all bytes received, including those that were taken
         self.is_closed = False  # If so, it stays empty.
 
     def add(self, pieces: list[bytes]) -> None:

@@ -1,5 +1,5 @@
 """Parses conditional and range requests: If-Match, If-None-Match, Range and If-Range (RFC 9110 §13, §14).
-PURE.
+PURE (no I/O).
 
 A key's entity tag is its mod_revision in quotes, such as "57" (§8.8.3). The conditions of a write become part
 of its command, so that the state machine checks them atomically. Those of a read are checked against the item

@@ -44,7 +44,7 @@ class BodyClaims:
             claim.algorithm: hashlib.new(claim.algorithm, usedforsecurity=False) for claim in self._digests
         }
         self._received_bytes = 0
-        _refuse_partial(self._range, length)
+        _reject_partial(self._range, length)
 
     def update(self, piece: bytes) -> None:
         self._received_bytes += len(piece)
@@ -53,7 +53,7 @@ class BodyClaims:
 
     def check(self) -> None:
         """Call this at the end of the body. Raises BadRequest."""
-        _refuse_partial(self._range, self._received_bytes)
+        _reject_partial(self._range, self._received_bytes)
         for header, name, expected in self._digests:
             actual = self._hashes[name].digest()
             if actual != expected:
@@ -63,7 +63,7 @@ class BodyClaims:
                 )
 
 
-def _refuse_partial(content_range: str | None, length: int | None) -> None:
+def _reject_partial(content_range: str | None, length: int | None) -> None:
     """Raises BadRequest if the header shows that the value has other bytes than those of the body."""
     if content_range is None:
         return

@@ -1,4 +1,4 @@
-"""gRPC's framing of messages and its timeout header. PURE.
+"""gRPC's framing of messages and its timeout header. PURE (no I/O).
 
 1 byte      1 if the message is compressed as the header grpc-encoding says, else 0
 4 bytes     length of the message, big endian

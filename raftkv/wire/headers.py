@@ -1,4 +1,4 @@
-"""Picks the request headers that raftkv reads, and validates their values. PURE.
+"""Picks the request headers that raftkv reads, and validates their values. PURE (no I/O).
 
 A header that is not in `HEADERS` never reaches a handler. `conditions.py` and `content.py` parse the headers
 that have a grammar of their own. An invalid value raises `BadRequest`, except in trace and range
@@ -62,7 +62,8 @@ HEADERS = {
 TRACE_HEADERS = {"Traceparent", "Tracestate"}
 RANGE_HEADERS = {"Range", "If-Range"}
 DIGEST_HEADERS = ("Content-Digest", "Repr-Digest", "Digest")
-METADATA_HEADERS = {name for name in HEADERS.values() if name.startswith("Grpc-")}  # of etcd's gateway
+# The gRPC metadata that the etcd JSON gateway accepts.
+METADATA_HEADERS = {name for name in HEADERS.values() if name.startswith("Grpc-")}
 LIST_HEADERS = {
     "Accept",
     "Accept-Encoding",

@@ -1,5 +1,5 @@
 """Parses the request target and its query, and the values that any part of a request may have: keys,
-durations and ids. PURE.
+durations and ids. PURE (no I/O).
 
 It works on the raw bytes of the request target. URL libraries fold `//`, resolve `..` and decode `%2F` (RFC
 3986 §2.1) at the wrong moment, and each of these would turn two keys into one.
@@ -232,8 +232,8 @@ def check_key(key: bytes, what: str, limits: Limits) -> bytes:
 
 
 def check_value(value: bytes, what: str, limits: Limits) -> bytes:
-    """Returns the value if it is not too large for etcd's API. Transactions and batches have that limit too,
-    so that whatever a cluster has stored can be imported or reverted."""
+    """Returns the value if it is not too large for the etcd API. Transactions and batches have that limit
+    too, so that whatever a cluster has stored can be imported or reverted."""
     # The second limit is the one that counts. It is never lower than the first, but slower to look up.
     if len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max:
         raise value_too_large(replace(limits, value_bytes_max=limits.etcd_value_bytes_max), len(value), what)

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from raftkv.system.clock import now_s
 
 # Well below the 120 s for which outcomes are kept, and well above scheduling delays on a busy machine.
-AWAY_S = 20.0
+PAUSE_THRESHOLD_S = 20.0
 
 KERNEL_STEP_S = 0.01  # the kernel counts in ticks, so a new connection may appear one tick old
 
@@ -33,17 +33,17 @@ _NO_LINGER = struct.pack("ii", 1, 0)  # struct linger: on, for 0 seconds, which 
 
 class PauseDetector:
     """Numbers the periods between pauses of this process. `clock` must keep running during a pause.
-    `on_return` is called with the length of each pause in seconds."""
+    `on_resume` is called with the length of each pause in seconds."""
 
     def __init__(
-        self, away_s: float, on_return: Callable[[float], None], clock: Callable[[], float] = now_s
+        self, away_s: float, on_resume: Callable[[float], None], clock: Callable[[], float] = now_s
     ) -> None:
         self.away_s = away_s  # A longer gap between two calls of `period` is a pause.
         self.seen_at = clock()  # the last of those calls
-        self._on_return = on_return
+        self._on_resume = on_resume
         self._clock = clock
         self._period = 1
-        self._returned_at = -math.inf  # when the last pause ended
+        self._resumed_at = -math.inf  # when the last pause ended
 
     def period(self) -> int:
         """Returns the number of the current period. Call this on every event."""
@@ -51,8 +51,8 @@ class PauseDetector:
         away_s, self.seen_at = now - self.seen_at, now
         if away_s > self.away_s:
             self._period += 1
-            self._returned_at = now
-            self._on_return(away_s)
+            self._resumed_at = now
+            self._on_resume(away_s)
         return self._period
 
     def missed(self, waited_s: float) -> bool:
@@ -61,8 +61,8 @@ class PauseDetector:
         The length of the wait is not enough to tell, because the kernel does not count the time during which
         the machine was suspended.
         """
-        predates_return = waited_s > self._clock() - self._returned_at + KERNEL_STEP_S
-        return predates_return or waited_s > self.away_s
+        predates_resume = waited_s > self._clock() - self._resumed_at + KERNEL_STEP_S
+        return predates_resume or waited_s > self.away_s
 
 
 def waited_s(transport: asyncio.BaseTransport) -> float:
@@ -80,7 +80,7 @@ def waited_s(transport: asyncio.BaseTransport) -> float:
 
 
 def reset(transport: asyncio.WriteTransport) -> None:
-    """Resets the connection at once, so that the client can't mistake this for the end of a response."""
+    """Resets the connection immediately, so that the client can't mistake this for the end of a response."""
     connection = transport.get_extra_info("socket")
     if connection is not None and not transport.is_closing():
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)

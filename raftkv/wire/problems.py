@@ -1,10 +1,11 @@
-"""The only table from errors to HTTP statuses, and the problem documents (RFC 9457) made from it. PURE.
+"""The only table from errors to HTTP statuses, and the problem documents (RFC 9457) made from it. PURE (no
+I/O).
 
 Every error that reaches a client is a `RaftkvError`: one from `raftkv/errors.py`, or one below that only
 HTTP needs. No handler chooses a status for an error.
 
 The state machine never raises for a false condition or a missing lease. It returns a result, which can be
-stored under an idempotency key. `refusal` gives such a result its error and its message.
+stored under an idempotency key. `rejection` gives such a result its error and its message.
 """
 
 from __future__ import annotations
@@ -316,19 +317,19 @@ def reason(status: int) -> str:
         return "Unknown"
 
 
-def refusal(result: Result) -> RaftkvError | None:
+def rejection(result: Result) -> RaftkvError | None:
     """Returns the error for a result, or None if the command succeeded.
 
     The error is *settled* if every attempt with the same idempotency key has this outcome. A result that is
     not `final` is not stored, so it settles nothing. Neither does a mismatch, which concerns another request.
     """
-    error = _refusal(result)
+    error = _rejection(result)
     if error is not None:
         error.settled = result.final and not isinstance(error, IdempotencyKeyMismatch)
     return error
 
 
-def _refusal(result: Result) -> RaftkvError | None:
+def _rejection(result: Result) -> RaftkvError | None:
     match result:
         case PreconditionFailed(current=0):  # also the result of a `touch` without a condition
             return ConditionFailed("nothing was written: the key does not exist", current=0)

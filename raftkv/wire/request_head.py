@@ -1,4 +1,4 @@
-"""Parses the head of a request: its request line and headers. PURE.
+"""Parses the head of a request: its request line and headers. PURE (no I/O).
 
     GET /v1/kv/a?prev HTTP/1.1\r\n      method, target, version
     Host: n1\r\n                        headers: a name, a colon, a value
@@ -87,7 +87,7 @@ class Head:
         "plain",
         "predecessors",
         "read_conditions",
-        "refusal",
+        "rejection",
         "request_id",
         "routing",
         "write_conditions",
@@ -98,7 +98,7 @@ class Head:
         headers: dict[str, str],
         length: int | None,
         ending: str,
-        refusal: RaftkvError | None,
+        rejection: RaftkvError | None,
         limits: Limits,
         *,
         host: str = "",
@@ -108,13 +108,14 @@ class Head:
         self.headers = headers  # only those that raftkv reads, by their names in `headers.HEADERS`
         self.from_browser = from_browser  # A browser may have sent it, so `origins.py` applies.
         self.host = host  # empty if there is no Host header
-        self.length = length  # of the body, or None if it is chunked
+        self.length = length  # the length of the body, or None if it is chunked
         self.ending = ending  # PERSISTENT, CLOSES or KEEP_ALIVE
         # Set if the headers are well-formed but unacceptable. The request then fails with this error.
-        self.refusal = refusal
+        self.rejection = rejection
         self.request_id = usable_request_id(headers)  # None if the server is to generate one
         self.routing: Routing | None = _if_valid(lambda: route_of(headers))  # None for the endpoint's default
-        self.predecessors = headers.get("Raftkv-Predecessors", "")  # clusters that must not serve it
+        # Clusters that the client has seen replaced by a restore, which must not serve it.
+        self.predecessors = headers.get("Raftkv-Predecessors", "")
         self.expects_continue = length != 0 and "Expect" in headers
         self.caller: Caller | None = None  # the owner of its token, set by `api/authentication.py`
         self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))  # None if absent or invalid
@@ -125,7 +126,7 @@ class Head:
         self.content_type: str | None = None
         # Whether these headers allow the fast path (`api/pipeline.py`), which makes none of these checks.
         self.plain = (
-            refusal is None
+            rejection is None
             and ending is PERSISTENT
             and length is not None
             and not self.expects_continue
@@ -170,7 +171,7 @@ class Head:
             headers,
             self.length,
             self.ending,
-            self.refusal,
+            self.rejection,
             self._limits,
             host=self.host,
             from_browser=self.from_browser,
@@ -207,7 +208,7 @@ class Heads:
             head.restrict_to(self._sites)
         if (
             len(lines) <= self.HEAD_BYTES_MAX
-            and head.refusal is None
+            and head.rejection is None
             and self.PER_REQUEST.isdisjoint(head.headers)
         ):
             if len(self._known) >= self.HEADS_MAX:
@@ -248,9 +249,9 @@ def read_headers(lines: bytes, limits: Limits, *, is_http_1_0: bool) -> Head:
     length = _body_length(lengths, codings, is_http_1_0=is_http_1_0) if lengths or codings else 0
     ending = _ending(options, is_http_1_0=is_http_1_0) if options or is_http_1_0 else PERSISTENT
     host = hosts[0].decode("latin-1") if hosts else ""
-    headers, refusal = _collect_and_check(pairs, is_http_1_0=is_http_1_0)
+    headers, rejection = _collect_and_check(pairs, is_http_1_0=is_http_1_0)
     return Head(
-        headers, length, ending, refusal, limits, host=host, from_browser=may_be_from_browser(dict(pairs))
+        headers, length, ending, rejection, limits, host=host, from_browser=may_be_from_browser(dict(pairs))
     )
 
 
@@ -258,7 +259,7 @@ def _collect_and_check(
     pairs: list[tuple[bytes, bytes]], *, is_http_1_0: bool
 ) -> tuple[dict[str, str], RaftkvError | None]:
     """Returns the headers that raftkv reads, and why they are unacceptable, if they are. That error is not
-    raised, because the end of the request is known, so the connection can go on."""
+    raised, because the end of the request is known, so the connection can continue."""
     headers: dict[str, str] = {}
     try:
         headers = collect_headers(pairs)
@@ -314,7 +315,7 @@ def _ending(options: list[bytes], *, is_http_1_0: bool) -> str:
 
 # Placeholders for requests that could not be parsed.
 NO_LINE = cast(re.Match[bytes], REQUEST_LINE.match(b"NONE  HTTP/1.1\r\n"))
-NO_HEAD = Head(headers={}, length=0, ending=CLOSES, refusal=None, limits=Limits())
+NO_HEAD = Head(headers={}, length=0, ending=CLOSES, rejection=None, limits=Limits())
 
 
 def check_unfinished(data: bytes, limits: Limits) -> None:

@@ -1,4 +1,5 @@
-"""Responses: their header lines, and the JSON in which the native API renders items and results. PURE.
+"""Responses: their header lines, and the JSON in which the native API renders items and results. PURE (no
+I/O).
 
 `http/response_heads.py` adds the lines that every response has. All lines are in the syntax of HTTP/1.1, and
 are converted if the connection speaks HTTP/2.
@@ -138,7 +139,7 @@ def key_lists(keys: Iterable[bytes], name: str) -> dict[str, list[str]]:
 
 def envelope(item: Item, *, keys_only: bool = False) -> dict[str, Any]:
     """Renders an item, with `value` if it is UTF-8 and `base64` otherwise. `keys_only` omits both. A large
-    value has `size` and `sha256` instead. A cold one must have been resolved."""
+    value has `size` and `sha256` instead. Any other offloaded value must have been fetched."""
     body: dict[str, Any] = {**key_fields(item.key)}
     if item.reference is not None and not keys_only:
         assert item.reference.large, "the cold value was not resolved"

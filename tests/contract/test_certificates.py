@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from raftkv.access.certificates import Certificate, Notes
+from raftkv.access.certificates import Attestations, Certificate
 from raftkv.config.limits import Limits
 from raftkv.errors import Unauthenticated
 from raftkv.kv.tokens import Permission, RangeRole, User
@@ -67,7 +67,7 @@ async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIte
             notes=notes,
             tasks_only=request.param,
         )
-        for name, notes in (("n1", Notes([OLD])), ("n2", Notes([NEW, OLD])))
+        for name, notes in (("n1", Attestations([OLD])), ("n2", Attestations([NEW, OLD])))
     ]
     follower.consensus.follow("n1", f"https://127.0.0.1:{leader.api.port}")
     follower.consensus.connect(leader.consensus)
@@ -165,16 +165,16 @@ async def test_only_members_vouch_for_a_certificate(deployment: Deployment) -> N
     await deployment.add_token("alice")
     bob = deployment.client(deployment.leader, "bob")
     alice = Certificate(("alice",), 1 << 32)
-    valid = Notes([OLD]).write(alice)
+    valid = Attestations([OLD]).write(alice)
     head, mac = valid[:-64], valid[-64:]
     for note, status in (
         (valid, 404),
-        (Notes([NEW, OLD]).write(alice), 404),
-        (Notes([NEW]).write(alice), 401),
+        (Attestations([NEW, OLD]).write(alice), 404),
+        (Attestations([NEW]).write(alice), 401),
         (head.replace("100000000", "200000000") + mac, 401),
         (head + mac[::-1], 401),
         (head, 401),
-        (Notes([OLD]).write(replace(alice, expires_s=1.0)), 401),
+        (Attestations([OLD]).write(replace(alice, expires_s=1.0)), 401),
     ):
         headers = {"Authorization": f"Bearer {note}"}
         assert (await bob("GET", "/v1/kv/app/x", headers=headers)).status == status, note

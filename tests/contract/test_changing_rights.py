@@ -115,7 +115,7 @@ async def test_a_wait_ends_when_its_connection_is_evicted(team: Team, query: str
     async with team.http.connect() as connection:
         connection.send(request("GET", waiting_target(team, query), team.http.headers))
         await team.until_waiting()
-        (slot,) = team.node.api.ledger.slots.parts()
+        (slot,) = team.node.api.ledger.slots.allocations()
         assert slot.holder.evict()
         await until(lambda: not team.waiters)
 
@@ -160,7 +160,7 @@ def change_role_in_turn(team: Team, grants: tuple[Grant, ...], monkeypatch: pyte
     async def take(*_: object, **__: object) -> None:
         team.set_role(*grants)
 
-    monkeypatch.setattr("raftkv.api.turns.RANGE_KEYS_LONG", 0)
+    monkeypatch.setattr("raftkv.api.time_slices.RANGE_KEYS_LONG", 0)
     monkeypatch.setattr(Scheduler, "take", take)
 
 

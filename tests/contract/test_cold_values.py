@@ -28,9 +28,9 @@ from raftkv.kv.operations.values import (
     TrimHistory,
 )
 from raftkv.model import Membership, Reference
-from raftkv.service.writes import cold_writes
-from raftkv.service.writes.cold_writes import ColdWrites
+from raftkv.service.writes import offloaded
 from raftkv.service.writes.idempotency import keyed
+from raftkv.service.writes.offloaded import OffloadedWrites
 from raftkv.system.clock import deadline_in
 from raftkv.values import cache, resolver
 from raftkv.values.objects import Objects
@@ -360,7 +360,7 @@ async def test_head_and_not_modified_do_not_read_the_store():
 
 @pytest.mark.parametrize("operation", [{"get": {"key": "a"}}, {"put": {"key": "a", "value": ""}}], ids=str)
 async def test_reads_and_writes_have_the_same_limit_on_the_values_they_order(node, monkeypatch, operation):
-    monkeypatch.setattr(cold_writes, "HELD_BYTES_MAX", 7000)
+    monkeypatch.setattr(offloaded, "HELD_BYTES_MAX", 7000)
     compare = [{"key": f"k/0{number}", "target": "value", "op": ">", "value": "a"} for number in range(3)]
     assert (await node.http("POST", "/v1/txn", txn(operation, compare=compare[:2]))).json["succeeded"]
     reply = await node.http("POST", "/v1/txn", txn(operation, compare=compare))
@@ -523,7 +523,7 @@ async def test_a_pipelined_write_that_needs_a_cold_value_is_not_applied_after_th
 async def test_the_writes_that_wait_for_the_store_are_bounded():
     async with running_node() as node:
         service, node.store.paused = node.service, True
-        cold = ColdWrites(lambda: service.machine, service.writes.keys, service.resolver, bytes_max=1)
+        cold = OffloadedWrites(lambda: service.machine, service.writes.keys, service.resolver, bytes_max=1)
         first, second = (
             asyncio.create_task(cold.attach(Append(key, b"!", 1 << 20), deadline_in(60)))
             for key in (b"k/01", b"k/02")
@@ -540,7 +540,9 @@ async def test_a_token_that_fills_the_wait_for_the_store_leaves_another_its_shar
         service, node.store.paused = node.service, True
         append = Append(b"k/01", b"!", 1 << 20)
         size = append.size_bytes + sum(reference.length for reference in append.needs(service.machine))
-        cold = ColdWrites(lambda: service.machine, service.writes.keys, service.resolver, bytes_max=8 * size)
+        cold = OffloadedWrites(
+            lambda: service.machine, service.writes.keys, service.resolver, bytes_max=8 * size
+        )
         owners = ["noisy"] * 9 + ["quiet"]
         waits = [asyncio.create_task(cold.attach(append, deadline_in(60), owner)) for owner in owners]
         await until(lambda: node.store.held)
@@ -553,6 +555,6 @@ async def test_a_failed_fetch_does_not_deny_that_an_earlier_attempt_may_commit()
     async with running_node() as node:
         command = keyed(Append(b"k/01", b"!", 1 << 20), b"key")
         node.store.down, node.consensus.abandoned = True, 9
-        node.service.writes.keys.note_doubt([command.idempotency])
+        node.service.writes.keys.note_unknown_outcome([command.idempotency])
         with pytest.raises(InFlight):
             await write(node, command)

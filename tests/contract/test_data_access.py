@@ -190,5 +190,5 @@ async def test_a_lease_is_checked_again_after_a_write_has_waited(admin, shop, mo
         return 0
 
     await post(admin, "/v1/leases", ttl=600, id="7")
-    monkeypatch.setattr("raftkv.api.turns.range_turn", attach_meanwhile)
+    monkeypatch.setattr("raftkv.api.time_slices.take_for_range", attach_meanwhile)
     assert (await shop("DELETE", "/v1/leases/7")).status == 403

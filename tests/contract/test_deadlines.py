@@ -59,7 +59,9 @@ def record_deadlines(monkeypatch, node):
 @pytest.mark.parametrize(("method", "target", "data"), ON_COLD_VALUES.values(), ids=ON_COLD_VALUES)
 async def test_consensus_and_the_store_get_the_same_deadline(monkeypatch, method, target, data):
     async with running_node(cache_bytes_max=0) as node:
-        monkeypatch.setattr(node.service, "make_history_last", lambda: None)  # not a step of the request
+        monkeypatch.setattr(
+            node.service, "extend_history_retention", lambda: None
+        )  # not a step of the request
         deadlines = record_deadlines(monkeypatch, node)
         before = monotonic()
         response = await node.http.raw(request(method, f"{target}timeout=50", [], data))

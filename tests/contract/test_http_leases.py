@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.config.limits import Limits
 from raftkv.kv import machine
 from raftkv.kv.operations import RenewLeases
@@ -227,7 +227,7 @@ async def test_a_line_that_gets_no_turn_fails_alone(node: Node, monkeypatch: pyt
         raise TimeoutError
 
     token = (await post(node.http, "/v1/locks/jobs", {})).json["token"]
-    monkeypatch.setattr(turns, "RANGE_KEYS_LONG", 0)
+    monkeypatch.setattr(time_slices, "RANGE_KEYS_LONG", 0)
     monkeypatch.setattr(node.api.pipeline.turns, "take", time_out)
     lines = ({"key": "a"}, {"key": "b", "lock": "jobs", "token": token}, {"key": "c"})
     body = b"\n".join(json.dumps({**line, "value": ""}).encode() for line in lines)
@@ -307,8 +307,8 @@ async def test_a_lock_is_rejected_if_its_prefix_has_too_many_keys(
 async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A batch of 256 lines guarded by a lock with 10,000 keys could block all nodes for seconds."""
     http = node.http
-    monkeypatch.setattr(turns, "RANGE_KEYS_LONG", 2)
-    monkeypatch.setattr(turns, "SECONDS_PER_KEY", 1)
+    monkeypatch.setattr(time_slices, "RANGE_KEYS_LONG", 2)
+    monkeypatch.setattr(time_slices, "SECONDS_PER_KEY", 1)
     charges: list[float] = []
     monkeypatch.setattr(node.api.pipeline.turns, "keep", charges.append)
     monkeypatch.setattr(node.api.pipeline.turns, "spent", lambda caller, seconds: None)

@@ -21,7 +21,7 @@ from h2.exceptions import StreamClosedError
 
 from raftkv.api.relay import relay
 from raftkv.api.request import Request
-from raftkv.budget import Part
+from raftkv.budget import Allocation
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
 from raftkv.etcd import messages_pb2 as etcd
@@ -50,7 +50,15 @@ from tests.unit import raft_port
 from tests.unit.raft_port import run
 from tests.waiting import until
 
-KINDS = (Http1Connection, Http2Connection, Stream, Request, Part, watch.WatchStream, etcd_watch.WatchStream)
+KINDS = (
+    Http1Connection,
+    Http2Connection,
+    Stream,
+    Request,
+    Allocation,
+    watch.WatchStream,
+    etcd_watch.WatchStream,
+)
 VALUE = b"v" * 200_000  # more than the window of an HTTP/2 stream
 
 
@@ -156,7 +164,7 @@ class Crowd:
         self.http2.writer.write(b"\xff" * 9)
 
     def be_evicted(self) -> None:
-        for part in reversed(list(self.node.api.slots.parts())):
+        for part in reversed(list(self.node.api.slots.allocations())):
             part.holder.evict()
 
     def time_out(self) -> None:

@@ -40,7 +40,7 @@ from raftkv.levels import (
 )
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import locks, watches
-from raftkv.service.locks import Claim, Comeback, LockRequest, claim_for
+from raftkv.service.locks import Claim, LockRequest, ResumePolicy, claim_for
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
@@ -230,7 +230,7 @@ async def test_a_client_that_can_resume_leaves_a_partitioned_node(
     node: Node, monkeypatch: pytest.MonkeyPatch, ttl_ms: int
 ) -> None:
     await start_acquire(node, 1)
-    second = await enqueue_waiter(node, 4, ttl_ms=ttl_ms, comeback=Comeback.AFTER_ERRORS)
+    second = await enqueue_waiter(node, 4, ttl_ms=ttl_ms, resume_policy=ResumePolicy.AFTER_ERRORS)
     monkeypatch.setattr(watches, "STALE_S", 0)
     monkeypatch.setattr(locks, "UNAVAILABLE_GRACE_S", 0)
     node.consensus.read_error = node.consensus.propose_error = NoLeader("no leader is known")
@@ -330,7 +330,7 @@ async def test_a_holder_that_queues_again_is_behind_those_who_waited(node: Node)
 async def test_a_waiter_does_not_take_a_newer_claim_under_its_key_for_its_own(node: Node) -> None:
     """By its old position it would get the lock, and so would the third."""
     await start_acquire(node, 1)
-    second, third = [await enqueue_waiter(node, lease, comeback=Comeback.ALWAYS) for lease in (2, 3)]
+    second, third = [await enqueue_waiter(node, lease, resume_policy=ResumePolicy.ALWAYS) for lease in (2, 3)]
     requeue(node, 2)
     await write(node, Delete(b"jobs/1"))
     assert (await third).item.key == b"jobs/3"

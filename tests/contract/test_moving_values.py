@@ -18,7 +18,7 @@ from raftkv.model import Member, Membership, Reference
 from raftkv.service import stored_values
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
-from raftkv.service.writes import cold_writes
+from raftkv.service.writes import offloaded
 from raftkv.system.clock import deadline_in
 from raftkv.system.supervisor import Supervisor
 from raftkv.values import garbage, offload
@@ -95,7 +95,7 @@ async def node(monkeypatch):
         monkeypatch.setattr(module, name, 0.002)
     monkeypatch.setattr(offload, "REST_S_MIN", 0.002)
     monkeypatch.setattr(offload, "PACK_BYTES", 20_000)
-    monkeypatch.setattr(cold_writes, "DELAY_S", 30)
+    monkeypatch.setattr(offloaded, "DELAY_S", 30)
     node = Node()
     supervisor = Supervisor()
     node.service.stored_values.start(
@@ -131,7 +131,7 @@ async def test_a_full_quota_is_backpressure_while_values_can_move(node):
 
 @pytest.mark.parametrize("cause", ["small values", "the store is down"])
 async def test_the_quota_applies_when_nothing_can_move(node, monkeypatch, cause):
-    monkeypatch.setattr(cold_writes, "DELAY_S", 0)
+    monkeypatch.setattr(offloaded, "DELAY_S", 0)
     node.store.reachable = cause == "small values"
     value, error = bytes(1000 if node.store.reachable else 2000), None
     for number in range(100_000):

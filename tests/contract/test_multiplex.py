@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.config.limits import Limits
 from raftkv.rest.keyspace.multiplex import BYTES_MAX
 from raftkv.service.kv_service import LONG_BYTES
@@ -49,7 +49,7 @@ async def test_the_size_of_an_unreadable_value_has_no_effect(node, admin: Http) 
 
 
 async def test_the_number_of_keys_in_a_forbidden_lock_has_no_effect(admin: Http, shop: Http) -> None:
-    lines = (b'{"key": "hr/%d", "value": ""}\n' % number for number in range(turns.RANGE_KEYS_LONG + 1))
+    lines = (b'{"key": "hr/%d", "value": ""}\n' % number for number in range(time_slices.RANGE_KEYS_LONG + 1))
     await admin("POST", "/v1/batch", b"".join(lines))
     writes = [f"PUT shop/a?lock={name}&token=1" for name in ("hr", "none")]
     assert statuses(await multiplex(shop, *writes)) == [403, 403]

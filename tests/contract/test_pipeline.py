@@ -17,7 +17,7 @@ from raftkv.kv.operations import Command, EndLease, GrantLease, LeasedPut, Put, 
 from raftkv.kv.operations.history import MakeHistoryLast
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.requests.forwarding import ForwardedWrites
-from raftkv.service.writes.dispatch import TOGETHER_BYTES_MAX
+from raftkv.service.writes.dispatch import ENTRY_BYTES_MAX
 from raftkv.system.clock import Deadline, deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
@@ -132,7 +132,7 @@ async def test_transactions_that_arrive_together_fit_into_log_entries() -> None:
     )
     assert node.service.writes.bytes_in_flight > 60 * 40_000
     await until(lambda: sum(sizes) == 60)
-    assert max(sizes) * 40_000 <= TOGETHER_BYTES_MAX
+    assert max(sizes) * 40_000 <= ENTRY_BYTES_MAX
     await node.close()
 
 

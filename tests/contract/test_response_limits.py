@@ -21,7 +21,7 @@ from raftkv.rest.keyspace.batch import BYTES_IN_FLIGHT_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from raftkv.wire.body import Body
-from raftkv.wire.problems import refusal
+from raftkv.wire.problems import rejection
 from tests.contract.conftest import Node
 from tests.contract.plain import Reply, multi_get_request
 
@@ -174,7 +174,7 @@ async def test_an_oversized_response_has_a_typed_cause(node) -> None:
         "bad_request",
         "response_too_large",
     )
-    error = refusal(TooMuchToRead(what="bytes", limit=1))
+    error = rejection(TooMuchToRead(what="bytes", limit=1))
     on_follower = _error_of(ForwardRejected(1, 0, 1, error.code, str(error), vars(error)))
     assert error.cause == on_follower.cause == "response_too_large"
     assert "cause" not in (await node.http("POST", "/v1/txn", b"{}")).json

@@ -141,7 +141,7 @@ def test_only_those_above_an_equal_share_are_refused_and_the_total_is_bounded(
     shares, requests = Shares(limit, divisor), list[tuple[str, int]]()
     for _ in range(100):  # In each round, one owner floods, and then a few requests end.
         owner, size = f"token {random.randrange(owners)}", random.choice([1, 1, 3, 20])
-        while size <= shares.room(owner, sum(taken for _, taken in requests)):
+        while size <= shares.available(owner, sum(taken for _, taken in requests)):
             shares.add(owner, size)
             requests.append((owner, size))
         held = Counter({owner: 0})
@@ -149,7 +149,7 @@ def test_only_those_above_an_equal_share_are_refused_and_the_total_is_bounded(
             held[name] += taken
         assert limit - size < held.total() <= ceiling(limit, divisor, owners)
         assert held[owner] + size > max(1, limit / divisor / len(held))
-        assert shares.room("", held.total()) == limit - held.total()
+        assert shares.available("", held.total()) == limit - held.total()
         random.shuffle(requests)
         for _ in range(min(len(requests), random.choice([0, 0, 1, 10]))):
             name, taken = requests.pop()

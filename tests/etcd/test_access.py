@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from grpc.aio import AioRpcError
 
-from raftkv.api.ledger import WATCHES_PER_SLOT
+from raftkv.api.accounting import WATCHES_PER_SLOT
 from raftkv.api.request import Request
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest

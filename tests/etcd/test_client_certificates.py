@@ -8,7 +8,7 @@ import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.access.certificates import Notes
+from raftkv.access.certificates import Attestations
 from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.api import etcd_api
@@ -56,7 +56,7 @@ class Probe(Client):
 async def probe(tmp_path, request):
     certificates = Certificates(tmp_path)
     security = Security(certificates.api(clients=True), auth=getattr(request, "param", "off"))
-    node = await start_node(Limits(), other=etcd_api(), security=security, notes=Notes([b"s" * 32]))
+    node = await start_node(Limits(), other=etcd_api(), security=security, notes=Attestations([b"s" * 32]))
     node.consensus.machine.tokens.set_state(AuthState(enabled=True))
     probe = Probe(node, certificates)
     yield probe

@@ -14,7 +14,7 @@ import pytest
 from grpc import StatusCode
 from grpc.aio import AioRpcError
 
-from raftkv.api.ledger import COUNTED_OWNERS_MAX, WATCH_BYTES, Ledger, Usage, WatchCharge
+from raftkv.api.accounting import COUNTED_OWNERS_MAX, WATCH_BYTES, ClientAccounting, Usage, WatchCharge
 from raftkv.config.limits import MIB, Limits
 from raftkv.errors import Overloaded
 from raftkv.etcd import messages_pb2 as etcd
@@ -170,11 +170,14 @@ async def test_a_leak_of_streams_is_refused_and_makes_way_for_others(node: Node,
 
 @pytest.mark.parametrize(("limit_bytes", "machine_bytes"), [(256 * MIB, 64 << 30), (0, 256 * MIB)])
 def test_watches_fit_into_the_memory_limit(limit_bytes: int, machine_bytes: int) -> None:
-    assert Ledger(Limits(memory_bytes_max=limit_bytes), machine_bytes).watch_memory.capacity == 40 * MIB
+    assert (
+        ClientAccounting(Limits(memory_bytes_max=limit_bytes), machine_bytes).watch_memory.capacity
+        == 40 * MIB
+    )
 
 
 def test_long_keys_count_toward_the_memory_of_watches() -> None:
-    ledger = Ledger(Limits(), 1 << 30)
+    ledger = ClientAccounting(Limits(), 1 << 30)
     ledger.watch_memory.capacity = 4 * WATCH_BYTES
     charge = WatchCharge(ledger, "a", FakeHolder(), quota=lambda: None)
     with pytest.raises(Overloaded, match="--memory-bytes-max"):
@@ -185,7 +188,7 @@ def test_long_keys_count_toward_the_memory_of_watches() -> None:
 
 
 def test_the_busiest_owners_keep_their_count_of_requests() -> None:
-    ledger = Ledger(Limits(), 1 << 30)
+    ledger = ClientAccounting(Limits(), 1 << 30)
     ledger.requests["busy"] = 2
     for number in range(2 * COUNTED_OWNERS_MAX):
         ledger.add_owner(str(number))

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.telemetry import usage
 from raftkv.client import BadRequest, Client, NotFound, OverQuota
 from raftkv.config.limits import Limits
@@ -165,13 +165,13 @@ async def test_usage_takes_a_turn_for_each_block_and_shows_one_revision(
     machine = node.service.machine
     for number in range(1_000):
         machine.apply(machine.applied_index + 1, 0, Put(b"shop/%d/%03d" % (number % 3, number), b""))
-    revision, next_turn = machine.revision, turns.take_for_scan
+    revision, next_turn = machine.revision, time_slices.take_for_scan
 
     async def write_meanwhile(request: object) -> None:
         await admin.put(f"shop/9/{machine.revision}", "")
         await next_turn(request)
 
-    monkeypatch.setattr(turns, "take_for_scan", write_meanwhile)
+    monkeypatch.setattr(time_slices, "take_for_scan", write_meanwhile)
     async with client_of(node, shop) as client:
         counted = await client.usage("shop/", limit=1, by="keys")
         with pytest.raises(BadRequest, match="forbidden"):

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.request import Request
 from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as etcd
@@ -65,7 +65,7 @@ async def test_a_list_is_the_state_at_the_revision_in_its_header(
         )
 
     monkeypatch.setattr(scans, "KEYS_PER_STEP", 2)
-    monkeypatch.setattr(turns, "take_next", write_between_steps)
+    monkeypatch.setattr(time_slices, "take_next", write_between_steps)
     request = etcd.RangeRequest(key=b"p/", range_end=b"p0", **options)
     response = await client.call(f"{KV}/Range", request, etcd.RangeResponse)
     assert node.service.machine.revision > revision

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from google.protobuf.message import Message
 
-from raftkv.api import reader, turns
+from raftkv.api import reader, time_slices
 from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.api import etcd_api
@@ -228,7 +228,7 @@ async def test_a_node_responds_as_etcd_did(monkeypatch, is_large: bool) -> None:
         monkeypatch.setattr(ranges, "BUFFERED_PARTS_MAX", 2)
         monkeypatch.setattr(reader, "PER_STEP", 1)
         monkeypatch.setattr(leases, "PER_STEP", 1)
-        monkeypatch.setattr(turns, "RANGE_KEYS_LONG", 1)
+        monkeypatch.setattr(time_slices, "RANGE_KEYS_LONG", 1)
         monkeypatch.setattr(grpc, "LONG_BYTES", 0)
     node = await start_node(Limits(), other=etcd_api())
     lines = await transcript(node.api.port)

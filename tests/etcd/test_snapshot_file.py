@@ -100,7 +100,7 @@ def test_database_round_trips(buckets):
 @pytest.mark.interpreted
 @pytest.mark.parametrize("seed", range(sample(5)))
 def test_keys_are_numbered_by_revision_across_piles_and_batches(seed, monkeypatch):
-    for name, size in {"PAGE_RECORDS": 7, "_SAMPLE_STEP": 3, "_SAMPLES_PER_PILE": 4}.items():
+    for name, size in {"PAGE_RECORDS": 7, "_SAMPLE_STEP": 3, "_SAMPLES_PER_PARTITION": 4}.items():
         monkeypatch.setattr(revision_order, name, size)
     rng = random.Random(seed)
 

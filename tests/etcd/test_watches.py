@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.access.caller import ANYONE
-from raftkv.api.ledger import WatchCharge
+from raftkv.api.accounting import WatchCharge
 from raftkv.api.reader import WatchedRange
 from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.budget import EVICTION_CANDIDATES_MAX, Budget, Part
+from raftkv.budget import EVICTION_CANDIDATES_MAX, Allocation, Budget
 
 
 @dataclass(eq=False)
@@ -24,7 +24,7 @@ class FakeHolder:
 BUSY = FakeHolder(evictable=False)
 
 
-def take_parts(budget: Budget, caller: str, *holders: FakeHolder) -> list[Part]:
+def take_parts(budget: Budget, caller: str, *holders: FakeHolder) -> list[Allocation]:
     parts = [budget.take(caller, holder) for holder in holders]
     assert None not in parts
     return [part for part in parts if part is not None]
@@ -106,7 +106,7 @@ Steps = st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 6), st.boolean
 
 @given(st.lists(st.tuples(st.sampled_from("abcdefghijkl"), st.integers(1, 6), st.booleans()), min_size=20))
 def test_only_the_largest_of_any_number_of_callers_gives_way(steps: list[tuple[str, int, bool]]) -> None:
-    budget, parts = Budget(20), list[Part]()
+    budget, parts = Budget(20), list[Allocation]()
     for caller, size, is_idle in steps:
         before, had_room = budget.held_by(caller), budget.taken + size <= budget.capacity
         held = {part: budget.held_by(part.caller) for part in parts if part.size}
@@ -124,7 +124,7 @@ def test_only_the_largest_of_any_number_of_callers_gives_way(steps: list[tuple[s
 
 @given(Steps)
 def test_total_is_accurate_and_never_exceeds_the_limit(steps: list[tuple[str, int, bool, bool]]) -> None:
-    budget, parts = Budget(10), list[Part]()
+    budget, parts = Budget(10), list[Allocation]()
     for caller, size, is_idle, releases in steps:
         part = budget.take(caller, FakeHolder(is_idle), size)
         parts += [part] if part is not None else []

@@ -2,13 +2,13 @@
 
 Writes are normally forwarded as operations (`raft/requests/forwarding.py`). This is for requests that need
 the leader itself, such as a membership change, and for all writes while a member may run a release below
-level 5.
+protocol level 5.
 
-A request travels over the Raft connection (`peers/tunnel.py`). Below level 6 the leader may not know that
-way, so it goes to the leader's client URL instead.
+A request travels over the Raft connection (`peers/tunnel.py`). Below protocol level 6 the leader may not
+support that, so it goes to the leader's client URL instead.
 
     relay.py     what is sent, when it is sent again, and what the client is told
-    exchange.py  one request to the leader and its response, whichever way they take
+    exchange.py  one request to the leader and its response, over either transport
     leader.py    finds the leader, and sends an exchange over the Raft connection
     session.py   sends it to an older leader, with aiohttp's client
 """

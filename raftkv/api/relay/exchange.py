@@ -1,4 +1,4 @@
-"""One request to the leader, whichever way it takes."""
+"""One request to the leader and its response, independent of the transport."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from raftkv.system.clock import now_s
-from raftkv.wire.pause_detector import AWAY_S
+from raftkv.wire.pause_detector import PAUSE_THRESHOLD_S
 from raftkv.wire.responses import JSON, Response
 
 CONNECT_S: Final = 1.0  # The leader may be gone, so it is looked up again after this time.
@@ -27,11 +27,11 @@ HEADERS_RETURNED: Final = (
 
 Body = bytes | AsyncIterator[bytes]
 # Over the Raft connection; or to the leader's client URL, on an idle connection or on a new one.
-Way = Literal["tunnel", "pooled", "fresh"]
+TransportKind = Literal["tunnel", "pooled", "fresh"]
 
 
 class Reply(NamedTuple):
-    response: Response  # without its body, if the exchange `streams` that
+    response: Response  # Its body is empty if the exchange streams the body.
     read: Callable[[], Awaitable[bytes]]  # returns the next piece of a streamed body, or b"" at its end
 
 
@@ -41,14 +41,14 @@ class Exchange:
 
     Always call `close`, even if sending it fails."""
 
-    way: Way
+    transport: TransportKind
     leader: str
     origin: str
     method: str
     target: str
     headers: Mapping[str, str]
     body: Body
-    is_sent: bool = False  # From then on, the leader may have applied the request.
+    is_sent: bool = False  # Once this is set, the leader may have applied the request.
     began_s: float = field(default_factory=now_s)
     _cleanup: ExitStack = field(default_factory=ExitStack, init=False)
 
@@ -60,8 +60,9 @@ class Exchange:
         self._cleanup.close()
 
     def mark_sent(self) -> None:
-        """Call this before sending. It raises if the request predates a pause (`wire/pause_detector.py`)."""
-        if isinstance(self.body, bytes) and now_s() - self.began_s > AWAY_S:
+        """Call this before sending. It raises if the process was paused after the request was created
+        (`wire/pause_detector.py`)."""
+        if isinstance(self.body, bytes) and now_s() - self.began_s > PAUSE_THRESHOLD_S:
             raise ConnectionAbortedError("this process was paused")
         self.is_sent = True
 

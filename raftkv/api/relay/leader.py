@@ -14,7 +14,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from raftkv.api.relay.exchange import Body, Exchange, Reply, Way
+from raftkv.api.relay.exchange import Body, Exchange, Reply, TransportKind
 from raftkv.api.request import Request
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.errors import NoLeader
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CHECK_S: Final = 0.05  # between two checks of whether to keep waiting
+CHECK_S: Final = 0.05  # the interval between two checks of whether to keep waiting
 READ_BYTES = 64 << 10
 HEADERS_PASSED: Final = (
     "Accept",
@@ -42,7 +42,7 @@ HEADERS_PASSED: Final = (
     "Raftkv-Acknowledged",
 )
 
-GiveUp = Callable[[], str | None]  # returns why to stop waiting, or None to go on
+GiveUp = Callable[[], str | None]  # returns why to stop waiting, or None to continue
 OpenTunnel = Callable[[str, asyncio.Protocol], Awaitable[asyncio.Transport]]
 
 
@@ -51,7 +51,7 @@ class NoResponse(Exception):
 
 
 class Leader:
-    """The way to whichever member leads at the moment.
+    """Sends requests to the current leader.
 
     `credentials` verify an older leader's https URL. The default is the system's CAs.
     """
@@ -71,14 +71,14 @@ class Leader:
         leadership = self._service.leadership
         if leadership.leader is None or leadership.leader_url is None:
             raise unreachable()
-        way: Way = "tunnel"
+        transport: TransportKind = "tunnel"
         if leadership.level < WITH_TUNNEL:
             # An idle connection may be about to close, which would leave the outcome of a request unknown.
-            way = "pooled" if repeatable else "fresh"
-        # The mark keeps the receiver from relaying the request again.
+            transport = "pooled" if repeatable else "fresh"
+        # This header keeps the receiver from relaying the request again.
         headers = {**headers, "Raftkv-Forwarded-By": self._service.name}
         return Exchange(
-            way=way,
+            transport=transport,
             leader=leadership.leader,
             origin=leadership.leader_url,
             method=method,
@@ -114,7 +114,7 @@ class Leader:
             await self._session.close()
 
     async def _send(self, exchange: Exchange) -> Reply:
-        if exchange.way == "tunnel":
+        if exchange.transport == "tunnel":
             return await _send_in_tunnel(exchange, self._service.consensus.open_tunnel)
         if self._loading is None:  # in a thread, since aiohttp takes a quarter of a second to load
             loop = asyncio.get_running_loop()
@@ -139,7 +139,8 @@ async def wait_unless(give_up: GiveUp, work: Awaitable[T]) -> T:
 
 
 def identity_of(request: Request) -> dict[str, str]:
-    """Returns the request's id, and its token or a note about its certificate, which the leader checks."""
+    """Returns the request's id, and its token or a signed attestation of its certificate, which the leader
+    checks."""
     headers = {"Request-Id": request.request_id}
     credentials = request.admission.credentials(request.head, request.connection.certificate)
     return headers if credentials is None else {**headers, "Authorization": credentials}

@@ -1,4 +1,4 @@
-"""Relays a request, and retries it until it is settled or its deadline has passed.
+"""Relays a request, and retries it until its outcome is certain or its deadline has passed.
 
 - A relayed write carries an idempotency key, the client's or a generated one. So it can be retried after a
   lost response, even at a new leader, and is still applied once.
@@ -27,7 +27,7 @@ from typing import Final, cast
 from raftkv.api.relay.exchange import Exchange
 from raftkv.api.relay.leader import GiveUp, Leader, NoResponse, identity_of, unreachable, wait_unless
 from raftkv.api.request import Request, Streamed
-from raftkv.budget import Budget, Part
+from raftkv.budget import Allocation, Budget
 from raftkv.client.responses import Problem, problem_of
 from raftkv.client.responses import Response as Received
 from raftkv.client.retry import CUT_OFF, Again, Attempts, Fail, KeyNumbers
@@ -42,7 +42,7 @@ from raftkv.wire.responses import Response
 
 # Requests in flight to the leader. Together they stay below `http.listeners.FILES_RESERVED`.
 REQUESTS_MAX: Final = 96  # any more wait for a slot
-WAITERS_MAX: Final = 96  # for locks, which have slots of their own so that they don't block other requests
+WAITERS_MAX: Final = 96  # Lock requests have their own slots, so that they don't block other requests.
 BATCHES_MAX: Final = 64
 
 # Error codes that mean that the node no longer leads: another one does, or soon will.
@@ -50,7 +50,7 @@ LEADERSHIP_MOVES: Final = frozenset({NotLeader.code, NoLeader.code, Draining.cod
 # The routes that may wait for other clients, by the last part of their name in either API.
 WAITING_ROUTES: Final = ("take_lock", "campaign", "lock", "claim_job")
 
-OWN_CALL_S: Final = 5.0  # for a request that this node makes by itself
+OWN_CALL_S: Final = 5.0  # the timeout of a request that this node originates
 END_LEASE_RETRY_S: Final = 0.2
 SILENCE_S: Final = 1.0  # how long the leader may be silent, beyond the timeout of a batch's line
 
@@ -112,10 +112,11 @@ class Relay:
         return limits.body_bytes_max, partial(body_too_large, limits)
 
     async def _retry_until_settled(self, request: Request, body: bytes) -> Response | Streamed:
-        """Tries again after a lost response or a change of leader. Other refusals go to the client.
+        """Tries again after a lost response or a change of leader. Other rejections go to the client.
 
-        The exception is a write that is in doubt, because an earlier attempt may have been applied. A refusal
-        of a later attempt does not rule that out, so only a response that settles the write ends the retries.
+        The exception is a write with an unknown outcome, because an earlier attempt may have been applied. A
+        rejection of a later attempt does not rule that out, so only a response that determines the outcome
+        ends the retries.
         """
         write = request.route.effect != "read"
         attempts = Attempts(write=write, keyed=_takes_idempotency_key(request), random=self._random)
@@ -134,7 +135,7 @@ class Relay:
             except NoResponse as lost:
                 cause = str(lost)
                 step = attempts.lost(cause) if attempt.is_sent else attempts.not_sent(cause)
-            except RaftkvError as error:  # from this node itself
+            except RaftkvError as error:  # This node raised the error itself.
                 step = attempts.refused(_problem(error), headers={})
                 if isinstance(step, Fail) or not attempts.in_doubt:
                     raise
@@ -151,7 +152,7 @@ class Relay:
     async def _send(self, attempt: _Attempt, body: bytes) -> Response:
         """Waits for a slot, and returns the leader's response. Raises NoResponse or NoLeader."""
         slots = self._waiter_slots if _may_wait_for_lock(attempt.request) else self._slots
-        slot = Part(slots, attempt.request.client, attempt)
+        slot = Allocation(slots, attempt.request.client, attempt)
         try:
             if not slot.resize(1):
                 await wait_unless(attempt.reason_to_stop, self._wait_for(slot))
@@ -160,7 +161,7 @@ class Relay:
             slot.release()
             self._slot_freed.set()
 
-    async def _wait_for(self, slot: Part) -> None:
+    async def _wait_for(self, slot: Allocation) -> None:
         while not slot.resize(1):
             self._slot_freed.clear()
             await self._slot_freed.wait()
@@ -221,7 +222,8 @@ class _Attempt:
             return "the client is gone"
         if not seconds_until(self.request.deadline):
             return CUT_OFF
-        # A leader that steps down still responds, and nothing else can settle such a request.
+        # A leader that steps down still responds, and nothing else can determine the outcome of such a
+        # request.
         needs_this_leader = self.is_sent and not self.repeatable
         if self._exchange is None or needs_this_leader:
             return None
@@ -242,7 +244,7 @@ class KeyGenerator:
     @contextmanager
     def new_key(self) -> Iterator[str]:
         """Yields a key, whose number counts as in flight until the block ends."""
-        client = self._client_with_room()
+        client = self._available_client()
         numbers = self._clients[client]
         number = numbers.take()
         try:
@@ -250,7 +252,7 @@ class KeyGenerator:
         finally:
             numbers.done(number)
 
-    def _client_with_room(self) -> str:
+    def _available_client(self) -> str:
         """Returns a client id whose window has a free number. It adds one if there is none."""
         for client, numbers in self._clients.items():
             if numbers.free():

@@ -1,4 +1,5 @@
-"""The connections to the client URL of a leader below level 6. `leader.py` imports this on demand."""
+"""The connections to the client URL of a leader below protocol level 6. `leader.py` imports this on
+demand."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ import aiohttp
 from aiohttp.abc import AbstractResolver
 from yarl import URL
 
-from raftkv.api.relay.exchange import CONNECT_S, Exchange, Reply, Way
+from raftkv.api.relay.exchange import CONNECT_S, Exchange, Reply, TransportKind
 from raftkv.client.transport.sessions import send_once
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Credentials
@@ -21,12 +22,12 @@ PIECE_BYTES: Final = 256 << 10
 
 
 class Session:
-    """Sends each exchange on a pooled connection or on a fresh one, as its `way` says."""
+    """Sends each exchange on a pooled connection or on a fresh one, as its `transport` says."""
 
     def __init__(self, credentials: Credentials | None) -> None:
         self._credentials = credentials
         resolver = cast(AbstractResolver, Resolver())
-        self._sessions: dict[Way, aiohttp.ClientSession] = {
+        self._sessions: dict[TransportKind, aiohttp.ClientSession] = {
             "pooled": _session(aiohttp.TCPConnector(limit=0, resolver=resolver, use_dns_cache=False)),
             "fresh": _session(
                 aiohttp.TCPConnector(limit=0, resolver=resolver, use_dns_cache=False, force_close=True)
@@ -49,7 +50,7 @@ class Session:
         if isinstance(body, bytes) and len(body) > PIECE_BYTES:  # aiohttp warns of large bytes
             headers = {**headers, "Content-Length": str(len(body))}
             body = _pieces(body)
-        return self._sessions[exchange.way].request(
+        return self._sessions[exchange.transport].request(
             exchange.method,
             URL(exchange.origin + exchange.target, encoded=True),
             headers=headers,

@@ -1,4 +1,4 @@
-"""The routes of the native API, as data. PURE.
+"""The routes of the native API, as data. PURE (no I/O).
 
 A route declares its method, path, parameters, access rule and errors. The router, the authorization and the
 OpenAPI document all read that one declaration, so they can't disagree. `route.py` defines the fields, and

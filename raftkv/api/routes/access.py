@@ -1,4 +1,4 @@
-"""The routes of tokens and roles. PURE."""
+"""The routes of tokens and roles. PURE (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The routes of the cluster's status, members and settings. PURE."""
+"""The routes of the cluster's status, members and settings. PURE (no I/O)."""
 
 from __future__ import annotations
 

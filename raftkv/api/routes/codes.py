@@ -1,4 +1,4 @@
-"""The error codes that several routes share. `wire/problems.py` gives each its status. PURE."""
+"""The error codes that several routes share. `wire/problems.py` gives each its status. PURE (no I/O)."""
 
 # Any request may fail with these.
 EVERYWHERE = (
@@ -16,10 +16,10 @@ EVERYWHERE = (
     "not_implemented",
     "http_version",
 )
-# The route may need a value that is only in the store.
-COLD = ("store_unavailable", "value_lost")
+# The route may need an offloaded value.
+OFFLOADED = ("store_unavailable", "value_lost")
 # It can read an earlier revision.
-PAST = ("too_stale", *COLD, "compacted")
+HISTORICAL = ("too_stale", *OFFLOADED, "compacted")
 # It proposes an entry, whose outcome may remain unknown.
 UNKNOWN = ("commit_timeout", "leader_changed")
 # It writes, and takes an idempotency key.
@@ -28,7 +28,7 @@ WRITE = ("in_flight", "idempotency_mismatch", "idempotency_expired", *UNKNOWN)
 GROW = ("quota_exceeded", "disk_space_low", "memory_low")
 # It changes the membership.
 CHANGE = ("change_in_flight", "quorum_at_risk", *UNKNOWN)
-# It uses the snapshot store.
+# It uses the backup store.
 STORE = ("not_ready", "store_unavailable")
 # It reads one snapshot.
 SNAPSHOT = ("snapshot_missing", "snapshot_damaged", *STORE)

@@ -1,4 +1,4 @@
-"""The routes of watches and of the history of changes. PURE."""
+"""The routes of watches and of the history of changes. PURE (no I/O)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ROUTES: tuple[Route, ...] = (
         ),
         headers=("Accept", "Last-Event-ID"),
         produces=(EVENTS, NDJSON),
-        problems=(*codes.PAST, "over_quota"),
+        problems=(*codes.HISTORICAL, "over_quota"),
     ),
     read_route(
         "get_history",
@@ -49,7 +49,7 @@ ROUTES: tuple[Route, ...] = (
                 "Return only changes after this revision. Returns 410 if it has been compacted.",
             ),
         ),
-        problems=("too_stale", "compacted", *codes.COLD),
+        problems=("too_stale", "compacted", *codes.OFFLOADED),
     ),
     write_route(
         "compact_history",

@@ -1,4 +1,4 @@
-"""The routes of keys, ranges, transactions and batches. PURE."""
+"""The routes of keys, ranges, transactions and batches. PURE (no I/O)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ ON_KEY: tuple[Route, ...] = (
         parameters=(query.FORMAT, query.REVISION, query.POLL, *query.FRESHNESS),
         headers=(*CONDITION_HEADERS, "Range", "If-Range"),
         produces=("*/*", JSON),
-        problems=(*codes.PAST, "key_not_found", "precondition_failed", "range_not_satisfiable"),
+        problems=(*codes.HISTORICAL, "key_not_found", "precondition_failed", "range_not_satisfiable"),
     ),
     write_route(
         "put_key",
@@ -94,7 +94,7 @@ ON_KEY: tuple[Route, ...] = (
             "precondition_failed",
             "lock_lost",
             "value_too_large",
-            *codes.COLD,
+            *codes.OFFLOADED,
             "not_a_number",
             "lease_not_found",
             "too_many_leases",
@@ -140,7 +140,7 @@ ROUTES: tuple[Route, ...] = (
         ),
         headers=("Accept",),
         produces=(JSON, NDJSON),
-        problems=codes.PAST,
+        problems=codes.HISTORICAL,
     ),
     write_route(
         "delete_prefix",
@@ -172,7 +172,7 @@ ROUTES: tuple[Route, ...] = (
             "over_quota",
             "lock_lost",
             "value_too_large",
-            *codes.COLD,
+            *codes.OFFLOADED,
             "result_unavailable",
             "value_not_inline",
             "not_a_number",

@@ -1,4 +1,4 @@
-"""The routes of leases, and of the locks and elections that are built on them. PURE."""
+"""The routes of leases, and of the locks and elections that are built on them. PURE (no I/O)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _locks(kind: str, what: str, *, take: str, get: str, release: str) -> tuple[
                 Parameter("cursor", "text", "Pagination cursor: `next_cursor` from the previous page."),
                 *query.FRESHNESS,
             ),
-            problems=("too_stale", *codes.COLD),
+            problems=("too_stale", *codes.OFFLOADED),
         ),
         write_route(
             take,
@@ -66,7 +66,7 @@ def _locks(kind: str, what: str, *, take: str, get: str, release: str) -> tuple[
             {200: "The holder and waiters. `token` is null if there is no holder."},
             access="read_lock",
             parameters=(*query.FRESHNESS, _NAME),
-            problems=("too_stale", *codes.COLD, "value_not_inline"),
+            problems=("too_stale", *codes.OFFLOADED, "value_not_inline"),
         ),
         write_route(
             release,

@@ -1,4 +1,4 @@
-"""The routes of probes, metrics and web pages, which every node serves by itself. PURE."""
+"""The routes of probes, metrics and web pages, which every node serves by itself. PURE (no I/O)."""
 
 from __future__ import annotations
 

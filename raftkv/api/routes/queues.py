@@ -1,4 +1,4 @@
-"""The routes of work queues. PURE.
+"""The routes of work queues. PURE (no I/O).
 
 The queue's name is in the query, where no proxy rewrites it. Fixed paths can also take the fast path.
 """
@@ -36,7 +36,7 @@ ROUTES: tuple[Route, ...] = (
         access="operations",
         parameters=(_QUEUE,),
         body=JSON,
-        problems=(*codes.WRITE, *codes.COLD, "over_quota", "lease_exists", "too_many_leases"),
+        problems=(*codes.WRITE, *codes.OFFLOADED, "over_quota", "lease_exists", "too_many_leases"),
     ),
     write_route(
         "complete_job",

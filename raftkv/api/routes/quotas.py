@@ -1,4 +1,4 @@
-"""The routes that show who uses what, and those of quotas. PURE."""
+"""The routes that show who uses what, and those of quotas. PURE (no I/O)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BY = Parameter(
     "by", "choice", "Measure by which folders are ranked.", choices=("bytes", "keys"), default="bytes"
 )
 LEASED = Parameter("leased", "boolean", "Count only the keys that have a TTL or a lease.")
-ROOM = Parameter("room", "boolean", "Also query the leader for the remaining capacity of the cluster.")
+HEADROOM = Parameter("room", "boolean", "Also query the leader for the remaining capacity of the cluster.")
 _PREFIX = Parameter("prefix", "bytes", "Key prefix of the quota. Required. An empty prefix covers all keys.")
 
 ROUTES: tuple[Route, ...] = (
@@ -50,7 +50,7 @@ ROUTES: tuple[Route, ...] = (
             "and tokens."
         },
         access="token",
-        parameters=(ROOM,),
+        parameters=(HEADROOM,),
     ),
     write_route(
         "set_prefix_quota",

@@ -1,4 +1,4 @@
-"""The description of a route, and the functions that declare one. PURE."""
+"""The description of a route, and the functions that declare one. PURE (no I/O)."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Route:
     summary: str
     effect: Effect
     responses: Mapping[int, str]  # describes each status that is not an error
-    parameters: tuple[Parameter, ...] = ()  # of the query; `by_name` indexes them
+    parameters: tuple[Parameter, ...] = ()  # the query parameters, which `by_name` indexes
     headers: tuple[str, ...] = ()  # the request headers that it honors
     body: str | None = None  # the media type of the request's body, if it takes one
     produces: tuple[str, ...] = (JSON,)  # the media types of its responses
@@ -72,7 +72,7 @@ class Route:
 
     @property
     def is_for_monitoring(self) -> bool:
-        """Whether a client certificate without a user suffices: see `Admission.identify_monitor`."""
+        """Whether a client certificate without a user suffices: see `AccessControl.identify_monitor`."""
         return self.name in _MONITORING
 
     def __post_init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The routes of snapshots, and of the long operations on them. PURE."""
+"""The routes of snapshots, and of the long operations on them. PURE (no I/O)."""
 
 from __future__ import annotations
 

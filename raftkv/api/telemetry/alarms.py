@@ -82,7 +82,7 @@ def _retention_alarms(service: KVService) -> Iterator[Alarm]:
     if service.writes.keys.is_full:
         yield Alarm(
             "idempotency_full",
-            f"writes with an idempotency key are rejected: {service.writes.keys.refusal()}",
+            f"writes with an idempotency key are rejected: {service.writes.keys.rejection()}",
         )
     if machine.history.outran_compaction(service.estimate_log_time_ms()):
         yield Alarm(
@@ -155,9 +155,9 @@ def _disk_alarms(headroom: DiskHeadroom) -> Iterator[Alarm]:
 def _capacity_alarms(capacity: Capacity, state_bytes: int, outcome_bytes: int) -> Iterator[Alarm]:
     if capacity.reading.headroom is not None:
         yield from _disk_alarms(capacity.reading.headroom)
-    if refusing := capacity.refusing(state_bytes):
-        causes = list(refusing.values())
-        if "disk" in refusing and outcome_bytes > max(state_bytes, OUTCOME_BYTES_MIN):
+    if shortages := capacity.shortages(state_bytes):
+        causes = list(shortages.values())
+        if "disk" in shortages and outcome_bytes > max(state_bytes, OUTCOME_BYTES_MIN):
             causes.append(
                 f"{readable_size(outcome_bytes)} is used by responses stored for retries: restart the "
                 "clients whose writes return large values. The stored responses expire within 4 minutes"
@@ -208,7 +208,7 @@ def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
         )
     for defect in status.unfit:
         if defect.reason in ("disk_slow", "store_unreachable", "job_failing", "state_diverged"):
-            yield Alarm(defect.reason, defect.detail)  # Room and certificates have their own alarms.
+            yield Alarm(defect.reason, defect.detail)  # Capacity and certificates have their own alarms.
     if status.snapshot.failures_in_row:
         yield Alarm(
             "snapshot_failing",

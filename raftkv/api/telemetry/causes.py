@@ -1,4 +1,4 @@
-"""Estimates the load by caller and by the first segment of the key. Each such pair is a *cause*.
+"""Estimates the load by caller and by the first segment of the key. Each such pair is a *cause* of load.
 
 About one request in `SAMPLED_EVERY` is sampled, and stands for all since the previous sample. The others cost
 one addition. The table keeps the largest causes (space-saving algorithm, Metwally et al., 2005): a new cause
@@ -36,7 +36,8 @@ class Causes:
         self._requests: dict[_Cause, int] = {}
         self._inherited: dict[_Cause, int] = {}  # the count that a cause inherited
         self._unsampled = 0  # requests since the last sample
-        self._interval = 1  # between samples. It begins at 1, so that a quiet node reports something.
+        # The number of requests between samples. It begins at 1, so that a quiet node reports something.
+        self._interval = 1
 
     def count_request(self) -> bool:
         """Counts a request. If this returns True, call `sample` with it."""

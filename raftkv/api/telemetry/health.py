@@ -1,4 +1,4 @@
-"""The cluster's health as this node serves it, and what the node contributes to the others' verdicts."""
+"""Computes the cluster health that this node reports, and the data that it shares with other members."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv.raft.status import NodeStatus
 
 
 def settings_of(status: NodeStatus, security: Security) -> dict[str, str]:
-    """Returns this node's `MemberRecord.settings`."""
+    """Returns the settings that members compare, to detect a configuration mismatch."""
     uses = {certificate.use for port in security.ports for certificate in port.certificates}
     return shared_settings(
         store="" if status.archive is None else status.archive.store,
@@ -21,7 +21,7 @@ def settings_of(status: NodeStatus, security: Security) -> dict[str, str]:
     )
 
 
-def with_own_findings(status: NodeStatus, alarms: Iterable[Alarm], security: Security) -> NodeStatus:
+def with_local_status(status: NodeStatus, alarms: Iterable[Alarm], security: Security) -> NodeStatus:
     """Updates the node's own record, which is otherwise as old as its last report to the other members."""
     members = (
         replace(

@@ -25,7 +25,7 @@ AnySpan = Any  # the type depends on the tracing library
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class CompletedRequest:
     """A completed request."""
 
     method: str
@@ -34,7 +34,7 @@ class Ended:
     seconds: float
     request_id: str
     headers: Mapping[str, str]
-    body: bytes  # of the response; it is read only for errors
+    body: bytes  # the response body, which is read only for errors
     streamed: bool = False  # A stream is long-lived by design, so it never counts as slow.
     probe: bool = False  # An error is its normal response on an unhealthy node, so it never counts as failed.
 
@@ -47,9 +47,9 @@ class Spans(Protocol):
         context for the other node's span."""
         ...
 
-    def end(self, span: AnySpan, request: Ended) -> None: ...
+    def end(self, span: AnySpan, request: CompletedRequest) -> None: ...
 
-    def record(self, request: Ended) -> None:
+    def record(self, request: CompletedRequest) -> None:
         """Records a request that has just ended and had no `begin`."""
         ...
 
@@ -72,9 +72,9 @@ class RequestLog:
         # The rate limit counts the lines that were due in a window of one second.
         self._window_began = -math.inf
         self._lines_in_window = 0
-        self._suppressed = 0  # since the last line that was written
+        self._suppressed = 0  # the number of lines dropped since the last line that was written
 
-    def ended(self, request: Ended, span: AnySpan = None) -> None:
+    def ended(self, request: CompletedRequest, span: AnySpan = None) -> None:
         """Reports a request. `span` is the result of `Spans.begin`, if that was called for it."""
         if self.spans is not None:
             if span is None:
@@ -98,7 +98,7 @@ class RequestLog:
             return False
         return True
 
-    def _write(self, request: Ended) -> None:
+    def _write(self, request: CompletedRequest) -> None:
         context = trace_context(request.headers)
         fields = (
             request.request_id,
@@ -118,7 +118,7 @@ class RequestLog:
             log.warning("request_slow " + text, *fields)
 
 
-def _failed(request: Ended) -> bool:
+def _failed(request: CompletedRequest) -> bool:
     """Whether to log the request as failed. A 500 is left out, since `pipeline.error_response` logs
     unexpected exceptions. 501 and 505 are not this node's failures."""
     return request.status >= 502 and request.status != 505 and not request.probe

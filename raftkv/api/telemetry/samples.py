@@ -14,7 +14,7 @@ from typing import Protocol, get_args
 
 from raftkv.access.audit import Audit
 from raftkv.api.telemetry.alarms import ALARMS, alarms
-from raftkv.api.telemetry.health import health_of, with_own_findings
+from raftkv.api.telemetry.health import health_of, with_local_status
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.backup.status import ArchiveStatus, DrillStatus, LogArchiveStatus, ScrubStatus
 from raftkv.metrics import Sample
@@ -73,9 +73,9 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     for kind in ("tls", "peer_tls", "auth"):
         help = "1 if the security feature (tls, peer_tls or auth) is enabled."
         yield _gauge("security_on", help, kind not in security.off, what=kind)
-    yield from _capacity_samples(service.capacity, service.capacity.refusing(machine.bytes))
+    yield from _capacity_samples(service.capacity, service.capacity.shortages(machine.bytes))
     active = list(alarms(service, status, security, audit))
-    yield from _health_samples(with_own_findings(status, active, security))
+    yield from _health_samples(with_local_status(status, active, security))
     raised = {alarm.name for alarm in active}
     for name in ALARMS:
         help = "1 if the alarm is active."
@@ -266,7 +266,7 @@ def _log_archive_samples(status: LogArchiveStatus) -> Iterable[Sample]:
 
 
 def _archive_samples(status: ArchiveStatus) -> Iterable[Sample]:
-    """Yields the archive's metrics. Nodes that don't publish omit those that only a publisher knows."""
+    """Yields the snapshot upload metrics. Some exist only on the node that uploads."""
     yield _gauge(
         "archive_publishing",
         "1 if this node is responsible for uploading snapshots.",
@@ -286,7 +286,7 @@ def _archive_samples(status: ArchiveStatus) -> Iterable[Sample]:
 
 
 def _drill_samples(status: DrillStatus) -> Iterable[Sample]:
-    """Only the member that runs the drills knows more than their interval."""
+    """Only the member that runs the restore drills knows more than their interval."""
     yield _gauge("drill_interval_seconds", "Interval between restore drills.", status.interval_s)
     if status.succeeded_at:
         help = "Unix time of the last successful restore drill."
@@ -304,7 +304,7 @@ def _scrub_samples(status: ScrubStatus) -> Iterable[Sample]:
     yield _gauge("scrub_lost_objects", "Damaged objects that cannot be repaired.", status.lost)
 
 
-def _capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
+def _capacity_samples(capacity: Capacity, shortages: Mapping[str, str]) -> Iterable[Sample]:
     """Yields the quota and memory metrics. `node/measures.py` reports free disk space."""
     yield _gauge(
         "quota_bytes", "Limit on raftkv_store_bytes, or 0 if there is no quota.", capacity.quota.limit_bytes
@@ -321,9 +321,9 @@ def _capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterab
         yield _gauge("memory_available_bytes", help, available)
     help = "1 if writes that add data are being rejected because quota, disk or memory is exhausted."
     for kind in ("quota", "disk", "memory"):
-        yield _gauge("room_refusing", help, kind in refusing, what=kind)
+        yield _gauge("room_refusing", help, kind in shortages, what=kind)
     help = "Writes rejected because quota, disk or memory was exhausted."
-    yield _counter("room_refusals", help, capacity.refused)
+    yield _counter("room_refusals", help, capacity.rejected_writes)
 
 
 def access_samples(audit: Audit, tokens: int) -> Iterable[Sample]:

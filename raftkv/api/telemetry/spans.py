@@ -28,7 +28,7 @@ from opentelemetry.trace.span import TraceState
 from requests import Session
 from requests.adapters import HTTPAdapter
 
-from raftkv.api.telemetry.request_log import Ended
+from raftkv.api.telemetry.request_log import CompletedRequest
 from raftkv.api.telemetry.trace import TraceContext, trace_context
 
 TRACES_PATH = "/v1/traces"
@@ -76,11 +76,11 @@ class OtlpSpans:
             context.trace_state.to_header(),
         )
 
-    def end(self, span: Span, request: Ended) -> None:
+    def end(self, span: Span, request: CompletedRequest) -> None:
         self._fill(span, request)
         span.end()
 
-    def record(self, request: Ended) -> None:
+    def record(self, request: CompletedRequest) -> None:
         """Records a request that has just ended and had no `begin`."""
         now_ns = time.time_ns()
         span = self._tracer.start_span(
@@ -92,7 +92,7 @@ class OtlpSpans:
         self._fill(span, request)
         span.end(now_ns)
 
-    def _fill(self, span: Span, request: Ended) -> None:
+    def _fill(self, span: Span, request: CompletedRequest) -> None:
         if not span.is_recording():
             return
         role, applied_index = self._situation()

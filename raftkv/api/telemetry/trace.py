@@ -1,4 +1,4 @@
-"""W3C trace context: the trace that a request belongs to. PURE.
+"""W3C trace context: the trace that a request belongs to. PURE (no I/O).
 
     traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01
                  version, trace id, id of the caller's span, flags (bit 0: sampled)

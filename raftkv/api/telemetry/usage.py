@@ -12,13 +12,13 @@ from heapq import nlargest
 from typing import Final, NamedTuple
 
 from raftkv.access.caller import ANYONE
-from raftkv.api import ledger
+from raftkv.api import accounting
 from raftkv.api.scheduler import Scheduler
 from raftkv.kv.machine import Machine
 from raftkv.kv.quotas import Resource
 from raftkv.metrics import Sample
 
-CLIENTS_MAX: Final = 10  # series for each thing that clients hold
+CLIENTS_MAX: Final = 10  # the number of series per resource
 QUOTAS_MAX: Final = 20
 # How the names of these metrics begin. They describe every team, so one team's token must not get them.
 USAGE_METRICS: Final = ("raftkv_client_held", "raftkv_client_busy_", "raftkv_owner_quota_")
@@ -36,19 +36,21 @@ _HELD: Final = (
 
 
 @dataclass(slots=True)
-class ClientUsage(ledger.Usage):
-    """Adds what the ledger does not know. Leases and idempotency keys count in the whole cluster."""
+class ClientUsage(accounting.Usage):
+    """Adds the usage that other components track. Leases and idempotency keys are counted cluster-wide."""
 
     leases: int = 0
-    busy_seconds: float = 0.0  # for which its long requests have blocked this node
+    busy_seconds: float = 0.0  # how long its expensive requests have blocked this node's event loop
     idempotency_keys: int = 0
     idempotency_bytes: int = 0
     stored_response_bytes: int = 0
 
 
-def usage_by_client(machine: Machine, held: ledger.Ledger, turns: Scheduler) -> dict[str, ClientUsage]:
+def usage_by_client(
+    machine: Machine, held: accounting.ClientAccounting, scheduler: Scheduler
+) -> dict[str, ClientUsage]:
     """Returns the usage of each token or address that has any."""
-    fields = ledger.Usage.__match_args__
+    fields = accounting.Usage.__match_args__
     clients = {
         client: ClientUsage(*(getattr(usage, name) for name in fields))
         for client, usage in held.usage().items()
@@ -60,13 +62,15 @@ def usage_by_client(machine: Machine, held: ledger.Ledger, turns: Scheduler) -> 
         usage.idempotency_keys, usage.idempotency_bytes = holding
     for owner, held_bytes in machine.idempotency.held_bytes.items():
         clients.setdefault(owner, ClientUsage()).stored_response_bytes = held_bytes
-    for client, seconds in turns.spent_s.items():
+    for client, seconds in scheduler.spent_s.items():
         clients.setdefault(client, ClientUsage()).busy_seconds = round(seconds, 3)
     return clients
 
 
-def usage_samples(machine: Machine, held: ledger.Ledger, turns: Scheduler) -> Iterable[Sample]:
-    clients = usage_by_client(machine, held, turns)
+def usage_samples(
+    machine: Machine, held: accounting.ClientAccounting, scheduler: Scheduler
+) -> Iterable[Sample]:
+    clients = usage_by_client(machine, held, scheduler)
     for what in _HELD:
         for amount, client in _largest(clients, what):
             help = (
@@ -104,7 +108,7 @@ class _Limit(NamedTuple):
     limit: int
 
 
-def _limits(machine: Machine, held: ledger.Ledger) -> Iterator[_Limit]:
+def _limits(machine: Machine, held: accounting.ClientAccounting) -> Iterator[_Limit]:
     for prefix, account in machine.quotas.accounts.items():
         if account.quota.bytes is not None:
             yield _Limit(prefix, "bytes", account.used.bytes, account.quota.bytes)

@@ -106,12 +106,12 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
         user = guard.user(message.name)
         if user is None:  # deleted meanwhile
             return None
-    lasting = await guard.hasher.sign_in(user, message.password, caller)
-    if lasting is None:
+    permanent = await guard.hasher.sign_in(user, message.password, caller)
+    if permanent is None:
         return None
     if request.service.leadership.level < WITH_EXPIRING_SIGN_INS:  # older members would reject the token
-        return lasting
-    return guard.expiring_token(user) or lasting
+        return permanent
+    return guard.expiring_token(user) or permanent
 
 
 async def status(request: Request, message: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
@@ -141,7 +141,7 @@ async def add_user(request: Request, message: pb.AuthUserAddRequest) -> pb.AuthU
     user = _new_user(request, message.name, no_password=message.options.no_password)
     if not user.no_password:
         user = await _with_password(request, user, message.password)
-    await token_slots.make_room(request)
+    await token_slots.free_expired_slots(request)
     return pb.AuthUserAddResponse(
         header=await _change(request, users.AddUser(_anonymous(request), user), user.name)
     )

@@ -57,20 +57,21 @@ from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import Response
 
 STALE: Final = Freshness("stale")
-_TAG_BYTES: Final = 1  # of any field of a RangeRequest
+_TAG_BYTES: Final = 1  # the tag size of any field of a RangeRequest
 _SMALL_FIELD_BYTES: Final = 2  # a tag, and a boolean or a length below 128
 _COUNT_ONE: Final = b"\x20\x01"  # RangeResponse.count
 
 # Looks up the item whose value or lease a put *keeps*, with `ignore_value` or `ignore_lease`.
 Find = Callable[[pb.PutRequest], Item | None]
 
-ATTEMPTS_MAX: Final = 100  # to write a key that others change concurrently
+ATTEMPTS_MAX: Final = 100  # the limit on attempts to write a key that others change concurrently
 
 
 def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = message.key
-    if key and len(request.whole_body) == _SMALL_FIELD_BYTES + len(key):  # No other field has room.
+    # The body is too short for any other field.
+    if key and len(request.whole_body) == _SMALL_FIELD_BYTES + len(key):
         return Lookup(key, _encode_get, LINEARIZABLE)
     if single_key(message) is None:
         return None
@@ -171,7 +172,7 @@ async def write_keeping(request: Request, make: Callable[[Find], Command], *, si
 
 
 async def _make_with_values(request: Request, make: Callable[[Find], Command]) -> Command:
-    """Calls `make` once to learn which keys it copies, and again once their cold values are fetched."""
+    """Calls `make` once to learn which keys it copies, and again once their offloaded values are fetched."""
     service = request.service
     puts: list[pb.PutRequest] = []
     make(puts.append)
@@ -194,8 +195,8 @@ def _encode_delete(request: Request, result: Deleted) -> Response:
 
 
 async def delete_range(request: Request, message: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    """Below level 5, a delete blocks every node's loop until it is done. So a large range is then deleted in
-    parts, each with its own revision, unless the request has `prev_kv`."""
+    """Below protocol level 5, a delete blocks every node's loop until it is done. So a large range is then
+    deleted in parts, each with its own revision, unless the request has `prev_kv`."""
     command = delete_of(message)
     if isinstance(command, DeleteRange) and request.service.machine.rules_level < WITH_UNLIMITED_KEYS:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
@@ -221,7 +222,8 @@ def delete_of(message: pb.DeleteRangeRequest) -> Delete | DeleteRange | RangeTra
         return Delete(start, return_previous=message.prev_kv)
     if not message.prev_kv:
         return DeleteRange(start, end, ALL_KEYS)
-    read = GetRange(start, end, limit=ALL_KEYS, bytes_max=RESPONSE_BYTES_MAX + 1)  # as in `get_range`
+    # A response that is too large must fail, and not be truncated.
+    read = GetRange(start, end, limit=ALL_KEYS, bytes_max=RESPONSE_BYTES_MAX + 1)
     return RangeTransaction(compare=(), success=(read, DeleteRange(start, end, ALL_KEYS)), failure=())
 
 

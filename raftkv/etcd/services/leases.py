@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from raftkv.api import leases, turns
+from raftkv.api import leases, time_slices
 from raftkv.api.authorization import permit_renewal
 from raftkv.api.reader import PER_STEP, Reader
 from raftkv.api.reads import leader_read
@@ -85,7 +85,7 @@ async def list_leases(request: Request, message: pb.LeaseLeasesRequest) -> pb.Le
     by_expiry: list[tuple[float, int]] = []
     for at in range(0, len(visible), PER_STEP):
         if at:
-            await turns.take_next(request)
+            await time_slices.take_next(request)
         # Time passes between the steps, so only absolute times can be compared.
         now_ms = asyncio.get_running_loop().time() * 1000
         by_expiry += ((now_ms + (left_ms(lease.id) or 0), lease.id) for lease in visible[at : at + PER_STEP])

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv.access.guard import Superseded
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.leases import acquire_lock, random_lease_id
 from raftkv.api.reader import PrefixView, Reader
 from raftkv.api.request import Request
@@ -98,7 +98,7 @@ async def _acquire(request: Request, name: bytes, lease: int, value: bytes | Non
 async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderResponse:
     claims = Reader(request).prefix(lock_prefix(message.name))
     await request.read_barrier(LINEARIZABLE)
-    await turns.take(request)
+    await time_slices.take(request)
     claim = claims.holder()
     if claim is None:
         raise EtcdError(ELECTION_NO_LEADER)
@@ -110,7 +110,7 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
 
 def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
     """Yields the current leader, and then each new leader and each new value, however briefly they last. Only
-    a client that is slower than the history skips some. Raises Forbidden at once."""
+    a client that is slower than the history skips some. Raises Forbidden immediately."""
     claims = Reader(request).prefix(lock_prefix(message.name))
     return _leaders(request, claims)
 
@@ -121,7 +121,7 @@ async def _leaders(request: Request, claims: PrefixView) -> AsyncGenerator[pb.Le
     while not request.body.abandoned():
         if service.watches.closing:  # a stream that ends with OK would tell the client not to come back
             raise Draining("this node is shutting down; observe the election on another node")
-        await turns.take_next(request)
+        await time_slices.take_next(request)
         _recheck_observer(request, prefix)
         holders, position = claims.next_holders()
         for revision, holder in holders:
@@ -131,7 +131,7 @@ async def _leaders(request: Request, claims: PrefixView) -> AsyncGenerator[pb.Le
         _recheck_observer(request, prefix)
         try:
             # After Compacted, the next round reads the state, and needs no history.
-            with suppress(Compacted), request.pipeline.ledger.waiting(request.client):
+            with suppress(Compacted), request.pipeline.accounting.waiting(request.client):
                 await claims.changed(position, deadline_in(locks.RECHECK_S))
         except NoLeader as error:
             raise EtcdError(STALE_MEMBER) from error
@@ -140,7 +140,7 @@ async def _leaders(request: Request, claims: PrefixView) -> AsyncGenerator[pb.Le
 def _recheck_observer(request: Request, prefix: bytes) -> None:
     try:
         request.recheck_rights()
-    except Superseded as error:  # as for a watch
+    except Superseded as error:  # The client can sign in again and resume.
         if error.successor.may_all("read", prefix):
             raise EtcdError(CREDENTIALS_CHANGED) from error
         raise

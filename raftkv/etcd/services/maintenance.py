@@ -31,8 +31,8 @@ from raftkv.values.resolver import BATCH_BYTES
 VERSION: Final = "3.6.5"
 SERIES: Final = "3.6.0"  # etcd's versions of the cluster and the storage have no patch level
 EMPTY_HASH: Final = 1  # etcd's clients take 0 for a missing hash
-NEVER_COMPACTED: Final = -1  # as a `compact_revision`
-KEYS_PER_FETCH: Final = 1_000  # A hash fetches the cold values of about this many keys at once.
+NEVER_COMPACTED: Final = -1  # the `compact_revision` of a complete history
+KEYS_PER_FETCH: Final = 1_000  # A hash fetches the offloaded values of about this many keys at once.
 
 
 async def status(request: Request, message: pb.StatusRequest) -> pb.StatusResponse:
@@ -129,8 +129,9 @@ async def _hash(request: Request, revision: int) -> tuple[int, int]:
     checksum = 0
     with service.holds.reading():
         for keys, records in _batches(items):
-            if items.extra_bytes is not None:  # The hash must not change when a value becomes cold.
-                deadline = deadline_in(request.timeout_s)  # for each batch, since there may be many
+            if items.extra_bytes is not None:  # The hash must not change when a value is offloaded.
+                # Each batch has its own deadline, since there may be many.
+                deadline = deadline_in(request.timeout_s)
                 records = await service.resolver.records(records, deadline, keep=False)
             checksum = crc32(_interleaved(keys, records), checksum)
             await asyncio.sleep(0)
@@ -141,7 +142,9 @@ def _batches(items: Table) -> Iterator[tuple[list[Key], list[Record]]]:
     """Yields all items in key order, as they are when the first batch is read.
 
     A batch ends where a block of the table does, so that no block is sorted twice. A single block is hashed
-    fastest. But if values may be cold, a batch takes further blocks, since each batch waits for the store."""
+    fastest. But if values may be offloaded, a batch takes further blocks, since each batch waits for the
+    backup store.
+    """
     copy = Table()
     copy.copy_from(items)
     further_keys = 0 if items.extra_bytes is None else KEYS_PER_FETCH
@@ -170,7 +173,7 @@ def local_alarms(service: KVService) -> list[Alarm]:
     capacity, state_bytes = service.capacity, service.machine.bytes
     member = member_id(service, service.name)
     alarms = []
-    if capacity.refusing(state_bytes) or capacity.quota.has_rejected(state_bytes):
+    if capacity.shortages(state_bytes) or capacity.quota.has_rejected(state_bytes):
         alarms.append(Alarm(member, pb.NOSPACE))
     if service.consensus.status().agreement.divergence is not None:
         alarms.append(Alarm(member, pb.CORRUPT))
@@ -185,8 +188,8 @@ class Alarms:
     """
 
     def __init__(self) -> None:
-        self._raised: dict[Alarm, None] = {}  # by clients, in the order in which they were raised
-        self._term = 0  # in which they were raised
+        self._raised: dict[Alarm, None] = {}  # the alarms that clients have raised, oldest first
+        self._term = 0  # the term in which they were raised
 
     async def alarm(self, request: Request, message: pb.AlarmRequest) -> pb.AlarmResponse:
         """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""

@@ -23,7 +23,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import seconds_until
 
-RETRY_S: Final = 0.05  # between attempts, while another change is in flight
+RETRY_S: Final = 0.05  # the interval between attempts, while another change is in flight
 
 
 async def list_members(request: Request, message: pb.MemberListRequest) -> pb.MemberListResponse:
@@ -54,7 +54,7 @@ async def update(request: Request, message: pb.MemberUpdateRequest) -> pb.Member
         voters = [entry for entry in service.consensus.status().peers if entry.role != "learner"]
         if member.name == service.name and len(voters) > 1:
             # Followers could not respond to a leader at its new address, so another member must take over.
-            # The dry run keeps a change that would be refused from moving the leadership.
+            # The dry run keeps a change that would be rejected from moving the leadership.
             await _change(request, change, dry_run=True)
             await service.transfer_leadership(None)
         await _change(request, change)
@@ -83,9 +83,9 @@ async def move_leader(request: Request, message: pb.MoveLeaderRequest) -> pb.Mov
 
 
 async def _change(request: Request, change: Change, *, dry_run: bool = False) -> None:
-    """Changes the membership, and reports a refusal with the message that etcd has for it."""
+    """Changes the membership, and reports a rejection with the message that etcd has for it."""
     try:
-        await _change_in_turn(request, change, dry_run=dry_run)
+        await _change_when_idle(request, change, dry_run=dry_run)
     except NotCaughtUp as error:
         raise EtcdError(errors.LEARNER_NOT_READY) from error
     except QuorumAtRisk as error:
@@ -94,7 +94,7 @@ async def _change(request: Request, change: Change, *, dry_run: bool = False) ->
         raise EtcdError(errors.UNHEALTHY if has_voter_down else errors.TOO_FEW_STARTED) from error
 
 
-async def _change_in_turn(request: Request, change: Change, *, dry_run: bool) -> None:
+async def _change_when_idle(request: Request, change: Change, *, dry_run: bool) -> None:
     """Makes the change once no other is in flight. The other may be the automatic promotion of a new voter.
     etcd's clients don't expect that one, and would not retry after an error."""
     while True:

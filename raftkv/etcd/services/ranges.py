@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from itertools import chain
 from typing import Final, NamedTuple
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.reader import RangeView, Reader
 from raftkv.api.request import Request
 from raftkv.etcd.conversions import check_readable, header, key_value
@@ -32,8 +32,9 @@ from raftkv.system.clock import Deadline
 from raftkv.values.resolver import blank, stream_deadline
 from raftkv.wire.problems import NotImplementedHere
 
-NO_END: Final = b"\0"  # as a `range_end`
-FIRST_STREAMED_KEYS: Final = 10  # as in etcd, so that a client of `RangeStream` can begin early
+NO_END: Final = b"\0"  # the `range_end` of an unbounded range
+# The first `RangeStream` message is small, as in etcd, so that the client can begin early.
+FIRST_STREAMED_KEYS: Final = 10
 PART_BYTES: Final = 512 << 10  # This much of a response is encoded in one step.
 BUFFERED_PARTS_MAX: Final = 4  # a response with more is streamed
 
@@ -101,9 +102,9 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
         )
     size_bytes = len(encoded_summary)
     for part in parts:  # gRPC sends a message's length first
-        await turns.take_next(request)
+        await time_slices.take_next(request)
         size_bytes += part.size_bytes()
-    # If the store is down, fail before the response begins.
+    # If the backup store is down, fail before the response begins.
     first_part = b"".join(await parts[0].take_encoded(request.deadline))
 
     async def chunks() -> AsyncIterator[bytes]:
@@ -114,7 +115,7 @@ async def read_range(request: Request, message: RangeRequest) -> bytes | LargeMe
             yield first_part
             del first_part  # or the generator would keep it until the whole response is sent
             for part in parts[1:]:
-                await turns.take_next(request)
+                await time_slices.take_next(request)
                 request.recheck_rights()
                 yield b"".join(await part.take_encoded(stream_deadline()))
 
@@ -136,7 +137,7 @@ async def range_stream(request: Request, message: RangeRequest) -> AsyncGenerato
         deadline = request.deadline  # It applies only to the first message.
         for part in parts[:-1]:
             yield range_stream_response(b"".join(await part.take_encoded(deadline)))
-            await turns.take_next(request)
+            await time_slices.take_next(request)
             deadline = stream_deadline()
             request.recheck_rights()
         last = await parts[-1].take_encoded(deadline) if parts else []
@@ -196,7 +197,7 @@ async def _read(request: Request, message: RangeRequest) -> _Unencoded:
     freshness = Freshness("stale" if message.serializable else "linearizable")
     await request.read_barrier(freshness)
     if message.range_end or reader.value_bytes(message.key) > LONG_BYTES:
-        await turns.take(request)
+        await time_slices.take(request)
     request.recheck_rights()
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     header_at_start = header(service)
@@ -209,7 +210,7 @@ async def _read(request: Request, message: RangeRequest) -> _Unencoded:
     for part in selection.parts(PART_BYTES, keys_only=message.keys_only):
         parts.append(_Part(request, selection, part, message.keys_only))
         if len(selection.keys) > scans.KEYS_PER_STEP:
-            await turns.take_next(request)
+            await time_slices.take_next(request)
     summary = RangeResponse(header=header_at_start, more=more, count=count)
     return _Unencoded(summary, parts, selection.memory_bytes)
 

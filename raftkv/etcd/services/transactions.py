@@ -56,7 +56,7 @@ _Work = Literal[
 ]
 
 # etcd limits only each path through nested transactions, so a few levels could hold a million operations.
-# This many leave room for 64 nested transactions, each with 64 compares and 64 operations.
+# This many allow 64 nested transactions, each with 64 compares and 64 operations.
 NESTED_OPERATIONS_MAX: Final = 10_000
 
 # Our name for each target, which is also the name of the field that holds the value to compare with.
@@ -75,7 +75,7 @@ OPERATORS: Final[dict[int, CompareOperator]] = {
 }
 
 # A path names a branch or a step. "/success/2/failure" is a branch of the third step of `success`.
-_BranchErrors = dict[str, RaftkvError]  # by the path of each emptied branch
+_BranchErrors = dict[str, RaftkvError]  # keyed by the path of each emptied branch
 
 _PastReads = dict[bytes, GotRange]  # what was read at an earlier revision, by its encoded request
 
@@ -107,7 +107,7 @@ def _work(command: RangeTransaction) -> _Work:
             if step.condition is not None:  # It keeps a value or a lease.
                 return "unknown"
         elif isinstance(step, GetRange):
-            if not 0 < step.limit <= KEYS_PER_STEP:  # A limit of 0 may stand for a read of the past.
+            if not 0 < step.limit <= KEYS_PER_STEP:  # A limit of 0 may stand for a historical read.
                 return "unknown"
             work = "ranges"
         elif isinstance(step, DeleteRange):
@@ -147,7 +147,7 @@ def _encode(message: TxnRequest, request: Request, result: TransactionDone) -> R
 
 
 async def _transact(request: Request, message: TxnRequest, command: RangeTransaction) -> Response:
-    """Reads what the transaction needs from the past, runs it, and encodes the response."""
+    """Reads what the transaction needs from the revision history, runs it, and encodes the response."""
     stale = _is_serializable(message)
     errors: _BranchErrors = {}
     past: _PastReads = {}
@@ -190,8 +190,8 @@ def _is_serializable(message: TxnRequest) -> bool:
 
 
 async def _read_past(request: Request, message: TxnRequest) -> _PastReads:
-    """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
-    so they need not be read together with the writes."""
+    """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. Earlier revisions don't
+    change, so they need not be read together with the writes."""
     past: _PastReads = {}
     size_bytes, bytes_max = 0, request.service.admission.etcd_response_bytes_max
     for operation in filter(_reads_past, _operations_in(message)):
@@ -235,7 +235,7 @@ class _Translator:
     def __init__(self, request: Request, find: keys.Find) -> None:
         self._limits = request.pipeline.limits
         self._find = find
-        self._operations_left = operations_total_max(self._limits)  # including compares, at any depth
+        self._operations_left = operations_total_max(self._limits)  # This includes compares, at any depth.
         self._may_have_duplicates = False  # Some branch has two operations, so it may write a key twice.
         # Operations on one key are cheaper than the equivalent ranges. But the fingerprint under an
         # idempotency key must stay the one that earlier releases made, and they always used ranges.
@@ -245,8 +245,8 @@ class _Translator:
         """Raises EtcdError, BadRequest, KeyTooLarge or ValueTooLarge."""
         command = self._transaction(message, self._limits.transaction_operations_max)
         if self._may_have_duplicates:
-            _refuse_duplicates(message.success, command.success)
-            _refuse_duplicates(message.failure, command.failure)
+            _reject_duplicates(message.success, command.success)
+            _reject_duplicates(message.failure, command.failure)
         return command
 
     def _transaction(self, message: TxnRequest, length_max: int) -> RangeTransaction:
@@ -306,7 +306,7 @@ class _Translator:
             return Get(key)
         read = get_range(message)
         count = GetRange(read.start, read.end, limit=0, bytes_max=1)
-        if message.revision > 0:  # The past is read outside of the transaction.
+        if message.revision > 0:  # Earlier revisions are read outside of the transaction.
             return count  # a placeholder that needs the same permission
         if message.count_only:
             return count
@@ -316,7 +316,7 @@ class _Translator:
         return RangeTransaction(compare=(), success=(read, count), failure=())
 
 
-def _refuse_duplicates(branch: Sequence[RequestOp], steps: tuple[Step, ...]) -> None:
+def _reject_duplicates(branch: Sequence[RequestOp], steps: tuple[Step, ...]) -> None:
     """Raises EtcdError if the branch puts a key twice, or both puts and deletes it, which etcd forbids.
     `steps` are the branch as our operations."""
     # Most long branches only put different keys. That is much faster to see in `steps` than in the message.
@@ -379,7 +379,7 @@ def _empty_unreadable(machine: Machine, message: TxnRequest, path: str = "") -> 
     the transaction at `path`.
 
     In etcd such a read fails the whole transaction, but only if the compares choose its branch. That choice
-    is made by the state machine, which does not read the past. So the branch is emptied before the
+    is made by the state machine, which does not read earlier revisions. So the branch is emptied before the
     transaction runs, and its error is raised if the result shows that it was chosen.
 
     A transaction that fails must have written nothing. So if a write stands beside a nested transaction, the

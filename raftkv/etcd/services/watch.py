@@ -6,7 +6,7 @@ an event. While that queue is full, the watches take nothing and keep only their
 
 A watch's **position** is the revision up to which all of its events are queued or sent.
 
-etcd's clients treat two kinds of failure differently. A watch that is cancelled is over for good. If the
+etcd's clients treat two kinds of failure differently. A watch that is cancelled is over permanently. If the
 whole stream ends with UNAVAILABLE, they open another and resume their watches. So the node cancels a watch on
 its own only if trying again can't help, or if it is rejected when it is created.
 """
@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Superseded
-from raftkv.api.ledger import WatchCharge
+from raftkv.api.accounting import WatchCharge
 from raftkv.api.reader import WatchedRange
 from raftkv.errors import (
     Compacted,
@@ -54,9 +54,9 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.record import Record
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
-from raftkv.service.reads.past import check_kept
+from raftkv.service.reads.past import check_has_history
 from raftkv.service.watch_feeds import Feed, Range, Revision
-from raftkv.service.watchers import Taken
+from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import Watches
 from raftkv.system.clock import deadline_in, seconds_until
 from raftkv.values.resolver import records_of
@@ -81,7 +81,7 @@ def wants_leader(hasleader: str | None) -> bool:
 async def wait_until_current(service: KVService, *, wants_leader: bool, owner: str) -> None:
     """Waits up to `LEADER_WAIT_S` for this node to be up to date, before a stream creates its watches.
 
-    A client that sends the metadata `hasleader` gives up for good when it is told "no leader", and every
+    A client that sends the metadata `hasleader` gives up permanently when it is told "no leader", and every
     client gives up on a watch that is cancelled. Watches are reopened exactly when a node stops or starts, so
     they often arrive between two leaders, or at a node that has not applied its log yet.
 
@@ -89,7 +89,8 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
     report the write that a client sends right after them. That write could overtake a read barrier.
 
     As in etcd, a node without a leader still serves a stream that does not require one. Raises NoLeader, or
-    an error after which the client tries another node."""
+    an error after which the client tries another node.
+    """
     if service.consensus.keeps_up and _has_history(service):
         return
     deadline = deadline_in(LEADER_WAIT_S)
@@ -141,11 +142,11 @@ class WatchStream:
         self._specs: dict[int, WatchSpec] = {}  # the watches that were accepted and have not ended, by id
         self.ranges = StreamPermissions(self._specs)
         self._running: dict[int, Watch] = {}  # all of those while RESPONDING, and otherwise none
-        self._next_id = 0  # for a watch whose client does not choose one
+        self._next_id = 0  # the next ID for a watch whose client does not choose one
         self._paused: dict[Watch, None] = {}  # the watches that found the queue full, in that order
         self._woken = asyncio.Event()  # wakes `responses`
         self.queue = WatchQueue(service, added=self._woken)
-        self._progress_requested = False  # until all watches have caught up
+        self._progress_requested = False  # It stays set until all watches have caught up.
         self._error: RaftkvError | None = None  # ends `responses` once the queue is empty
 
     def handle(self, message: WatchRequest, arrived_at: int | None = None) -> None:
@@ -185,7 +186,7 @@ class WatchStream:
         except RaftkvError as error:
             self.queue.add_rejected(error.bare())
             return
-        service.make_history_last()
+        service.extend_history_retention()
         keys, machine, history = watched.keys, service.machine, service.machine.history
         if arrived_at is None or message.start_revision or history.position_for(arrived_at, [keys]) is None:
             arrived_at = machine.revision
@@ -199,8 +200,8 @@ class WatchStream:
         self._specs[spec.id] = spec
         if self._state is _State.RESPONDING:
             self._start(spec)
-        # The watch's first turn is scheduled before this wakes `responses`. So a watch that resumes usually
-        # gets this response and its first events in one write.
+        # The watch is scheduled to run before this wakes `responses`. So a watch that resumes usually gets
+        # this response and its first events in one write.
         self.queue.add_created(spec.id, arrived_at)
 
     def _start(self, spec: WatchSpec) -> None:
@@ -214,7 +215,7 @@ class WatchStream:
         if message.watch_id and message.watch_id in self._specs:
             raise EtcdError(DUPLICATE_WATCH)
         watched = self._open_range(start, end)
-        check_kept(self._service.machine)
+        check_has_history(self._service.machine)
         if self._state is _State.RESPONDING:
             self._charge.add([(start, end)])
         return watched
@@ -227,7 +228,7 @@ class WatchStream:
         self._next_id += 1
         return allocated
 
-    def begin_turn(self, watch: Watch) -> bool:
+    def begin_batch(self, watch: Watch) -> bool:
         """Returns whether the watch may take events now. If not, it is resumed once the queue has drained."""
         self._woken.set()  # A progress request or a shutdown may be waiting for this watch to catch up.
         if self.queue.is_full() and not watch.feed.is_caught_up(watch.position):
@@ -245,7 +246,7 @@ class WatchStream:
             self._service.watches.leave(watch.feed, watch)
 
     def cancel(self, watch_id: int, reason: str = "") -> None:
-        """Ends one watch for good, and tells the client."""
+        """Ends one watch permanently, and tells the client."""
         self.remove(watch_id)
         self.queue.add_cancelled(watch_id, reason)
 
@@ -303,7 +304,7 @@ class WatchStream:
 
     def _resume_paused(self) -> None:
         """Resumes as many of the paused watches as the empty queue can take."""
-        self.queue.offer_room()
+        self.queue.notify_drained()
         for watch in list(islice(self._paused, QUEUED_RESPONSES_MAX)):
             del self._paused[watch]
             self._service.watches.resume(watch.feed, watch)
@@ -329,8 +330,8 @@ class StreamPermissions:
         self._specs = specs
 
     def permit(self, caller: Caller) -> None:
-        """Raises Superseded unless every watch may go on with these new rights. The whole stream has to end,
-        because its queue may hold events that the client must no longer see."""
+        """Raises Superseded unless every watch may continue with these new rights. The whole stream has to
+        end, because its queue may hold events that the client must no longer see."""
         if not all(caller.may_between("read", *spec.watched.keys) for spec in self._specs.values()):
             raise Superseded(caller)
 
@@ -345,29 +346,29 @@ class Watch:
         self.position = spec.first_position
         self._stream = stream
         self._id_field = WatchResponse(watch_id=spec.id).SerializeToString()  # the same in all responses
-        self.feed: Feed = spec.watched.follow(watches, self, spec.form)
+        self.feed: Feed = spec.watched.follow(watches, self, spec.format)
 
-    def take(self, *, last: bool) -> Taken:
+    def take(self, *, last: bool) -> TakeResult:
         """Queues the next batch of events. `last` only reports progress, since the stream ends all watches
         together."""
         stream, spec = self._stream, self.spec
-        if not stream.begin_turn(self):
-            return Taken.NOT_READING
+        if not stream.begin_batch(self):
+            return TakeResult.NOT_READING
         try:
             batch = self.feed.after(self.position)
         except Compacted:
             stream.remove(spec.id)
             stream.queue.add_compacted(spec.id, self.position)
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         except ValueNotInline as error:
             stream.cancel(spec.id, str(error))
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         self.position = batch.position
         if batch.message:
             stream.queue.add_events(self._id_field, batch.position, batch.message, may_split=spec.fragment)
         elif last:
             self.progress(batch.position)
-        return Taken.CAUGHT_UP if self.feed.is_caught_up(batch.position) else Taken.MORE
+        return TakeResult.CAUGHT_UP if self.feed.is_caught_up(batch.position) else TakeResult.MORE
 
     def progress(self, revision: int) -> None:
         # A client resumes after the last revision that it received, which must not lie before its start.
@@ -406,8 +407,9 @@ class _Ticker:
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
-    """Which events a watch wants, and how they are encoded. It implements `service.watch_feeds.Form`."""
+class EventFormat:
+    """Which events a watch wants, and how they are encoded. It implements
+    `service.watch_feeds.MessageFormat`."""
 
     previous: bool  # Events include the previous value, as `prev_kv`.
     puts: bool
@@ -432,11 +434,11 @@ class Form:
 
 
 class WatchSpec(NamedTuple):
-    """What an accepted watch asks for: which keys, from which revision on, and in which form."""
+    """What an accepted watch asks for: which keys, from which revision on, and in which format."""
 
     id: int
     watched: WatchedRange
-    form: Form
+    format: EventFormat
     first_position: int  # Its events begin after this revision.
     start_revision: int  # as requested; 0 means from now on
     progress_notify: bool  # It is told the revision while it has no events.
@@ -449,7 +451,7 @@ def _spec_of(
     return WatchSpec(
         watch_id,
         watched,
-        _form_of(message, machine),
+        _format_of(message, machine),
         _first_position(message, machine, now),
         message.start_revision,
         message.progress_notify,
@@ -475,13 +477,13 @@ def _first_position(message: WatchCreateRequest, machine: Machine, now: int) -> 
     return max(position, history.floor) if history.is_whole else position
 
 
-def _form_of(message: WatchCreateRequest, machine: Machine) -> Form:
+def _format_of(message: WatchCreateRequest, machine: Machine) -> EventFormat:
     start = message.start_revision
     filters = message.filters[:]  # A list is faster to search than protobuf's container.
     lacks_previous = start == compacted(machine) and not is_retained(
         machine, start - 1, _watched_range(message)
     )
-    return Form(
+    return EventFormat(
         previous=message.prev_kv,
         puts=WatchCreateRequest.NOPUT not in filters,
         deletes=WatchCreateRequest.NODELETE not in filters,
@@ -492,7 +494,7 @@ def _form_of(message: WatchCreateRequest, machine: Machine) -> Form:
 class WatchQueue:
     """The responses of one stream that its client has not received yet, in order. Adding one sets `added`.
 
-    The queue never refuses a response. Its callers bound the memory that a client holds when it stops
+    The queue never rejects a response. Its callers bound the memory that a client holds when it stops
     reading: watches pause while it `is_full`, a gRPC stream calls `wait_for_room` after each request, and
     progress messages are dropped.
     """
@@ -502,8 +504,8 @@ class WatchQueue:
         self._added = added
         # Encoded responses, and their events. They are joined only when sent, since watches share events.
         self._queue: deque[tuple[bytes, Piece]] = deque()
-        self._event_bytes = 0  # of all events in the queue
-        self._room = asyncio.Event()  # wakes `wait_for_room`
+        self._event_bytes = 0  # the total size of all events in the queue
+        self._drained = asyncio.Event()  # wakes `wait_for_room`
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -512,15 +514,15 @@ class WatchQueue:
         return self._event_bytes >= QUEUED_BYTES_MAX or len(self._queue) >= QUEUED_RESPONSES_MAX
 
     async def wait_for_room(self) -> None:
-        """Returns once there is room for a response without events. See `offer_room`."""
+        """Returns once there is space for a response without events. See `notify_drained`."""
         if len(self._queue) >= QUEUED_RESPONSES_MAX:
-            self._room.clear()
-            await self._room.wait()
+            self._drained.clear()
+            await self._drained.wait()
             await asyncio.sleep(0)
 
-    def offer_room(self) -> None:
-        """Call it when the queue is drained, and the stream goes on."""
-        self._room.set()
+    def notify_drained(self) -> None:
+        """Call it when the queue is drained, and the stream continues."""
+        self._drained.set()
 
     def drain(self) -> Iterator[bytes]:
         """Yields responses until none is left. Each counts as queued until the caller asks for the next."""

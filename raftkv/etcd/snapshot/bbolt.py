@@ -145,7 +145,7 @@ class Writer:
     def __init__(self) -> None:
         self._buckets: list[Pair] = []  # those that are complete
         self._children: list[_Child] = []  # the pages that have no parent yet
-        self._root = 0  # until `finish`
+        self._root = 0  # It is 0 until `finish`.
         self._next_page = _FIRST_DATA_PAGE
 
     @property

@@ -33,7 +33,13 @@ from raftkv.etcd.conversions import signed, unsigned
 from raftkv.etcd.encoding import message_sizes, messages
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.etcd.snapshot import bbolt, stored_auth
-from raftkv.etcd.snapshot.revision_order import POSITION, SortedItems, deal, positions, sorted_batches
+from raftkv.etcd.snapshot.revision_order import (
+    POSITION,
+    SortedItems,
+    partition_by_revision,
+    positions,
+    sorted_batches,
+)
 from raftkv.kv import record
 from raftkv.kv.collector import release
 from raftkv.kv.history.bounds import Window
@@ -71,7 +77,8 @@ class Loaded:
     machine: Machine
     verified: bool  # False for a database without a hash, such as a copy of `member/snap/db`
     had_auth: bool  # whether authentication was enabled
-    level: int | None  # of the raftkv cluster that saved the file, 1 if unknown, or None if etcd saved it
+    # The protocol level of the raftkv cluster that saved the file, 1 if unknown, or None if etcd saved it.
+    level: int | None
 
 
 def load(data: bytes | mmap.mmap) -> Loaded:
@@ -98,11 +105,12 @@ class SnapshotWriter:
     """Writes the machine as it is when this object is created. It shares the records, and copies no value.
 
     The file begins with its size and the place of its root, which are known only once all pages are laid out.
-    But it may be too large to build in memory, and its values may be in the store. So there are two passes:
-    `prepare` lays the file out from the sizes alone, and `chunks` streams the same layout with the contents.
+    But it may be too large to build in memory, and its values may be in the backup store. So there are two
+    passes: `prepare` lays the file out from the sizes alone, and `chunks` streams the same layout with the
+    contents.
 
     Exhaust `prepare`, then send what `chunks` yields, and call `close` in any case. Both generators do little
-    work in each step, so that they can run on the event loop while writes go on. `prepare` raises
+    work in each step, so that they can run on the event loop while writes continue. `prepare` raises
     ValueNotInline for a large value.
 
     `tokens_required` means that the node runs with `--auth tokens`. `level` is the protocol level.
@@ -118,7 +126,7 @@ class SnapshotWriter:
         self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
         # What `prepare` fills, and `chunks` sends.
         self._batches: deque[SortedItems] = deque()  # the keys that are yet to be sent, by revision
-        self._put_count = 0  # of the keys that the last revision wrote
+        self._put_count = 0  # the number of keys that the last revision wrote
         self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # the keys that the last revision deleted
         self._small_buckets = _small_buckets(
@@ -133,16 +141,16 @@ class SnapshotWriter:
 
     def prepare(self) -> Iterator[None]:
         """Sorts the keys by revision, as etcd stores them, and computes the layout. Yields between steps."""
-        piles = yield from deal(self._items)
-        self._items = Table()  # The piles have all items now, so the copy can be freed.
+        partitions = yield from partition_by_revision(self._items)
+        self._items = Table()  # The partitions have all items now, so the copy can be freed.
         while not self._lease_view.is_over:
             self._leases.leases.extend(*self._lease_view.read(PAGE_RECORDS))
             yield
         for segment in self._last_changes:
             self._deleted += compress(segment.keys, map(is_gone, segment.news))
             yield
-        while piles:
-            for batch in sorted_batches(piles.popleft()):
+        while partitions:
+            for batch in sorted_batches(partitions.popleft()):
                 self._lay_out(batch)
                 yield
         for _ in self._pages_after_keys(self._dry_run):
@@ -247,7 +255,8 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
         machine.leases.add(lease, ttl_s * 1000, _RESTORED_INDEX, now_ms=machine.log_time_ms)
     for key in keys:
         machine.leases.move(key, before=0, after=record.lease(records[key]))
-    # The first leader sets its own window. It sees from `ETCD_CLUSTER` that the state was restored.
+    # The first leader sets its own history retention. It sees from `ETCD_CLUSTER` that the state was
+    # restored.
     machine.keep_history(Window(changes=0, bytes=0, age_ms=0), time_ms=0)
     machine.open_history.adopt(ETCD_CLUSTER, revision, point=0)
     # At a lower level the keys of a lease are limited, while etcd's may have any number.
@@ -300,7 +309,8 @@ def _small_buckets(
 
 
 def _measurable(batch: SortedItems) -> list[record.Record]:
-    """Returns the records with zeros in place of cold values. Raises ValueNotInline for a large one."""
+    """Returns the records with zeros in place of offloaded values. Raises ValueNotInline for a large,
+    streamed value."""
     records = list(map(blank, batch.records))
     for key, data in zip(batch.keys, records, strict=True):
         if record.is_reference(data):

@@ -3,11 +3,11 @@
 One call of `sorted` would block the loop, and merging sorted pages costs several times as much. So this is a
 sample sort, in short steps:
 
-1. `deal` takes a sample of the items' revisions, which divides all revisions into intervals with about
-   equally many keys. Each item goes onto the **pile** of its interval.
-2. `sorted_batches` sorts one pile, and cuts it into **batches**, each of which is encoded in one step.
+1. `partition_by_revision` takes a sample of the items' revisions, which divides all revisions into intervals
+   with about equally many keys. Each item goes into the **partition** of its interval.
+2. `sorted_batches` sorts one partition, and cuts it into **batches**, each of which is encoded in one step.
 
-Keys of the same revision stay in key order. They may span several batches, but are always on one pile.
+Keys of the same revision stay in key order. They may span several batches, but are always in one partition.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ from raftkv.values.resolver import BATCH_BYTES
 
 # etcd stores each change under its position: the revision, "_", and a sub-revision that counts from 0.
 POSITION: Final = struct.Struct(">QcQ")
-_SAMPLE_STEP, _SAMPLES_PER_PILE = 101, 30  # A pile has about 3,000 keys, unless one revision has more.
+# A partition has about 3,000 keys, unless one revision has more.
+_SAMPLE_STEP, _SAMPLES_PER_PARTITION = 101, 30
 
-Pile = list[bytes]  # keys and their records in turn, which needs no object for each pair
+Partition = list[bytes]  # alternating keys and records, which needs no object for each pair
 
 
 class SortedItems(NamedTuple):
@@ -40,11 +41,12 @@ class SortedItems(NamedTuple):
     records: tuple[Record, ...]
     revisions: array[int]
     first_sub: int  # the sub-revision of the first key, which is above 0 if its revision began earlier
-    has_references: bool  # whether any value may be in the store
+    has_references: bool  # whether any value may be offloaded
 
 
-def deal(items: Table) -> Generator[None, None, deque[Pile]]:
-    """Returns the piles, oldest revisions first. It yields after each block, and `items` must not change."""
+def partition_by_revision(items: Table) -> Generator[None, None, deque[Partition]]:
+    """Returns the partitions, oldest revisions first. It yields after each block, and `items` must not
+    change."""
     sample: list[int] = []
     blocks: deque[tuple[Block, list[Key]]] = deque()  # each with its keys in order
     # The sample runs across blocks. So it does not depend on their layout, and equal states give equal files.
@@ -55,21 +57,21 @@ def deal(items: Table) -> Generator[None, None, deque[Pile]]:
         sample += [record.mod_revision(block[key]) for key in keys[offset::_SAMPLE_STEP]]
         offset = (offset - len(keys)) % _SAMPLE_STEP
         yield
-    bounds = sorted(sample)[::_SAMPLES_PER_PILE]  # the highest revision of each pile but the last
-    piles: list[Pile] = [untracked([]) for _ in range(len(bounds) + 1)]
+    bounds = sorted(sample)[::_SAMPLES_PER_PARTITION]  # the highest revision of each partition but the last
+    partitions: list[Partition] = [untracked([]) for _ in range(len(bounds) + 1)]
     while blocks:
         block, keys = blocks.popleft()
         records = [block[key] for key in keys]
         for at, revision in enumerate(Heads(records).column("mod_revision")):
-            pile = piles[bisect_left(bounds, revision)]
-            pile.append(keys[at])
-            pile.append(records[at])
+            partition = partitions[bisect_left(bounds, revision)]
+            partition.append(keys[at])
+            partition.append(records[at])
         yield
-    return deque(piles)
+    return deque(partitions)
 
 
-def sorted_batches(pile: Pile) -> Iterator[SortedItems]:
-    keys, records = pile[::2], pile[1::2]
+def sorted_batches(partition: Partition) -> Iterator[SortedItems]:
+    keys, records = partition[::2], partition[1::2]
     heads = Heads(records)
     has_references = not heads.are_plain and any(map(record.is_reference, records))
     revisions = heads.column("mod_revision").tolist()

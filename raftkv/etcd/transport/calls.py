@@ -24,7 +24,7 @@ def decode(method: Method, request: Request) -> RequestPlan:
 
 def plan_call(method: Method, request: Request, message: Message) -> RequestPlan:
     if method.keeps_history:
-        request.pipeline.service.make_history_last()
+        request.pipeline.service.extend_history_retention()
     plan = None if method.plan is None else method.plan(request, message)
     return plan or partial(_respond, method, request, message)
 

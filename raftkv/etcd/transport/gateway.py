@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.parameters import TIMEOUT
 from raftkv.api.reader import Reader
 from raftkv.api.request import Handler, Planned, Request, Streamed
@@ -40,9 +40,9 @@ ANONYMOUS_BODY_BYTES_MAX: Final = 4 << 10  # the body limit without a token
 # The cost of parsing JSON depends on its number of parts, which are counted as opening braces, opening
 # brackets and commas. Among the operations of a transaction, a `RangeRequest` has the most.
 PARTS_PER_OPERATION: Final = 16
-SECONDS_PER_PART: Final = 3e-6  # to parse it
+SECONDS_PER_PART: Final = 3e-6  # the time to parse one part
 INLINE_PARTS_MAX: Final = 4_000  # a body with more is parsed in a thread
-STREAM_REQUESTS_MAX: Final = 4_000  # in one body; they are handled in one step
+STREAM_REQUESTS_MAX: Final = 4_000  # the limit per body, because they are handled in one step
 
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
@@ -133,7 +133,7 @@ async def request_body(request: Request) -> bytes:
         return await request.body.read(ANONYMOUS_BODY_BYTES_MAX, _anonymous_body_too_large)
     body = await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
     if len(body) > LONG_BYTES:
-        await turns.take(request)  # 4 MiB of tiny parts take 100 ms
+        await time_slices.take(request)  # 4 MiB of tiny parts take 100 ms
     return body
 
 
@@ -153,8 +153,9 @@ async def _read_json(request: Request, kind: type[Message], count_max: int = 1) 
     parts_max = operations_total_max(request.limits) * PARTS_PER_OPERATION
     if parts > parts_max:
         raise BadRequest(f"body: too many parts; the limit is {parts_max} braces and commas")
-    await turns.take(request)
-    request.pipeline.turns.keep(parts * SECONDS_PER_PART)  # the thread competes with the event loop
+    await time_slices.take(request)
+    # The thread competes with the event loop, so the scheduler delays other expensive requests.
+    request.pipeline.turns.keep(parts * SECONDS_PER_PART)
     return await asyncio.to_thread(decode)
 
 

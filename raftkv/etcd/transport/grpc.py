@@ -14,7 +14,7 @@ from typing import Final, Protocol, cast
 from urllib.parse import quote
 
 from raftkv.access.caller import ANYONE
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.pipeline import Pipeline, error_response
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import STREAM
@@ -28,7 +28,7 @@ from raftkv.etcd.services.watch import wants_leader
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.system.futures import for_each
 from raftkv.wire import grpc
-from raftkv.wire.body import BodyServer, no_room
+from raftkv.wire.body import BodyServer, overload_error
 from raftkv.wire.headers import as_bearer, collect_headers
 from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.grpc_calls import LazyStream, Unary
@@ -39,7 +39,7 @@ from raftkv.wire.responses import Response
 
 HEADS_MAX: Final = 1024  # cached heads, one per token
 TOKEN_BYTES_MAX: Final = 4 << 10  # longer tokens are not cached
-STREAMED_BYTES_MAX: Final = 16 << 10  # of a message in a stream of requests: two keys, or a lease
+STREAMED_BYTES_MAX: Final = 16 << 10  # the size of a message in a stream of requests: two keys, or a lease
 TIMEOUT_S_MIN: Final = 0.001  # A relayed call has its timeout in whole milliseconds.
 OK: Final = Status(Code.OK, "")
 CANCELLED: Final = Status(Code.CANCELLED, "")
@@ -51,7 +51,7 @@ class Server(BodyServer, Protocol):
 
     pipeline: Pipeline
     new_request_id: Callable[[], str]
-    last_client: str | None  # of the last request on the fast path, for the scheduler
+    last_client: str | None  # the sender of the last request on the fast path, for the scheduler
 
 
 class Call:
@@ -101,8 +101,8 @@ class Call:
     def evict(self) -> bool:
         return False
 
-    def no_room(self) -> Overloaded:
-        return no_room(self.server)
+    def overload_error(self) -> Overloaded:
+        return overload_error(self.server)
 
     def throttle(self) -> None: ...
     def send_continue(self) -> None: ...
@@ -169,19 +169,20 @@ class UnaryCalls:
         except ConnectionError:  # the client is gone
             self.metrics.end(stream.path, Code.CANCELLED)
             stream.reset(INTERNAL_ERROR)
-        except Exception as error:  # noqa: BLE001  # the edge: the client gets a status in any case
+        except Exception as error:  # noqa: BLE001  # top-level handler: always send a status
             request.reply(error_response(request, error))
 
     async def _inflate(self, request: Request, stream: Stream) -> None:
-        """A few kilobytes can inflate to megabytes, so this takes a turn, and the result counts as memory."""
-        await turns.take(request)
+        """A few kilobytes can inflate to megabytes, so this waits for a time slice, and the result counts as
+        memory."""
+        await time_slices.take(request)
         limits = request.limits
         too_large = partial(body_too_large, limits, None)
         request.whole_body = grpc.decompress(
             request.whole_body, encoding_of(stream), limits.body_bytes_max, too_large
         )
         if not stream.charge_memory(len(request.whole_body)):
-            raise no_room(self.server)
+            raise overload_error(self.server)
 
     async def _send_streamed(self, request: Request, stream: Stream, response: Streamed) -> None:
         """Sends one large message in chunks, or each chunk as a message, as fast as the client reads."""
@@ -199,7 +200,7 @@ class UnaryCalls:
             status = OK
         except ConnectionError:
             raise
-        except Exception as error:  # noqa: BLE001  # the edge: the status tells the client, even inside a message
+        except Exception as error:  # noqa: BLE001  # The status reports it, even inside a message.
             status = response_status(request, error_response(request, error))
         finally:
             stream.hold(0)
@@ -240,7 +241,7 @@ class _KeepAliveCall(Call):
     """Serves a keepalive stream without a task, for as long as its requests arrive one at a time.
 
     Many clients open a stream for each renewal, as `KeepAliveOnce` of etcd's Go client does. A task would
-    double the cost of such a call. Every other stream goes on in a task (`grpc_streams.py`), which also
+    double the cost of such a call. Every other stream continues in a task (`grpc_streams.py`), which also
     reports a request that is malformed or can't be authenticated.
     """
 
@@ -313,7 +314,7 @@ class _Heads:
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
-        self._heads: dict[str | None, Head] = {}  # by their Authorization
+        self._heads: dict[str | None, Head] = {}  # keyed by their Authorization
 
     def of(self, metadata: Mapping[str, str]) -> Head:
         """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`.

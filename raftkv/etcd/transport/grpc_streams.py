@@ -43,7 +43,7 @@ from raftkv.wire.responses import Response
 
 M = TypeVar("M", bound=Message)
 
-RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
+RENEWALS_MAX: Final = 4_000  # the limit per batch of one stream; decoding and encoding them takes 15 ms
 
 
 class _Rejected(Exception):
@@ -69,14 +69,15 @@ class StreamingCalls:
             return
         self._metrics.start(stream.path, stream.headers)
         serve = {WATCH: self._watch, OBSERVE: self._observe}.get(stream.path, self._keep_alive)
-        status = CANCELLED  # is counted if the client leaves, or the task is cancelled
+        status = CANCELLED  # This is counted if the client leaves, or the task is cancelled.
         try:
             await serve(stream)
             status = OK
         except _Rejected as rejected:
             status = rejected.status
         except RaftkvError as error:
-            status = grpc_status(error.code, str(error.bare()))  # A watch stream has stored it.
+            # `bare` drops the traceback, which would form a cycle with the watch stream.
+            status = grpc_status(error.code, str(error.bare()))
         except ConnectionError:  # the client is gone
             return
         finally:
@@ -236,7 +237,7 @@ async def _message_batches(
                 continue
             batch.append(grpc.decompress(message, encoding_of(stream), STREAMED_BYTES_MAX, too_large))
             inflated += len(batch[-1])
-            if inflated > LONG_BYTES:  # or one read could inflate to a hundred megabytes
+            if inflated > LONG_BYTES:  # Otherwise one read could inflate to a hundred megabytes.
                 yield batch
                 batch, inflated = [], 0
         if batch:

@@ -33,7 +33,7 @@ from raftkv.wire.responses import encode_json
 
 M = TypeVar("M", bound=Message)
 
-DEPTH_MAX: Final = 100  # of nested messages, as in protobuf's binary parser
+DEPTH_MAX: Final = 100  # the limit on nested messages, as in protobuf's binary parser
 WRAPPED_LINE_MIN: Final = 60  # Encoders wrap base64 after 60, 64 or 76 characters.
 UTF8_BYTES_MIN: Final = 9  # Fewer bytes are too often valid UTF-8 by chance.
 
@@ -90,7 +90,8 @@ async def lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> As
             async for response in responses:
                 yield await encode(kind, serialized(response), wrapped=True) + b"\n"
     except RaftkvError as error:
-        code, text = grpc_status(error.code, str(error.bare()))  # A watch stream has stored it.
+        # `bare` drops the traceback, which would form a cycle with the watch stream.
+        code, text = grpc_status(error.code, str(error.bare()))
         details = {
             "grpc_code": int(code),
             "http_code": HTTP_STATUS[code],
@@ -153,7 +154,7 @@ def _fields(message: Any, members: Any, depth: int) -> dict[str, Any]:
         raise RecursionError(f"messages are nested more than {DEPTH_MAX} deep")
     known = _fields_by_name(message)
     groups: dict[str, tuple[str, Any]] = {}  # the name and the value of the field that each group has
-    names: set[str] = set()  # as the client has spelled them so far
+    names: set[str] = set()  # the field names so far, as the client has spelled them
     for name, value in members:
         field = known.get(name)
         if field is None or value is None:

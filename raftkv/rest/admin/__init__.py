@@ -6,5 +6,5 @@ members.py     membership changes and leadership transfers
 access.py      tokens and roles
 quotas.py      who uses what, and the quotas of prefixes and tokens
 snapshots.py   snapshots, and the long-running operations that take and verify them
-values.py      whether the cluster keeps values in the store
+values.py      enables and disables tiered storage
 """

@@ -22,12 +22,12 @@ from typing import cast
 import msgspec
 
 from raftkv.access.caller import FIRST_KEY, NEVER, Caller
-from raftkv.access.handover import Move, may_succeed, only_changes_makers, plan_handover
+from raftkv.access.handover import Move, may_take_over, only_changes_creators, plan_handover
 from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
 from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request, no_body, path_parameter, read_body
-from raftkv.api.token_slots import TOKENS_KEPT, free_identity, make_room, slots_of_team
+from raftkv.api.token_slots import TOKENS_KEPT, free_expired_slots, free_identity, slots_of_team
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, NotReady, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, DeleteRole, RevokeToken, SetRole
@@ -57,7 +57,7 @@ from raftkv.kv.tokens import (
 from raftkv.model import key_fields
 from raftkv.rest.schemas import access as schemas
 from raftkv.wire.parsing import quoted
-from raftkv.wire.problems import refusal
+from raftkv.wire.problems import rejection
 from raftkv.wire.responses import Response, json_response
 
 TOKEN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
@@ -125,8 +125,8 @@ async def create_token(request: Request) -> Response:
     return json_response(201, created)
 
 
-def _expiry_warning(token: Token, maker: Caller) -> str:
-    proof = "sign-in" if maker.is_sign_in else "token or certificate"
+def _expiry_warning(token: Token, creator: Caller) -> str:
+    proof = "sign-in" if creator.is_sign_in else "token or certificate"
     return (
         f"this token expires at {_time_text(token.expires_ms)}, with the {proof} that created it; for a "
         'longer-lived token, see "Create a token for the command line" in docs/security.md'
@@ -137,7 +137,7 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> sch
     """`text` is what its owner will present. Only the hash of its secret part is stored."""
     permit(request, CreateToken(token))
     request.service.check_leads()
-    _check_token_count(request, await make_room(request))
+    _check_token_count(request, await free_expired_slots(request))
     await _check_roles(request, token.grants)
     parts = split(text)
     assert parts is not None
@@ -150,8 +150,8 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> sch
 
 
 def _requested_token(body: CreateBody, token_id: str, request: Request) -> Token:
-    """Returns the requested token, still without its hash. Unless a root token creates it, it ends with the
-    token that does."""
+    """Returns the requested token, still without its hash. Unless a root token creates it, it is revoked
+    together with its creator."""
     if not TOKEN_NAME.fullmatch(body.name):
         raise BadRequest(
             "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
@@ -221,7 +221,7 @@ async def _create_identity_token(
     request.service.check_leads()
     await _check_roles(request, record.grants)
     await free_identity(request, *record.identity)
-    await make_room(request)
+    await free_expired_slots(request)
     result = await write(request, CreateIdentityToken(record))
     assert isinstance(result, TokenCreated)
     return cast(schemas.TokenCreated, {**_described_token(record), "revision": result.revision})
@@ -261,20 +261,22 @@ def token_id_of(request: Request, text: str, among: Callable[[Token], bool] | No
 async def hand_over_tokens(request: Request) -> Response:
     body = await read_body(request, HandoverBody, '{"to": ID OR NAME, "dry_run": BOOLEAN}')
     tokens = (await leader_read(request)).tokens
-    is_peer = partial(may_succeed, tokens, request.caller)
-    maker, heir = (
+    is_peer = partial(may_take_over, tokens, request.caller)
+    creator, successor = (
         tokens.get(token_id_of(request, text)) or tokens.get(token_id_of(request, text, among=is_peer))
         for text in (path_parameter(request, "id"), body.to)
     )
-    if maker is None or heir is None:
-        raise NoSuchToken(f"{'path' if maker is None else 'body.to'}: there is no token with this id or name")
-    request.audit_target = f"{maker.id}>{heir.id}" + (":dry_run" if body.dry_run else "")
-    moves = plan_handover(tokens, request.caller, maker, heir, time.time())
-    requested = HandOverTokens(maker.id, heir.id)  # A retry has the same request, but another plan.
+    if creator is None or successor is None:
+        raise NoSuchToken(
+            f"{'path' if creator is None else 'body.to'}: there is no token with this id or name"
+        )
+    request.audit_target = f"{creator.id}>{successor.id}" + (":dry_run" if body.dry_run else "")
+    moves = plan_handover(tokens, request.caller, creator, successor, time.time())
+    requested = HandOverTokens(creator.id, successor.id)  # A retry has the same request, but another plan.
     command: HandOverTokens | TransferTokens = requested
     if request.service.leadership.level >= TransferTokens.since:
-        command = TransferTokens(maker.id, heir.id, tuple(move.transfer for move in moves))
-    elif not only_changes_makers(tokens, moves, maker, heir):
+        command = TransferTokens(creator.id, successor.id, tuple(move.transfer for move in moves))
+    elif not only_changes_creators(tokens, moves, creator, successor):
         raise NotReady(
             "a token would regain withdrawn permissions or become permanent. Preventing that needs "
             "raftkv 0.7.0 on every member: upgrade all members first"
@@ -285,7 +287,9 @@ async def hand_over_tokens(request: Request) -> Response:
     described = [_described_move(move) for move in moves]
     return json_response(
         200,
-        schemas.TokensHandedOver(revision=result.revision, to=heir.id, count=result.count, tokens=described),
+        schemas.TokensHandedOver(
+            revision=result.revision, to=successor.id, count=result.count, tokens=described
+        ),
     )
 
 
@@ -333,13 +337,13 @@ def _check_revocable(request: Request, token: Token, all_tokens: Iterable[Token]
     if request.admission.guard is not None:
         request.caller.check_token(token)
     if token.is_root and not any(other.is_root and other.id != token.id for other in all_tokens):
-        refused = refusal(TokenRefused("last_admin"))
-        assert refused is not None
-        raise refused
+        rejected = rejection(TokenRefused("last_admin"))
+        assert rejected is not None
+        raise rejected
 
 
 async def _remove_derived(request: Request, derived: Iterable[Token]) -> None:
-    """Removes the tokens that have ended with another. They are unusable already, so errors are ignored."""
+    """Removes the tokens that depended on a revoked one. They are unusable already, so errors are ignored."""
     await asyncio.gather(
         *(request.service.write(RevokeToken(token.id), deadline=request.deadline) for token in derived),
         return_exceptions=True,

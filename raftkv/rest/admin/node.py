@@ -15,7 +15,7 @@ import msgspec
 
 from raftkv.api.request import Request
 from raftkv.api.telemetry.alarms import alarms
-from raftkv.api.telemetry.health import health_of, problems_of, with_own_findings
+from raftkv.api.telemetry.health import health_of, problems_of, with_local_status
 from raftkv.api.telemetry.usage import USAGE_METRICS
 from raftkv.config.limits import LIMITS
 from raftkv.metrics import CONTENT_TYPE, Metrics
@@ -96,9 +96,9 @@ class NodeHandlers:
         service = request.service
         node_status = service.consensus.status()
         raised = list(alarms(service, node_status, self._security, request.admission.audit))
-        node_status = with_own_findings(node_status, raised, self._security)
+        node_status = with_local_status(node_status, raised, self._security)
         machine, health = service.machine, health_of(node_status)
-        capacity, refusing = service.capacity, service.capacity.refusing(machine.bytes)
+        capacity, shortages = service.capacity, service.capacity.shortages(machine.bytes)
         body: schemas.ServiceStatus = {
             "time": time.time(),
             "alarms": raised,
@@ -106,7 +106,7 @@ class NodeHandlers:
             "problem_groups": group_problems(problems_of(node_status), node_status.members),
             "cluster_name": self._cluster_name,
             "room": {
-                "refusing": list(cast(Iterable[schemas.Resource], refusing)),
+                "refusing": list(cast(Iterable[schemas.Resource], shortages)),
                 "quota_bytes": capacity.quota.limit_bytes,
                 "disk_free_bytes": capacity.reading.disk_free,
                 "disk_free_bytes_min": capacity.disks.free_bytes_min,

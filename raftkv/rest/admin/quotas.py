@@ -1,6 +1,6 @@
 """`/v1/usage`, which shows who uses what, and `/v1/quotas`, which limits it. See `kv/quotas.py`.
 
-Only an administrator of every key changes quotas, so that no team can lift its own.
+Only a cluster-wide administrator changes quotas, so that no team can lift its own.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Final, cast
 import msgspec
 
 from raftkv.access.caller import Caller
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.reader import Reader
 from raftkv.api.reads import leader_read, linearizable_read, read_barrier
 from raftkv.api.request import Request, no_body, path_parameter, read_body
-from raftkv.api.routes.quotas import BY, DEPTH, FOLDERS, LEASED, ROOM
+from raftkv.api.routes.quotas import BY, DEPTH, FOLDERS, HEADROOM, LEASED
 from raftkv.api.telemetry.usage import usage_by_client
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, DiskSpaceLow
@@ -31,7 +31,8 @@ from raftkv.rest.schemas import quotas as schemas
 from raftkv.service.kv_service import KVService
 from raftkv.wire.responses import Response, json_response
 
-HELD_LEASES_MAX: Final = 100_000  # in one `SetTokenQuota`, which keeps its log entry below 1 MiB
+# The most leases in one `SetTokenQuota`, which keeps its log entry below 1 MiB.
+HELD_LEASES_MAX: Final = 100_000
 
 
 class PrefixQuotaBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -49,7 +50,7 @@ class TokenQuotaBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def get_usage(request: Request) -> Response:
-    """Counts a copy of the keys, block by block, so that writes and other reads go on meanwhile."""
+    """Counts a copy of the keys, block by block, so that writes and other reads continue meanwhile."""
     prefix = request.query.get("prefix", b"")
     keys = Reader(request).prefix(prefix)
     depth, limit, by = (request.query.get(each.name, each.missing) for each in (DEPTH, FOLDERS, BY))
@@ -58,7 +59,7 @@ async def get_usage(request: Request) -> Response:
     revision = request.service.machine.revision
     breakdown = Breakdown(prefix, depth=depth, limit=limit, by=by)
     for block in keys.blocks():
-        await turns.take_for_scan(request)
+        await time_slices.take_for_scan(request)
         if counted := leased_in(block) if request.query.get(LEASED.name) else block:
             breakdown.add(counted)
     folders = [_described(folder, usage) for folder, usage in breakdown.finish()]
@@ -74,11 +75,11 @@ def _described(prefix: bytes, usage: Usage) -> schemas.PrefixUsage:
 
 async def get_client_usage(request: Request) -> Response:
     await no_body(request)
-    await turns.take(request)  # It visits every connection.
+    await time_slices.take(request)  # It visits every connection.
     request.recheck_rights()
     machine, pipeline = request.service.machine, request.pipeline
     clients = []
-    for client, usage in sorted(usage_by_client(machine, pipeline.ledger, pipeline.turns).items()):
+    for client, usage in sorted(usage_by_client(machine, pipeline.accounting, pipeline.turns).items()):
         token = machine.tokens.get(client)
         if _sees_client(request.caller, token):
             clients.append({"client": client, "name": token and token.name, **asdict(usage)})
@@ -98,9 +99,9 @@ def _sees_prefix(caller: Caller, prefix: bytes) -> bool:
 
 async def list_quotas(request: Request) -> Response:
     await no_body(request)
-    await turns.take(request)
-    wants_room = request.query.get(ROOM.name)
-    machine = await (leader_read if wants_room else linearizable_read)(request)
+    await time_slices.take(request)
+    wants_headroom = request.query.get(HEADROOM.name)
+    machine = await (leader_read if wants_headroom else linearizable_read)(request)
     caller = request.caller
     prefixes = [
         {**_described(prefix, account.used), "bytes_max": account.quota.bytes, "keys_max": account.quota.keys}
@@ -113,23 +114,23 @@ async def list_quotas(request: Request) -> Response:
             name=None if token is None else token.name,
             leases=machine.leases.charged.counts[token_id] + machine.leases.noted.counts[token_id],
             leases_max=quota.leases,
-            watches=request.pipeline.ledger.watches_of(token_id),
+            watches=request.pipeline.accounting.watches_of(token_id),
             watches_max=quota.watches,
         )
         for token_id, quota in sorted(machine.quotas.tokens.items())
         if _sees_client(caller, token := machine.tokens.get(token_id))
     ]
     body = {"revision": machine.revision, "prefixes": prefixes, "tokens": tokens}
-    if wants_room and (room := _room_of(request.service)) is not None:
-        body["room"] = room
+    if wants_headroom and (headroom := _headroom_of(request.service)) is not None:
+        body["room"] = headroom
     return json_response(200, body)
 
 
-def _room_of(service: KVService) -> schemas.Headroom | None:
-    """Reports only what is certain, because clients refuse their own work by it. How much a disk takes before
-    it is low is not certain, and neither is the room in memory while values can move to the store."""
+def _headroom_of(service: KVService) -> schemas.Headroom | None:
+    """Reports only what is certain, because clients rely on it to reject their own writes. How much a disk
+    takes before it is low is not certain, and neither is the free memory while values can be offloaded."""
     capacity, used_bytes = service.capacity, service.machine.bytes
-    if (reason := capacity.refusing(used_bytes).get("disk")) is not None:
+    if (reason := capacity.shortages(used_bytes).get("disk")) is not None:
         return schemas.Headroom(bytes=0, code=DiskSpaceLow.code, detail=reason)
     if service.machine.objects.mode == "on" or not capacity.quota.limit_bytes:
         return None

@@ -28,7 +28,7 @@ from raftkv.wire.problems import NoSuchOperation
 from raftkv.wire.responses import Response, json_response
 
 OPERATIONS_MAX = 100  # how many finished operations are remembered
-CHUNKS_SENT_MAX = 4  # concurrently; each holds about 8 MiB until the client has read it
+CHUNKS_SENT_MAX = 4  # the limit on concurrent chunks; each holds about 8 MiB until the client has read it
 PIECE_BYTES = 256 << 10  # chunks are sent in pieces, so that a slow reader doesn't fill a second buffer
 _NUMBER = re.compile(rb"[0-9]{1,9}")
 
@@ -94,14 +94,14 @@ class Operations:
     """
 
     def __init__(self) -> None:
-        self._tasks: dict[str, asyncio.Task[None]] = {}  # of the running operations, by id
+        self._tasks: dict[str, asyncio.Task[None]] = {}  # the tasks of the running operations, by id
         self._by_id: dict[str, schemas.Operation] = {}  # running and ended ones, oldest first
         self._numbers = itertools.count(1)
 
     async def create_snapshot(self, request: Request) -> Response:
         await no_body(request)
         service, snapshots = request.service, _snapshots(request)
-        base_url = ""  # for a relative Location, which leads back to this node
+        base_url = ""  # A relative Location leads back to this node.
         if snapshots.publishes:
             service.check_leads()  # a follower relays this, so the operation may run on another node
             base_url = service.leadership.leader_url or ""

@@ -1,4 +1,4 @@
-"""Handlers that report and switch whether the cluster keeps values in the store."""
+"""Handlers that report the status of tiered storage, and enable or disable it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The handlers that read and change keys, and the leases and locks that are built on them.
 
 keys.py               reads and writes of one key
-large_values.py       streams a large value between the client and the store
+large_values.py       streams a large value between the client and the backup store
 ranges.py             lists, deletes and exports ranges of keys
 transactions.py       `/v1/txn`; `transaction_body.py` decodes its JSON
 batch.py              `/v1/batch`; `batch_lines.py` splits and decodes its body

@@ -25,10 +25,10 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.authorization import audit_denial, audit_operation, check_auditable, permit
 from raftkv.api.reader import Reader
-from raftkv.api.request import Request, Streamed, refuse_media_type
+from raftkv.api.request import Request, Streamed, check_media_type
 from raftkv.api.writes import check_level, fence_of, prepare
 from raftkv.config.limits import Limits
 from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
@@ -39,13 +39,13 @@ from raftkv.levels import WITH_LONG_LIVED_KEYS
 from raftkv.model import Applied
 from raftkv.rest.keyspace.batch_lines import Line, RawLine, lines_of, parse_lines
 from raftkv.service.reads.barrier import LINEARIZABLE
-from raftkv.service.writes.cold_writes import may_be_overtaken
 from raftkv.service.writes.dispatch import Outcome
+from raftkv.service.writes.offloaded import may_be_overtaken
 from raftkv.system.clock import Deadline, seconds_until
 from raftkv.wire.body import Body
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, quoted
-from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
+from raftkv.wire.problems import KeyNotFound, problem, rejection, status_of
 from raftkv.wire.responses import JSON, NDJSON, Response, encode_json, envelope, result_body
 
 # Limits on the lines that are proposed together: enough to amortize their shared cost, but few enough that
@@ -57,7 +57,8 @@ PART_BYTES_MAX = 256 << 10
 # accepted so that an export can be sent as a batch.
 NOT_WRITES = (Get, type(None))
 
-BYTES_IN_FLIGHT_MAX = 8 << 20  # lines and responses of one batch; the line count has its own limit
+# The limit for the lines and responses of one batch; the line count has its own limit.
+BYTES_IN_FLIGHT_MAX = 8 << 20
 OUTPUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
 OVERHEAD_DIVISOR = 16  # An unfinished line was measured to take up to 3% more memory than its bytes.
 
@@ -65,7 +66,7 @@ log = logging.getLogger("raftkv.http")
 
 
 async def batch(request: Request) -> Streamed:
-    refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
+    check_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
     # A malformed idempotency key or lock is an error of the whole batch, not of each line.
     parse_idempotency_key(request.headers)
     if request.query.get("idempotency_ttl"):
@@ -134,16 +135,16 @@ class BatchRunner:
             await self._start(part)
 
     async def _start(self, lines: Sequence[RawLine]) -> None:
-        """Waits until there is room, and starts the lines in order.
+        """Waits until there is space, and starts the lines in order.
 
         Consecutive writes are proposed together. Three kinds of lines interrupt them, and have their response
         before the next line starts:
 
         - A line that writes nothing.
-        - A write that may have to be proposed again with a cold value, which later ones would overtake.
+        - A write that may have to be proposed again with an offloaded value, which later ones would overtake.
         - A write whose lock takes long to check.
         """
-        await self._window.wait_for_room(len(lines), sum(map(len, lines)))
+        await self._window.wait_for_capacity(len(lines), sum(map(len, lines)))
         self._request.restart_deadline(self._request.timeout_s)
         self._request.endpoint.times.lines += len(lines)
         together: list[Line] = []  # writes that have yet to be proposed
@@ -156,9 +157,11 @@ class BatchRunner:
                 self._write_and_clear(together)
                 self._write([line], pipelined=False)
                 await self._window.wait_for_responses()
-            elif isinstance(line.operation, Fenced) and turns.many_range_keys(self._request, line.operation):
+            elif isinstance(line.operation, Fenced) and time_slices.many_range_keys(
+                self._request, line.operation
+            ):
                 self._write_and_clear(together)
-                await self._write_in_turn(line, line.operation)
+                await self._scheduled_write(line, line.operation)
             else:
                 together.append(line)
         self._write_and_clear(together)
@@ -168,17 +171,16 @@ class BatchRunner:
         self._write(lines.copy())
         lines.clear()
 
-    async def _write_in_turn(self, line: Line, operation: Fenced) -> None:
-        """Writes a line whose lock has many keys. Every node scans them all, so it waits for the caller's
-        turn."""
+    async def _scheduled_write(self, line: Line, operation: Fenced) -> None:
+        """Writes a line whose lock has many keys. Every node scans them all, so it waits for a time slice."""
         request = self._request
         try:
-            keys = await turns.range_turn(request, operation)
+            keys = await time_slices.take_for_range(request, operation)
         except RaftkvError as error:
             audit_denial(request, error)
             self._window.add_response(_error_line(request, error))
             return
-        turns.charge(request, keys=keys)
+        time_slices.charge(request, keys=keys)
         self._write([line])
         await self._window.wait_for_responses()
 
@@ -272,7 +274,7 @@ class BatchRunner:
         lines = part_lines[start : start + count]
         if self._request.admission.audit.writes:
             for index, line in enumerate(lines):
-                error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[index].result)
+                error = outcome if isinstance(outcome, RaftkvError) else rejection(outcome[index].result)
                 assert line.operation is not None
                 audit_operation(
                     self._request, line.operation, 200 if error is None else status_of(error).status
@@ -301,12 +303,12 @@ class _LineWindow:
     def __init__(self, body: Body, limits: Limits) -> None:
         self._body = body
         self._limits = limits
-        self.lines_added = 0  # since the batch began
+        self.lines_added = 0  # the number of lines since the batch began
         self._parts: deque[_Part] = deque()  # oldest first
         self._parts_pending = 0
-        self._lines = 0  # in all parts
+        self._lines = 0  # the number of lines in all parts
         self._bytes = 0  # the sum of the parts' `held_bytes`
-        self._unfinished_bytes = 0  # of the body, after its last newline
+        self._unfinished_bytes = 0  # the number of body bytes after the last newline
         # Either side may end first.
         self._input_ended = False
         self._output_ended = False
@@ -321,7 +323,7 @@ class _LineWindow:
         self._unfinished_bytes += len(piece) - end
         self._account_memory()
 
-    async def wait_for_room(self, lines: int, size: int) -> None:
+    async def wait_for_capacity(self, lines: int, size: int) -> None:
         """Waits until so many lines and bytes fit. Anything fits an empty window, or a very long line could
         never start."""
         lines_max = self._limits.batch_in_flight_max
@@ -419,7 +421,7 @@ class _Part:
 
     def __init__(self, line_count: int, first_line_number: int, size: int) -> None:
         self.line_count = line_count
-        self.first_line_number = first_line_number  # in the batch, from 1
+        self.first_line_number = first_line_number  # counted from 1 within the batch
         self.held_bytes = size  # the memory that it is charged: for its commands, and later its responses
         self.unanswered = line_count
         # Outcomes may arrive for a few lines at a time. These are their responses, by index in the part.
@@ -466,13 +468,13 @@ def _parse(lines: Sequence[RawLine], limits: Limits) -> Sequence[Line | RaftkvEr
 
 
 def _result_line(request: Request, line: Line, applied: Applied) -> bytes:
-    """Returns the response to a write that has gone through the log, and may have been refused there."""
+    """Returns the response to a write that has gone through the log, and may have been rejected there."""
     result = applied.result
     if isinstance(result, Written) and not line.prev and not applied.replayed:
         # Most lines are plain puts, which are formatted without the JSON encoder.
         return b'{"status":%d,"revision":%d}\n' % (201 if result.created else 200, result.revision)
     replayed = {"replayed": True} if applied.replayed else {}
-    error = refusal(result)
+    error = rejection(result)
     if error is not None:
         return _error_line(request, error, **replayed)
     status = 201 if isinstance(result, Written) and result.created else 200

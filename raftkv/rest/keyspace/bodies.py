@@ -1,4 +1,4 @@
-"""Decodes operations from JSON, for `transaction_body.py` and `batch_lines.py`. PURE.
+"""Decodes operations from JSON, for `transaction_body.py` and `batch_lines.py`. PURE (no I/O).
 
 The schemas are derived from the parameters that each operation in `kv/operations/` declares. They reject
 unknown members, because ignoring a misspelt condition would make the write unconditional.
@@ -58,9 +58,9 @@ class Member(NamedTuple):
     default: Any = UNSET
 
 
-def members_of(takes: Iterable[Parameter]) -> dict[str, Member]:
+def members_of(parameters: Iterable[Parameter]) -> dict[str, Member]:
     """Returns the members that stand for an operation's parameters, by name."""
-    return {member.name: member for parameter in takes for member in _members_for(parameter)}
+    return {member.name: member for parameter in parameters for member in _members_for(parameter)}
 
 
 def _members_for(parameter: Parameter) -> list[Member]:
@@ -84,10 +84,10 @@ def _members_for(parameter: Parameter) -> list[Member]:
             return [Member(parameter.name, Text)]
 
 
-def parse_arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
+def parse_arguments(body: Any, parameters: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
     """Converts the body's members to the operation's arguments."""
     arguments: dict[str, Any] = {}
-    for parameter in takes:
+    for parameter in parameters:
         if parameter.kind == "value":
             arguments["value"], arguments["content_type"] = parse_value(
                 body.value, body.base64, body.json, body.content_type, at, limits

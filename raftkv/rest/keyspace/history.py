@@ -17,7 +17,7 @@ from raftkv.kv.operations import Compact
 from raftkv.kv.operations.history import HistoryKept
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
-from raftkv.service.reads.past import check_after, check_kept, size_of
+from raftkv.service.reads.past import check_after, check_has_history, size_of
 from raftkv.wire.responses import Response, envelope, json_response
 
 
@@ -60,7 +60,7 @@ async def get_history(request: Request) -> Response:
     await no_body(request)
     await read_barrier(request)
     machine = request.service.machine
-    check_kept(machine)
+    check_has_history(machine)
     revision, oldest = machine.revision, machine.history.floor
     after, bytes_max = request.query.get("after"), request.service.list_bytes_max
     if after is not None:

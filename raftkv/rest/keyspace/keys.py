@@ -19,7 +19,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 from urllib.parse import quote
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.reader import Reader
 from raftkv.api.reads import has_changed, not_changed, read_barrier
 from raftkv.api.request import (
@@ -33,7 +33,7 @@ from raftkv.api.request import (
     Write,
     key_of,
     no_body,
-    refuse_encoding,
+    reject_encoding,
 )
 from raftkv.api.routes import POSTED, WRITES
 from raftkv.api.writes import write
@@ -87,7 +87,8 @@ def _decode_read(request: Request) -> RequestPlan:
         has_invalid_freshness = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
         if "after" in query or "revision" in query or has_invalid_freshness:
             return partial(_read_in_steps, request, key)
-    # HEAD has no body and a 304 neither, so a cold value is fetched only once it turns out to be needed.
+    # HEAD has no body and a 304 neither, so an offloaded value is fetched only once it turns out to be
+    # needed.
     needs_value = request.endpoint.method != "HEAD" and "If-None-Match" not in request.head.headers
     return Lookup(key, _encode_lookup, freshness, needs_value)
 
@@ -125,7 +126,7 @@ def _answer_read(
     """Responds with `stored`, the key's record, which is None if the key is absent. It is from `revision`, or
     current if that is None.
 
-    A cold value, one that is in the external store, is fetched only if the response needs it. Raises
+    An offloaded value is fetched only if the response needs it. Raises
     KeyNotFound, ConditionFailed or RangeNotSatisfiable.
     """
     if stored is None:
@@ -145,12 +146,12 @@ def _answer_read(
     reference = record.reference(stored)
     if reference is not None and not reference.large:
         if request.method != "HEAD" or as_json:
-            return partial(_fetch_cold, request, key, stored, conditions, revision)
-        stored = blank(stored)  # Only the length matters, so the store is not asked.
+            return partial(_fetch_offloaded, request, key, stored, conditions, revision)
+        stored = blank(stored)  # Only the length matters, so the backup store is not asked.
     return _encode_item(request, key, stored, conditions, revision)
 
 
-async def _fetch_cold(
+async def _fetch_offloaded(
     request: Request, key: bytes, stored: record.Record, conditions: ReadConditions, revision: int | None
 ) -> Response:
     """Fetches the value that `stored` refers to, and responds with it."""
@@ -206,13 +207,13 @@ async def _receive_write(request: Request) -> bytes:
         posted = f"other arguments belong in the query, as in ?op={kind.name}{example}"
         await no_body(request, posted if request.method == "POST" else "send an empty body")
         return b""
-    refuse_encoding(request)
+    reject_encoding(request)
     maximum, too_large = request.limits.value_bytes_max, partial(value_too_large, request.limits)
     request.body.check_length(maximum, too_large)
     request.check_writable(keyed="Idempotency-Key" in request.headers)
     value = await request.body.read(maximum, too_large)
     if len(value) > LONG_BYTES:
-        await turns.take_for_write(request)
+        await time_slices.take_for_write(request)
     return value
 
 
@@ -251,7 +252,7 @@ class _Operation:
 
     kind: type[KeyWrites]
     arguments: Mapping[str, Any]
-    takes_value: bool  # as the request's body
+    takes_value: bool  # whether the request's body is the value
 
 
 @lru_cache(maxsize=256)
@@ -289,7 +290,7 @@ async def _write_if_any_revision(request: Request, command: Command, conditions:
 
 def _encode_result(request: Request, result: Result) -> Response:
     prev = request.parsed.values.get("prev", False)
-    revision: int | None  # of the key as it now exists, for the ETag
+    revision: int | None  # the key's new revision, for the ETag
     match result:
         case Written():
             status, revision = 201 if result.created else 200, result.revision
@@ -304,15 +305,15 @@ def _encode_result(request: Request, result: Result) -> Response:
 
 
 class _PutOfAnySize(Planned):
-    """Streams a large value to the store, and otherwise writes like any other operation."""
+    """Streams a large value to the backup store, and otherwise writes like any other operation."""
 
     async def __call__(self, request: Request) -> Response | Streamed:
         await large_values.catch_up_if_large(request)
         if large_values.accepts_uploads(request.service):
             put, conditions = _command(request)
             assert isinstance(put, Put)
-            refuse_encoding(request)
-            # A follower that redirects or refuses does so before it reads the body. One that forwards must
+            reject_encoding(request)
+            # A follower that redirects or rejects does so before it reads the body. One that forwards must
             # learn the size first: NotLeader would relay the request, and an upload is never relayed.
             if request.routing != "forward":
                 request.check_writable(keyed="Idempotency-Key" in request.headers)

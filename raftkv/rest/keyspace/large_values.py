@@ -1,16 +1,18 @@
-"""Streams values above `--value-bytes-max` between a client and the store (`--values-in-store`).
+"""Streams values above `--value-bytes-max` between a client and the backup store (`--values-in-store`).
 
 Any node serves a transfer itself, so the bytes never pass between members. An upload has these steps:
 
 1. The pipeline has authorized the key. Whatever else can be rejected without the body is rejected now.
-2. The node reserves an object through the log, and writes the body into it, in the store and the mirror.
+2. The node reserves an object through the log, and writes the body into it, in the backup store and the
+   mirror.
 3. It commits a reference to the object, with the client's condition and idempotency key.
 
 Only the last step changes the key, so after any earlier failure the outcome is `not_applied`. The request's
 deadline covers everything but the transfer itself.
 
-A download sends its head once the store has delivered the first bytes, which must be by the deadline. If the
-store fails later, the response is cut off before its Content-Length, or its HTTP/2 stream is reset.
+A download sends its head once the backup store has delivered the first bytes, which must be by the deadline.
+If the backup store fails later, the response is cut off before its Content-Length, or its HTTP/2 stream is
+reset.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from typing import Final, NamedTuple
 from raftkv.api import writes
 from raftkv.api.reader import Reader
 from raftkv.api.request import Request, RequestConnection, Streamed
-from raftkv.budget import Budget, Part
+from raftkv.budget import Allocation, Budget
 from raftkv.errors import NoLeader, NotLeader, NotReady, Overloaded, ValueTooLarge
 from raftkv.kv import record
 from raftkv.kv.idempotency import digest_of
@@ -46,11 +48,12 @@ from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, SecondCo
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, value_too_large
-from raftkv.wire.problems import refusal
+from raftkv.wire.problems import rejection
 from raftkv.wire.responses import Response, head_only
 
 FIRST_RESERVED_BYTES: Final = 4 * PART_BYTES  # For a body of unknown length. It doubles as needed.
-_NO_OBJECT: Final = 0  # in a command that is only compared with an earlier one, and never proposed
+# The object ID in a command that is only compared with an earlier one, and never proposed.
+_NO_OBJECT: Final = 0
 
 
 class Uploaded(NamedTuple):
@@ -78,7 +81,7 @@ async def catch_up_if_large(request: Request) -> None:
 
 
 def accepts_uploads(service: KVService) -> bool:
-    """Whether the cluster keeps values in the store, or is about to. `upload` finds out for certain."""
+    """Whether tiered storage is enabled, or is about to be. `upload` finds out for certain."""
     return service.machine.objects.mode == "on" or (service.values is not None and service.values.enabled)
 
 
@@ -195,7 +198,7 @@ class _Attempt:
 
 
 def _store(request: Request) -> ValueStore:
-    """Raises unless the cluster keeps values in the store."""
+    """Returns the backup store. Raises unless tiered storage is enabled."""
     values, objects = request.service.values, request.service.machine.objects
     if objects.mode != "on" and objects.is_configured:
         raise value_too_large(request.limits, request.body.length)
@@ -214,20 +217,20 @@ def _check_preconditions(request: Request, put: Put) -> None:
     reader = Reader(request)
     current = reader.before_write(put.key)
     if put.condition is not None and not put.condition.holds(current):
-        raise _early_refusal(PreconditionFailed(0 if current is None else record.mod_revision(current)))
+        raise _early_rejection(PreconditionFailed(0 if current is None else record.mod_revision(current)))
     if any(reader.lease_ttl_ms(lease) is None for lease in put.leases()):
-        raise _early_refusal(LeaseRefused("missing"))
+        raise _early_rejection(LeaseRefused("missing"))
     _check_quota(request, put.key, request.body.length or 0)
 
 
 def _check_quota(request: Request, key: bytes, value_bytes: int) -> None:
     current = Reader(request).before_write(key)
     if beyond := request.service.machine.quotas.rejection(key, current, value_bytes):
-        raise _early_refusal(beyond)
+        raise _early_rejection(beyond)
 
 
-def _early_refusal(result: Result) -> Exception:
-    error = refusal(result)
+def _early_rejection(result: Result) -> Exception:
+    error = rejection(result)
     assert error is not None
     error.settled = False  # The state machine has not stored this outcome.
     return error
@@ -256,7 +259,7 @@ async def download(
 
 
 async def _chunks(request: Request, reference: Reference, offsets: range) -> AsyncGenerator[bytes, None]:
-    """Yields an empty chunk once the store has responded, and then the body."""
+    """Yields an empty chunk once the backup store has responded, and then the body."""
     values = request.service.values
     if values is None:
         raise NotReady(
@@ -287,7 +290,7 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
     began = monotonic()
     budgets = (*shares, share, memory)  # the smallest first
     charged_bytes = min(size, budgets[0].capacity)  # so that a single transfer always fits
-    parts = [Part(budget, request.client, transfer) for budget in budgets]
+    parts = [Allocation(budget, request.client, transfer) for budget in budgets]
     try:
         if not all(part.resize(charged_bytes) for part in parts):
             raise Overloaded(

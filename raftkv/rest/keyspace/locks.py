@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.authorization import permit
-from raftkv.api.leases import acquire_lock, lock_turn
+from raftkv.api.leases import acquire_lock, schedule_lock_scan
 from raftkv.api.parameters import LIMIT
 from raftkv.api.reader import LockView, Reader
 from raftkv.api.reads import linearizable_read, read_barrier
@@ -34,8 +34,8 @@ from raftkv.rest.keyspace.ranges import ListedRange
 from raftkv.rest.schemas import leases as schemas
 from raftkv.service.kv_service import KVService
 from raftkv.service.lock_queue import lock_prefix
-from raftkv.service.locks import Comeback, LockRequest
-from raftkv.service.reads.past import check_kept
+from raftkv.service.locks import LockRequest, ResumePolicy
+from raftkv.service.reads.past import check_has_history
 from raftkv.wire.parsing import check_key, check_value, lease_of, parse_ttl_ms, parse_wait_s, quoted
 from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response
@@ -65,14 +65,14 @@ async def take_lock(request: Request) -> Response:
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", request.limits)
-    lease, comeback = _assign_lease(request, body, prefix)
+    lease, resume_policy = _assign_lease(request, body, prefix)
     key = prefix + b"%x" % lease
     await _check_connected(request)
-    deadline = request.deadline  # without the wait, which `LockRequest` takes separately
+    deadline = request.deadline  # This excludes the wait, which `LockRequest` takes separately.
     request.extend_deadline(wait_s)  # The client has asked to wait that long, beyond its timeout.
     if not request.may_forward:
         request.service.check_leads()
-    check_kept(request.service.machine)
+    check_has_history(request.service.machine)
     if body.lease is UNSET:
         _recognize_replay(request, key, value)
     lock_request = LockRequest(
@@ -84,7 +84,7 @@ async def take_lock(request: Request) -> Response:
         timeout_s=request.timeout_s,
         wait_s=wait_s,
         ttl_ms=ttl_ms,
-        comeback=comeback,
+        resume_policy=resume_policy,
         owner=request.caller.id,
         forwards=request.may_forward,
     )
@@ -119,23 +119,24 @@ async def _check_connected(request: Request) -> None:
         raise ConnectionResetError("the client is gone")
 
 
-def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, Comeback]:
+def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, ResumePolicy]:
     """Returns the claim's lease, and when the client can come back to the claim.
 
     It also gives the request what the relay needs if the leader changes: an idempotency key, under which the
-    new leader finds the claim, and the lease to revoke if the client leaves for good.
+    new leader finds the claim, and the lease to revoke if the client leaves permanently.
     """
     has_key = "Idempotency-Key" in request.headers
     if not has_key:
         request.head = request.head.under_key(secrets.token_hex(16))
     if not isinstance(body.lease, UnsetType):
-        return lease_of(body.lease, "body.lease"), Comeback.ALWAYS
+        return lease_of(body.lease, "body.lease"), ResumePolicy.ALWAYS
     lease = implicit_lease(request, prefix)
-    is_served_again = request.lease_to_revoke is not None  # Then an earlier call has made the key up.
+    # If so, an earlier call has generated the idempotency key.
+    is_served_again = request.lease_to_revoke is not None
     if has_key and not is_served_again:
-        return lease, Comeback.AFTER_ERRORS
+        return lease, ResumePolicy.AFTER_ERRORS
     request.lease_to_revoke = lease  # The client does not know the key, so it can't find the claim again.
-    return lease, Comeback.NEVER
+    return lease, ResumePolicy.NEVER
 
 
 def implicit_lease(request: Request, prefix: bytes) -> int:
@@ -209,7 +210,7 @@ async def release_lock(request: Request) -> Response:
     await no_body(request)
     request.check_writable()
     await linearizable_read(request)
-    await lock_turn(request, prefix)
+    await schedule_lock_scan(request, prefix)
     claim = lock.claim(token)
     if claim is not None:
         permit(request, Put(claim.key, b""))

@@ -21,7 +21,7 @@ import msgspec
 
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.reader import Reader
-from raftkv.api.request import Endpoint, Request, Streamed, key_of, refuse_media_type
+from raftkv.api.request import Endpoint, Request, Streamed, check_media_type, key_of
 from raftkv.api.routes import CONDITION_HEADERS
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError, RateLimited
@@ -73,7 +73,7 @@ class Server(Protocol):
 
 
 async def multiplex(server: Server, request: Request) -> Response | Streamed:
-    refuse_media_type(request, JSON)
+    check_media_type(request, JSON)
     limits = request.limits
     data = await request.body.read(min(BYTES_MAX, limits.body_bytes_max), partial(_too_large, limits))
     try:
@@ -250,8 +250,8 @@ class _InnerConnection:
     def evict(self) -> bool:
         return self._connection.evict()
 
-    def no_room(self) -> Overloaded:
-        return self._connection.no_room()
+    def overload_error(self) -> Overloaded:
+        return self._connection.overload_error()
 
     def throttle(self) -> None:
         self._connection.throttle()

@@ -18,8 +18,8 @@ from raftkv.api.request import (
     Streamed,
     Write,
     read_body,
-    refuse_conditions,
-    refuse_encoding,
+    reject_conditions,
+    reject_encoding,
 )
 from raftkv.errors import BadRequest
 from raftkv.kv.operations.queues import AddJob, ClaimJob, CompleteJob, FailJob, JobClaimed, ReleaseJob
@@ -83,7 +83,7 @@ async def _receive_job(request: Request) -> bytes:
 
 def _decode_add(request: Request) -> RequestPlan:
     queue, value, limits = _required(request, "queue"), request.whole_body, request.limits
-    refuse_encoding(request)
+    reject_encoding(request)
     if len(value) > limits.body_bytes_max:
         raise body_too_large(limits, len(value))
     _check_name(request, queue + b"/jobs/" + number_of(0))
@@ -102,7 +102,7 @@ def _decode_complete(request: Request) -> RequestPlan:
 
 
 def _plan(request: Request, command: AddJob | CompleteJob, status: int) -> RequestPlan:
-    refuse_conditions(request)
+    reject_conditions(request)
     plan = Write(command, partial(_encode, status), command.size_bytes, True)
     return plan if has_queues(request) else partial(_execute_if_upgraded, request, plan)
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.reader import PrefixView, RangeView, Reader
 from raftkv.api.reads import has_changed, not_changed, read_barrier
 from raftkv.api.request import Request, Streamed, bounded, no_body
@@ -72,7 +72,7 @@ async def list_keys(request: Request) -> Response | Streamed:
     request.revision = page.revision  # clients start watching from this revision
     cursor = None if page.following is None else key_range.cursor(page.following)
     keys_only = query.get("keys_only", False)
-    if not keys_only:  # before the status is sent, so that a store that is down gives 503
+    if not keys_only:  # Fetch before the status is sent, so that an outage of the backup store gives 503.
         page = await page.resolved(request.service.resolver, request.deadline)
     keys.recheck()
     return _page_response(request, page, cursor, keys_only=keys_only, folds=bool(key_range.delimiter))
@@ -90,7 +90,7 @@ def _open_listed(request: Request, listed: ListedRange) -> RangeView:
 
 async def _read_page(request: Request, keys: RangeView, key_range: ListedRange, limit: int) -> Selection:
     service, glob, descending = request.service, key_range.glob, key_range.descending
-    pause, bytes_max = partial(turns.take_next, request), service.list_bytes_max
+    pause, bytes_max = partial(time_slices.take_next, request), service.list_bytes_max
     fold = key_range.fold if key_range.delimiter else None
     read = partial(
         keys.scan,
@@ -216,7 +216,7 @@ async def _scheduled(request: Request, parts: Iterator[bytes]) -> AsyncIterator[
     """Builds each part only on demand, so a slow reader costs no more than it reads."""
     for part in parts:
         yield part
-        await turns.take_next(request)
+        await time_slices.take_next(request)
 
 
 async def delete_keys(request: Request) -> Response:

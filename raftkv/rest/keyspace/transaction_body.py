@@ -1,4 +1,4 @@
-"""Decodes the JSON of a transaction, from the parts in `bodies.py`. PURE.
+"""Decodes the JSON of a transaction, from the parts in `bodies.py`. PURE (no I/O).
 
     {"compare": [{"key": "a", "target": "version", "op": "==", "value": 1}],
      "success": [{"put": {"key": "a", "value": "x"}}, {"delete": {"prefix": "b/"}}],
@@ -41,7 +41,7 @@ from raftkv.rest.keyspace.bodies import (
 )
 from raftkv.wire.parsing import decode_base64, lease_of, over_limit, quoted
 
-TRANSACTION_DEPTH_MAX = 8  # of nested transactions
+TRANSACTION_DEPTH_MAX = 8  # the limit on nested transactions
 
 # The range forms of the operations in `ON_KEY`.
 ON_RANGE: Final[dict[str, Any]] = {
@@ -192,7 +192,7 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
 def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Limits) -> Any:
     """Builds an operation that has both forms. It applies to a range unless it names a key."""
     if name == "delete":
-        _refuse_ignored_bounds(payload, at, limits)
+        _reject_ignored_bounds(payload, at, limits)
     if optional_bytes(payload, "key", at) is None:
         start, end = _range(payload, at, limits)
         ranged = ON_RANGE[name]
@@ -206,7 +206,7 @@ def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Lim
     return key_operation(name, payload, at, limits)
 
 
-def _refuse_ignored_bounds(body: _RangeBody, at: str, limits: Limits) -> None:
+def _reject_ignored_bounds(body: _RangeBody, at: str, limits: Limits) -> None:
     """Raises BadRequest if `_range` would pick a form that reaches beyond one of the others. A delete would
     then remove keys that a list with the same parameters does not show."""
     start, end = _range(body, at, limits)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raftkv.api import turns
-from raftkv.api.request import Planned, Request, Write, refuse_conditions, refuse_media_type
+from raftkv.api import time_slices
+from raftkv.api.request import Planned, Request, Write, check_media_type, reject_conditions
 from raftkv.kv.operations import Transaction
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.rest.keyspace.transaction_body import parse_transaction
@@ -16,7 +16,7 @@ from raftkv.wire.responses import JSON, Response, encode_json, transaction_body
 
 
 async def _receive(request: Request) -> bytes:
-    refuse_media_type(request, JSON)
+    check_media_type(request, JSON)
     maximum, too_large = request.limits.body_bytes_max, partial(body_too_large, request.limits)
     request.body.check_length(maximum, too_large)
     if request.service.leads or request.routing != "forward":
@@ -24,14 +24,14 @@ async def _receive(request: Request) -> bytes:
         request.service.check_leads(keyed="Idempotency-Key" in request.headers)
     body = await request.body.read(maximum, too_large)
     if len(body) > LONG_BYTES:
-        await turns.take(request)
+        await time_slices.take(request)
     return body
 
 
 def _decode(request: Request) -> Write:
     body, limits = request.whole_body, request.pipeline.limits
-    refuse_conditions(request)
-    refuse_media_type(request, JSON)
+    reject_conditions(request)
+    check_media_type(request, JSON)
     if len(body) > limits.body_bytes_max:
         raise body_too_large(limits, len(body))
     command = parse_transaction(body, limits)

@@ -25,11 +25,11 @@ from typing import Any, Final, Literal, Protocol, cast
 
 from msgspec import Raw
 
-from raftkv.api import turns
+from raftkv.api import time_slices
 from raftkv.api.reader import RangeView, WatchedRange
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, Streamed, no_body
-from raftkv.budget import Budget, Part
+from raftkv.budget import Allocation, Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.kv import record
@@ -41,10 +41,10 @@ from raftkv.kv.table import TableView
 from raftkv.net.tls.transports import secured
 from raftkv.rest.keyspace.history import change_body, open_range
 from raftkv.service.kv_service import KVService
-from raftkv.service.reads.past import check_after, check_kept
+from raftkv.service.reads.past import check_after, check_has_history
 from raftkv.service.reads.watch_start import WatchStart
 from raftkv.service.watch_feeds import Feed, Range, Revision
-from raftkv.service.watchers import Taken
+from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import PROGRESS_S
 from raftkv.system.clock import now_s
 from raftkv.values.resolver import records_of, stream_deadline
@@ -82,7 +82,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     await no_body(request)
     await read_barrier(request)
     machine = request.service.machine
-    check_kept(machine)
+    check_has_history(machine)
     _check_capacity(request, ((start, end),))
     request.revision = machine.revision
     opening = _Opening(server, request, keys)
@@ -126,9 +126,9 @@ class _Opening:
         self._server = server
         self._request = request
         self._keys = keys
-        self._form = Form(
+        self._format = JsonFormat(
             events=not wants_ndjson(request.headers),
-            chunked=False,  # Until the handover, the connection frames the chunks itself.
+            chunked=False,  # Until `WatchStream` takes over, the connection frames the chunks itself.
             previous=request.query.get("previous", False),
             only=request.query.get("types"),
         )
@@ -151,17 +151,17 @@ class _Opening:
         return self._response(self._list_items(is_long=is_long))
 
     def _response(self, messages: AsyncIterator[bytes]) -> Streamed:
-        head = Response(200, content_type=EVENTS if self._form.events else NDJSON)
+        head = Response(200, content_type=EVENTS if self._format.events else NDJSON)
         return Streamed(head, messages, then=self._stream_of_changes)
 
     async def _announce_position(self) -> AsyncIterator[bytes]:
-        if self._form.events:  # Browsers don't deliver an event without data, but remember its id.
+        if self._format.events:  # Browsers don't deliver an event without data, but remember its id.
             yield b": changes follow\nid: %d\n\n" % self._position
 
     async def _list_items(self, *, is_long: bool) -> AsyncIterator[bytes]:
         """Yields the items as of one revision, and moves the position there. Writes may have been applied
         while the response's head was being sent."""
-        if self._form.events:
+        if self._format.events:
             yield b": changes follow\n\n"
         with self._keys.snapshot(is_long=is_long) as view:
             self._position = self._request.service.machine.revision
@@ -173,11 +173,11 @@ class _Opening:
                     yield await self._page(keys, records, cache_values=not is_long)
                     silent_since = now_s()
                 # Both let other requests run. Without output, no slow client would limit this one's share.
-                await (asyncio.sleep(0) if self._glob is None else turns.take_next(self._request))
+                await (asyncio.sleep(0) if self._glob is None else time_slices.take_next(self._request))
                 keys, records = self._next_items(view)
         if keys:  # The view is released before the last page, which may wait for the client.
             yield await self._page(keys, records, cache_values=not is_long)
-        yield self._form.message("ready", {"revision": self._position, "ready": True})
+        yield self._format.message("ready", {"revision": self._position, "ready": True})
 
     def _next_items(self, view: TableView) -> tuple[list[bytes], list[Record]]:
         keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
@@ -187,19 +187,19 @@ class _Opening:
         return list(compress(keys, matches)), list(compress(records, matches))
 
     async def _page(self, keys: Sequence[bytes], records: list[Record], *, cache_values: bool) -> bytes:
-        """Returns one message of items, for which it fetches any offloaded values from the store."""
+        """Returns one message of items, for which it fetches any offloaded values from the backup store."""
         request = self._request
         resolved = await request.service.resolver.records(records, stream_deadline(), keep=cache_values)
         request.recheck_rights()
         items = [envelope(item) for item in map(record.item, keys, resolved)]
-        return self._form.message("items", {"revision": self._position, "items": items}, resumable=False)
+        return self._format.message("items", {"revision": self._position, "items": items}, resumable=False)
 
     def _stream_of_changes(self, chunked: bool) -> WatchStream:
         request = self._request
         return WatchStream(
             self._server,
             self._keys.watch(),
-            form=replace(self._form, chunked=chunked),
+            format=replace(self._format, chunked=chunked),
             position=self._position,
             glob=self._glob,
             request=request,
@@ -229,7 +229,7 @@ class WatchStream(asyncio.Protocol):
         "_slot",
         "_transport",
         "_watched",
-        "form",
+        "format",
         "is_idle",
         "position",
     )
@@ -238,7 +238,7 @@ class WatchStream(asyncio.Protocol):
         self,
         server: Server,
         watched: WatchedRange,
-        form: Form,
+        format: JsonFormat,
         *,
         position: int,
         glob: Glob | None = None,
@@ -247,10 +247,11 @@ class WatchStream(asyncio.Protocol):
         self.position = position  # Every change up to this revision has been written.
         self._server = server
         self._watched = watched
-        self.form = form
+        self.format = format
         self._glob = glob
-        self._slot = Part(server.slots, request.client, self, request.connection.slot_use)
-        self._memory = Part(server.memory, request.client, self)  # charged while the client is not reading
+        self._slot = Allocation(server.slots, request.client, self, request.connection.slot_use)
+        # Charged while the client is not reading.
+        self._memory = Allocation(server.memory, request.client, self)
         self._charge = request.watch_charge(self)
         # Budgets evict idle holders first. Waiting is what a watch is for, so only EOF makes it idle.
         self.is_idle = request.body.abandoned()
@@ -267,7 +268,7 @@ class WatchStream(asyncio.Protocol):
         server = self._server
         self._slot.resize(1)  # takes over the request's connection slot
         server.watch_streams.add(self)
-        self._feed = self._watched.follow(server.service.watches, self, self.form, self._glob)
+        self._feed = self._watched.follow(server.service.watches, self, self.format, self._glob)
         try:
             self._charge.add((self._watched.keys,))
         except RaftkvError as error:  # Other watches have used the capacity since the request was admitted.
@@ -305,35 +306,35 @@ class WatchStream(asyncio.Protocol):
         if not self._ended:
             self._server.service.watches.resume(self._feed, self)
 
-    def take(self, *, last: bool) -> Taken:
+    def take(self, *, last: bool) -> TakeResult:
         """Sends the next batch of changes. With `last`, the watch ends once it has caught up."""
         if self._ended or self._paused:
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         try:
             self._watched.recheck()
             batch = self._feed.after(self.position)
         except RaftkvError as error:
             self.fail(error)
-            return Taken.NOT_READING
-        except Exception:  # the edge: the client will reconnect, and other watches must continue
+            return TakeResult.NOT_READING
+        except Exception:  # top-level handler: the client will reconnect, and other watches must continue
             log.exception("watch_failed position=%d", self.position)
             self.abort()
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         before, self.position = self.position, batch.position
         if batch.message:
             self._write(batch.message)
         elif self.position > before and self._server.service.machine.history.was_rolled_back(before + 1):
             # A client that resumes inside a transaction waits for that revision, which will never come.
-            self._write(self.form.progress(self.position))
+            self._write(self.format.progress(self.position))
         if self._paused:
-            return Taken.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
+            return TakeResult.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
         caught_up = self._feed.is_caught_up(batch.position)
         if last and caught_up:
             # An idle client's last progress is seconds old, and a history that drops changes may be past it.
             can_resume = batch.message or self._server.service.machine.history.is_whole
-            self._finish(b"" if can_resume else self.form.progress(self.position))
-            return Taken.NOT_READING
-        return Taken.CAUGHT_UP if caught_up else Taken.MORE
+            self._finish(b"" if can_resume else self.format.progress(self.position))
+            return TakeResult.NOT_READING
+        return TakeResult.CAUGHT_UP if caught_up else TakeResult.MORE
 
     def progress(self, revision: int) -> None:
         """Tells the client that it has every change up to `revision`. If the client came from a node that
@@ -345,7 +346,7 @@ class WatchStream(asyncio.Protocol):
         except RaftkvError as error:
             self.fail(error)
             return
-        self._write(self.form.progress(max(revision, self.position)))
+        self._write(self.format.progress(max(revision, self.position)))
 
     def fail(self, error: RaftkvError) -> None:
         """Ends the watch with a message that tells the client why."""
@@ -369,7 +370,7 @@ class WatchStream(asyncio.Protocol):
         body: dict[str, Any] = {"code": error.code, "detail": str(error)}
         if isinstance(error, Compacted):
             body["oldest_revision"] = error.oldest_revision
-        return self.form.message(error.code, body, resumable=False)
+        return self.format.message(error.code, body, resumable=False)
 
     def _write(self, data: bytes) -> None:
         self._server.bytes_sent += len(data)
@@ -378,11 +379,11 @@ class WatchStream(asyncio.Protocol):
 
     def _finish(self, last_message: bytes = b"") -> None:
         """Ends the response and closes the connection, after what has been written is delivered. No budget
-        counts the connection any more, so a client that does not read must not keep it for ever."""
+        counts the connection any more, so a client that does not read must not keep it forever."""
         if not self._ended:
             timeout_s = self._server.limits.write_stall_seconds_max
             self._close_timeout = asyncio.get_running_loop().call_later(timeout_s, self.abort)
-        self._write(last_message + (_LAST_CHUNK if self.form.chunked else b""))
+        self._write(last_message + (_LAST_CHUNK if self.format.chunked else b""))
         self._transport.close()
         self._end()
 
@@ -399,8 +400,8 @@ class WatchStream(asyncio.Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
-    """A client's message format. Watches with equal forms and ranges share their encoded messages."""
+class JsonFormat:
+    """A client's message format. Watches with equal formats and ranges share their encoded messages."""
 
     events: bool  # server-sent events, or else NDJSON
     chunked: bool  # Messages are framed as HTTP/1.1 chunks.

@@ -1,4 +1,4 @@
-"""Generates the OpenAPI 3.1 document. PURE.
+"""Generates the OpenAPI 3.1 document. PURE (no I/O).
 
 It uses the server's own tables of routes, problems and limits, so the two can't drift apart.
 

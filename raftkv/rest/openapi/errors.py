@@ -1,4 +1,4 @@
-"""Describes the error responses, from the server's table of problems (`wire/problems.py`). PURE.
+"""Describes the error responses, from the server's table of problems (`wire/problems.py`). PURE (no I/O).
 
 A route declares problem codes, but OpenAPI has one response for each status. So the codes are grouped by
 status, and the extension `x-codes` lists those of each group.

@@ -27,7 +27,7 @@ from raftkv.rest.keyspace.multiplex import MultiplexBody
 from raftkv.rest.keyspace.queues import ClaimJobBody, FailJobBody, ReleaseJobBody
 from raftkv.rest.keyspace.transaction_body import TransactionBody
 from raftkv.rest.schemas import access, keys, leases, node, queues, quotas, snapshots
-from raftkv.wire.problems import refusal
+from raftkv.wire.problems import rejection
 
 
 class AllOf(tuple[Any, ...]):
@@ -39,7 +39,7 @@ class AnyOf(tuple[Any, ...]):
 
 
 class RequestBody(NamedTuple):
-    type: Any  # for NDJSON, that of one line
+    type: Any  # For NDJSON, this is the type of one line.
     example: object
 
 
@@ -252,7 +252,7 @@ PROBLEM_DETAILS: dict[str, str] = {
     "headers_too_large": "the header lines have more than 32768 bytes; at most 32768 are allowed "
     "(--header-bytes-max)",
     "http_version": "HTTP/0.9 is not supported; use HTTP/1.1 or HTTP/1.0",
-    "idempotency_expired": str(refusal(IdempotencyExpired(lowest=3977))),
+    "idempotency_expired": str(rejection(IdempotencyExpired(lowest=3977))),
     "idempotency_mismatch": "this idempotency key was already used for a different request; use a new key "
     "for a new request",
     "in_flight": "the first request with this idempotency key is still in progress; retry to get its outcome",
@@ -266,7 +266,7 @@ PROBLEM_DETAILS: dict[str, str] = {
     "member_exists": "n2 is a member of this cluster already. If its disk is lost, run "
     "`raftkv member replace n2`",
     "quorum_at_risk": "n1 is the only voter: it cannot be removed",
-    "last_admin": str(refusal(TokenRefused("last_admin"))),
+    "last_admin": str(rejection(TokenRefused("last_admin"))),
     "no_leader": "no leader is known to this node. The request was not applied; try again shortly",
     "no_such_member": "the cluster has no member n9; it has n1, n2, n3",
     "no_such_operation": "no operation 'snapshot-9' on this node; the last 100 are kept",
@@ -275,7 +275,7 @@ PROBLEM_DETAILS: dict[str, str] = {
     "not_implemented": "method 'PROPFIND' is not implemented; allowed: DELETE, GET, HEAD, POST, PUT",
     "over_quota": "the prefix 'shop/' would have 100001 keys, and its quota is 100000: delete keys, or ask "
     "an administrator to raise it with `raftkv quota set`",
-    "precondition_failed": str(refusal(PreconditionFailed(current=57))),
+    "precondition_failed": str(rejection(PreconditionFailed(current=57))),
     "quota_exceeded": "keys and values use 104857588 bytes, and this write would exceed the "
     "quota of 104857600 (--quota-bytes): delete keys, which is always allowed, or raise it",
     "range_not_satisfiable": "the range is outside of the value, which has 5 bytes",

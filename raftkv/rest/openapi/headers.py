@@ -1,4 +1,4 @@
-"""Describes the headers of requests and responses, and says which response has which. PURE."""
+"""Describes the headers of requests and responses, and says which response has which. PURE (no I/O)."""
 
 from __future__ import annotations
 

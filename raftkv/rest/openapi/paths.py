@@ -1,4 +1,5 @@
-"""Describes each route as an Operation Object of OpenAPI, and arranges these by path and method. PURE.
+"""Describes each route as an Operation Object of OpenAPI, and arranges these by path and method. PURE (no
+I/O).
 
 OpenAPI allows one operation for each path and method. But `/v1/kv` has two: one on a range of keys, and with
 `?key=` one on a single key. These are merged into an operation that has the parameters and responses of both.

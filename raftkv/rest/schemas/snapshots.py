@@ -1,4 +1,4 @@
-"""The responses about snapshots. The command line describes those in a store in the same way."""
+"""The responses about snapshots. The command line describes those in a backup store in the same way."""
 
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
@@ -148,12 +148,14 @@ def inspect_snapshot(manifest: Manifest) -> SnapshotDetails:
 
 
 def describe_backups(timeline: Timeline) -> Backups:
-    """Blocks, because it reads the heads of the newest ranges."""
+    """Blocks, because it reads the headers of the newest archived log ranges."""
     catalogue, snapshots = timeline.catalogue, timeline.catalogue.snapshots
     until_ms = timeline.last_time_ms if timeline.offered else 0
     return {
         "cluster": timeline.cluster,
-        "restorable": [{"from": _moment(span.begin), "to": _moment(span.end)} for span in timeline.offered],
+        "restorable": [
+            {"from": _restore_point(span.begin), "to": _restore_point(span.end)} for span in timeline.offered
+        ],
         "restorable_until": text_of(until_ms) if until_ms else None,
         "snapshots": len(snapshots),
         "snapshot_bytes": sum(each.sent_bytes for each in snapshots),
@@ -170,6 +172,6 @@ def describe_backups(timeline: Timeline) -> Backups:
     }
 
 
-def _moment(moment: RestorePoint) -> BackupMoment:
-    time = text_of(moment.time_ms) if moment.time_ms else None
-    return {"index": moment.index, "revision": moment.revision or None, "time": time}
+def _restore_point(point: RestorePoint) -> BackupMoment:
+    time = text_of(point.time_ms) if point.time_ms else None
+    return {"index": point.index, "revision": point.revision or None, "time": time}

@@ -45,12 +45,13 @@ class Reads:
     shared by `owner`: the id of the caller's token, empty without one, or the node's `NODE_OWNER`.
 
     Reads without an owner that wait for a revision are exempt from the limit. They may wait long, even after
-    their client has left, and without shares they would get everyone refused. Their connections bound them.
+    their client has left, and would otherwise cause all other reads to be rejected. Their connections bound
+    them.
     """
 
     def __init__(self, consensus: Consensus, *, in_flight_max: int) -> None:
         self.in_flight = 0
-        self._exempt = 0  # of those in flight
+        self._exempt = 0  # how many of the reads in flight are exempt from the limit
         self._consensus = consensus
         self._shares = Shares(in_flight_max)
 
@@ -99,7 +100,7 @@ class Reads:
     def _admit(self, owner: str) -> None:
         """Counts a read that has to wait. Raises Overloaded."""
         shares = self._shares
-        if self.in_flight >= shares.limit and shares.room(owner, self.in_flight - self._exempt) <= 0:
+        if self.in_flight >= shares.limit and shares.available(owner, self.in_flight - self._exempt) <= 0:
             raise Overloaded(
                 f"{self.in_flight} reads are already waiting (--reads-in-flight-max {shares.limit}); "
                 "try again shortly"

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
-from raftkv.budget import Budget, Holder, Part
+from raftkv.budget import Allocation, Budget, Holder
 from raftkv.errors import Overloaded
 from raftkv.kv.image import Image
 from raftkv.kv.machine import Machine
@@ -20,7 +20,8 @@ class Exports:
     """The exports in progress on one node. Each takes one of `count_max` slots.
 
     An export counts toward the share of its `caller`. Its `holder` is evicted if another caller needs the
-    slot. While it runs, `holds` keeps the garbage collector from deleting the values that it refers to.
+    slot. While it runs, `holds` keeps the garbage collector from deleting the offloaded values that it refers
+    to.
     """
 
     def __init__(self, machine: Callable[[], Machine], holds: Holds, *, count_max: int) -> None:
@@ -37,24 +38,24 @@ class Exports:
         """Raises Overloaded if no slot is available."""
         self._take_slot(caller, holder).release()
 
-    def _take_slot(self, caller: str, holder: Holder) -> Part:
-        part = self._slots.take(caller, holder)
-        if part is None:
+    def _take_slot(self, caller: str, holder: Holder) -> Allocation:
+        slot = self._slots.take(caller, holder)
+        if slot is None:
             raise Overloaded(
                 f"{self.count} exports are already in progress (--exports-max {self._slots.capacity}); try "
                 "again when one has finished"
             )
-        return part
+        return slot
 
     @contextmanager
     def slot(self, caller: str, holder: Holder) -> Iterator[None]:
         """Counts as one export for the duration of the block. Raises Overloaded."""
-        part = self._take_slot(caller, holder)
+        slot = self._take_slot(caller, holder)
         try:
             with self._holds.reading():
                 yield
         finally:
-            part.release()
+            slot.release()
 
     @contextmanager
     def image(self, prefix: bytes, caller: str, holder: Holder) -> Iterator[Image]:

@@ -17,7 +17,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record, offloaded_bytes
 from raftkv.kv.table import Table
 
-STEPS_AT_ONCE = 16  # segments of 1,024 changes each; about a millisecond
+STEPS_AT_ONCE = 16  # This many history segments, of 1,024 changes each, take about a millisecond.
 
 
 class ChangeAt(NamedTuple):
@@ -27,7 +27,7 @@ class ChangeAt(NamedTuple):
     change: Change
 
 
-def check_kept(machine: Machine) -> None:
+def check_has_history(machine: Machine) -> None:
     """Raises NotReady if no history is kept."""
     if machine.history.window is None:
         raise NotReady(
@@ -38,7 +38,7 @@ def check_kept(machine: Machine) -> None:
 def check_revision(machine: Machine, revision: int, start: Key, end: Key | None) -> int:
     """Returns the revision at which to read [start, end). Raises Compacted, BadRequest for a future revision,
     and NotReady if no history is kept."""
-    check_kept(machine)
+    check_has_history(machine)
     if revision > machine.revision:
         raise BadRequest(
             f"revision {revision} does not exist yet: the current revision is {machine.revision}"
@@ -55,7 +55,7 @@ def check_after(machine: Machine, revision: int, start: Key, end: Key | None, *,
     After a linearizable read this node has every revision that any client can have. A higher one belongs to
     another history, such as the one before a restore.
     """
-    check_kept(machine)
+    check_has_history(machine)
     history = machine.history
     if not revision and history.is_whole:
         return history.floor
@@ -97,7 +97,7 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
     """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
     original = machine()
     revision = check_revision(original, revision, start, end)
-    # It is the current count, less the growth since. Writes go on meanwhile, so this repeats until it has
+    # It is the current count, less the growth since. Writes continue meanwhile, so this repeats until it has
     # caught up with them.
     counted_to, growth = revision, 0
     while segments := list(original.history.after(counted_to)):
@@ -118,7 +118,8 @@ def _check_not_replaced(machine: Callable[[], Machine], original: Machine) -> No
 
 
 def size_of(change: Change) -> int:
-    """Returns the bytes of both records. A cold value counts at the size that it has once it is fetched."""
+    """Returns the bytes of both records. An offloaded value counts at the size that it has once it is
+    fetched."""
     records = (stored for stored in (change.old, change.new) if stored is not None)
     return sum(len(stored) + (0 if is_gone(stored) else offloaded_bytes(stored)) for stored in records)
 

@@ -1,4 +1,5 @@
-"""Reads of this node's state that may have to wait: for cold values from the store, or for a thread.
+"""Reads of this node's state that may have to wait: for offloaded values from the backup store, or for a
+thread.
 
 They don't go through the log, and they don't check how fresh the state is. So the caller first passes a read
 barrier (`barrier.py`). A snapshot can replace the state machine during any wait, which is why it is looked up
@@ -20,7 +21,7 @@ from raftkv.model import Result
 from raftkv.service.consensus import Consensus
 from raftkv.service.reads.scans import copy_of_items, read_transaction
 from raftkv.service.writes.admission import Admission
-from raftkv.service.writes.cold_writes import ColdWrites
+from raftkv.service.writes.offloaded import OffloadedWrites
 from raftkv.system.clock import Deadline
 from raftkv.values.resolver import Resolver, filled, offloaded_references
 
@@ -29,22 +30,23 @@ class Queries:
     """Looks up single keys, and runs transactions that only read."""
 
     def __init__(
-        self, consensus: Consensus, admission: Admission, cold: ColdWrites, resolver: Resolver
+        self, consensus: Consensus, admission: Admission, offloaded: OffloadedWrites, resolver: Resolver
     ) -> None:
         self._consensus = consensus
         self._admission = admission
-        self._cold = cold
+        self._offloaded = offloaded
         self._resolver = resolver
         # Only one transaction runs in a thread at a time, since each holds its whole result in memory.
         self._long_read = asyncio.Lock()
 
     async def lookup(self, key: Key, deadline: Deadline) -> Record | None:
-        """Returns the key's record as it is when this returns, with its value if that is cold.
+        """Returns the key's record as it is when this returns, with its value if that is offloaded.
 
-        Raises StoreUnavailable or ValueLost."""
+        Raises StoreUnavailable or ValueLost.
+        """
         stored = self._consensus.machine.lookup(key)
-        while stored is not None and (cold := offloaded_references((stored,))):
-            values = await self._resolver.fetch(cold, deadline)
+        while stored is not None and (offloaded := offloaded_references((stored,))):
+            values = await self._resolver.fetch(offloaded, deadline)
             stored = self._consensus.machine.lookup(key)  # It may have changed during the fetch.
             if stored is not None:
                 stored = filled(stored, values)
@@ -55,7 +57,7 @@ class Queries:
         machine = self._consensus.machine
         if machine.rules_level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
             self._admission.check_response_size(command, bytes_read(command, machine))
-            command = await self._with_cold_values(command, deadline, owner)
+            command = await self._with_offloaded_values(command, deadline, owner)
             machine = self._consensus.machine
             result = command.apply(machine, machine.revision)
         else:
@@ -64,7 +66,7 @@ class Queries:
                 copy = copy_of_items(self._consensus.machine)
                 size_bytes = await asyncio.to_thread(bytes_read, command, copy)
                 self._admission.check_response_size(command, size_bytes)
-                command = await self._with_cold_values(command, deadline, owner)
+                command = await self._with_offloaded_values(command, deadline, owner)
                 result = (await read_transaction(self._consensus.machine, command)).result
         if not self._consensus.machine.objects.count:
             return result
@@ -75,13 +77,13 @@ class Queries:
     ) -> int:
         """Runs `work.visited_keys` on this node's state, in a thread."""
         async with self._long_read:
-            command = await self._with_cold_values(transaction, deadline, owner)
+            command = await self._with_offloaded_values(transaction, deadline, owner)
             copy = copy_of_items(self._consensus.machine)
             if isinstance(command, WithValues):
                 copy.attach(command.values)
             return await asyncio.to_thread(work.visited_keys, transaction, copy, limit)
 
-    async def _with_cold_values(self, command: Command, deadline: Deadline, owner: str) -> Command:
+    async def _with_offloaded_values(self, command: Command, deadline: Deadline, owner: str) -> Command:
         if not self._consensus.machine.objects.count:
             return command
-        return await self._cold.attach(command, deadline, owner)
+        return await self._offloaded.attach(command, deadline, owner)

@@ -39,10 +39,12 @@ EXAMINED_KEYS_MAX: Final = 10_000
 EXAMINED_BYTES_MAX: Final = 512 << 10
 EXAMINED_BYTES_PER_STEP: Final = 8 << 10
 POINTER_BYTES: Final = 8
-FOLDED: Final = b""  # the record of a row that stands for all keys with a prefix
+# The placeholder record of a row that represents all keys with a common prefix, like a directory.
+FOLDED: Final = b""
 
 Pause = Callable[[], Awaitable[None]]
-Rank = Callable[[Sequence[Record]], Awaitable[list[int]]]  # see `Resolver.ranks`
+# Returns each record's position in the order of values.
+Rank = Callable[[Sequence[Record]], Awaitable[list[int]]]
 T = TypeVar("T")
 Fold = Callable[[Key], Key | None]  # returns the prefix that a key is folded into, if any
 
@@ -56,7 +58,7 @@ class Selection:
     keys: list[Key]
     records: list[Record]
     following: Key | None = None
-    has_references: bool = False  # whether any of its values may be in the store
+    has_references: bool = False  # whether any of its values may be offloaded
 
     def drop_last(self) -> None:
         del self.keys[-1], self.records[-1]
@@ -71,7 +73,7 @@ class Selection:
         return 2 * POINTER_BYTES * len(self.keys)
 
     def sizes(self, part: slice = slice(None), *, keys_only: bool = False) -> Iterator[int]:
-        """Returns the size of each key and its record. A cold value counts as if it were in memory."""
+        """Returns the size of each key and its record. An offloaded value counts as if it were in memory."""
         sizes: Iterator[int] = map(len, self.keys[part])
         if keys_only:
             return sizes
@@ -81,7 +83,7 @@ class Selection:
         return map(add, sizes, map(len, records))
 
     async def resolved(self, resolver: Resolver, deadline: Deadline) -> Selection:
-        """Returns the selection with its cold values, which the caller must know to fit into memory."""
+        """Returns the selection with its offloaded values, which the caller must know to fit into memory."""
         if not self.has_references:
             return self
         return replace(self, records=await resolver.records(self.records, deadline))
@@ -133,7 +135,7 @@ async def scan(
     """
     if revision is None:
         revision, table = machine().revision, machine().items
-    else:  # One more row shows whether the range goes on.
+    else:  # One more row shows whether the range continues.
         table = await table_at(machine, revision, start, end, limit + 1, fold, descending=descending)
     selection = Selection(revision, keys=[], records=[], has_references=table.extra_bytes is not None)
     keys, records = selection.keys, selection.records
@@ -243,7 +245,8 @@ async def select(
     """Like `scan`, with the order and the filters of `query`, whose `bytes_max` is ignored. Also returns the
     number of keys in the whole range, whatever the limit and the filters.
 
-    `rank` orders the records by value, if some of their values are in the store."""
+    `rank` orders the records by value, if some of their values are in the backup store.
+    """
     start, end = query.start, query.end
     if revision is None or revision == machine().revision:
         revision, count = None, machine().items.count_within(start, end)
@@ -279,7 +282,7 @@ def copy_of_items(machine: Machine) -> Machine:
 
 
 async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[list[Key], list[Record]]:
-    """Reads the items as they are now: a short range at once, and a long one from a copy."""
+    """Reads the items as they are now: a short range immediately, and a long one from a copy."""
     is_short = items.count_within(query.start, query.end) <= KEYS_PER_STEP
     table = items
     if not is_short:
@@ -292,13 +295,13 @@ async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[l
 
     matching = await run(partial(query.matching, table.blocks(query.start, query.end)))
 
-    def has_cold_match() -> bool:
+    def has_offloaded_match() -> bool:
         return any(references(list(block.values())) for block in matching)
 
-    may_order_cold_values = query.order == "value" and table.extra_bytes is not None
-    if not (may_order_cold_values and await run(has_cold_match)):
+    may_order_offloaded = query.order == "value" and table.extra_bytes is not None
+    if not (may_order_offloaded and await run(has_offloaded_match)):
         return await run(partial(query.sorting.first, matching))
-    # Only the store can order cold values, so all matches are ranked before the limit is applied.
+    # Only the backup store can order offloaded values, so all matches are ranked before the limit is applied.
     by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)
     keys, records = await run(partial(by_key.sorting.first, matching))
     return await run(partial(query.sorting.ranked, keys, records, await rank(records)))

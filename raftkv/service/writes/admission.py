@@ -16,7 +16,7 @@ ever admitted, which keeps them in order. The limits on what is in flight are sh
 
 There are two exceptions. Renewals of leases are always admitted, because a lease that is renewed in time must
 survive an overload. And while nothing else is in flight, a write may exceed the limits on bytes in flight, or
-it would be told to retry for ever.
+it would be told to retry forever.
 
 This is the hot path, and it is compiled.
 """
@@ -44,7 +44,7 @@ class Admission:
     """The limits on one node's writes, and how much of them is in use.
 
     `in_flight_max` and `bytes_in_flight_max` bound the writes in flight, and `response_bytes_max` the
-    response to one of them. `expects_room` says whether values are moving from memory to the store.
+    response to one of them. `is_offloading` says whether values are being offloaded, which will free memory.
 
     No method awaits, so nothing comes between a check and the reservation that follows it.
     """
@@ -58,24 +58,25 @@ class Admission:
         in_flight_max: int,
         bytes_in_flight_max: int,
         response_bytes_max: int,
-        expects_room: Callable[[], bool],
+        is_offloading: Callable[[], bool],
     ) -> None:
         # Sums over all `Admitted` writes that have not been released.
-        self.in_flight = 0  # commands
+        self.in_flight = 0  # the number of commands
         self.bytes_in_flight = 0
-        self.response_bytes_in_flight = 0  # of the items that their responses will hold
+        self.response_bytes_in_flight = 0  # the size of the items that their responses will hold
 
         self._slots = Shares(in_flight_max)
         self._bytes = Shares(bytes_in_flight_max, BYTES_DIVISOR)
         self._response_bytes = Shares(bytes_in_flight_max, BYTES_DIVISOR)
-        self.bytes_in_flight_max = bytes_in_flight_max  # for commands, and separately for their responses
+        # This limit applies to commands, and separately to their responses.
+        self.bytes_in_flight_max = bytes_in_flight_max
         self._response_bytes_max = response_bytes_max
         self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
 
         self._consensus = consensus
         self.keys = keys
         self._capacity = capacity
-        self._expects_room = expects_room
+        self._is_offloading = is_offloading
 
     def admit(
         self,
@@ -102,9 +103,9 @@ class Admission:
         if not is_plain_put:  # That is the common case, and its response holds no item.
             count, response_bytes = self._responses_that_fit(commands[:count], owner)
         if keys and type(first) is not RenewLeases:
-            with_room = self.keys.count_with_room(commands[:count], owner, response_bytes)
-            if with_room < count:
-                count, response_bytes = self._responses_that_fit(commands[:with_room], owner)
+            with_capacity = self.keys.count_with_capacity(commands[:count], owner, response_bytes)
+            if with_capacity < count:
+                count, response_bytes = self._responses_that_fit(commands[:with_capacity], owner)
         for idempotency in keys:
             if terms_of(idempotency.fingerprint).ttl_ms:
                 count = self.keys.reserve_long_lived(commands[:count], owner)
@@ -162,7 +163,7 @@ class Admission:
     def _lack_of_space(self, command: Command) -> RaftkvError:
         machine = self._consensus.machine
         error = self._capacity.reject(
-            command, machine, self.bytes_in_flight, values_leave=self._expects_room()
+            command, machine, self.bytes_in_flight, is_offloading=self._is_offloading()
         )
         if is_long_lived(command) and command.growth(Sizes(machine)) <= 0:
             error.args = (f"{error}. A long-lived key counts as data, so omit idempotency_ttl for now",)
@@ -173,13 +174,13 @@ class Admission:
         free = self._slots.limit - self.in_flight
         if count <= free and self.bytes_in_flight + size_bytes <= self.bytes_in_flight_max:
             return count  # the common case, in which shares don't matter
-        free = self._slots.room(owner, self.in_flight)
+        free = self._slots.available(owner, self.in_flight)
         if free <= 0:
             raise Overloaded(
                 f"{self.in_flight} writes are already waiting to be committed (--writes-in-flight-max "
                 f"{self._slots.limit}); try again shortly"
             )
-        if size_bytes > self._bytes.room(owner, self.bytes_in_flight) and self.in_flight:
+        if size_bytes > self._bytes.available(owner, self.bytes_in_flight) and self.in_flight:
             raise Overloaded(
                 f"writes of {self.bytes_in_flight} bytes are already waiting to be committed "
                 f"(--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
@@ -196,8 +197,8 @@ class Admission:
             size = command.response_bytes(PendingWrites(self._consensus.machine))
             if not size:
                 continue
-            room = self._response_bytes.room(owner, self.response_bytes_in_flight)
-            exceeds_in_flight = self.in_flight > 0 and total + size > room
+            available = self._response_bytes.available(owner, self.response_bytes_in_flight)
+            exceeds_in_flight = self.in_flight > 0 and total + size > available
             if total + size <= self._response_bytes_max and not exceeds_in_flight:
                 total += size
                 continue
@@ -209,7 +210,7 @@ class Admission:
                     f"the responses to uncommitted writes already use {self.response_bytes_in_flight} bytes "
                     f"(--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
                 )
-            return 1, size  # A transaction from etcd's API may be this large, but it goes alone.
+            return 1, size  # A transaction from the etcd API may be this large, but it goes alone.
         return len(commands), total
 
     def check_response_size(self, command: Command, size_bytes: int) -> None:
@@ -257,7 +258,7 @@ class Admitted:
         known_keys = self._admission.keys
         if isinstance(outcome, RaftkvError):
             if outcome.outcome == "unknown":
-                known_keys.note_doubt(self.keys)
+                known_keys.note_unknown_outcome(self.keys)
             outcome = known_keys.error_to_report(outcome, self.keys)
         self._done(outcome)
         known_keys.wake(self.keys)

@@ -40,13 +40,13 @@ from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes.admission import Admission, Admitted, size_of
-from raftkv.service.writes.cold_writes import Attempt, ColdWrites, Throttle
 from raftkv.service.writes.idempotency import keys_of
+from raftkv.service.writes.offloaded import Attempt, OffloadedWrites, Throttle
 from raftkv.system.clock import Deadline, deadline_in
 from raftkv.values.resolver import Resolver
 
 # Batched writes share a log entry, which must fit into one message between members.
-TOGETHER_BYTES_MAX = 1 << 20
+ENTRY_BYTES_MAX = 1 << 20
 # The owner of a write that a node makes on its own authority. The leader checks no token for it.
 NODE_OWNER = "(node)"
 OWN_WRITE_S = 5.0  # the timeout of a write that no client waits for
@@ -91,22 +91,22 @@ class NextWrite:
 
 
 class Writes:
-    """Takes each write of the node `name` to its outcome.
+    """Tracks each write on the node `name` until its outcome is known.
 
-    While values are in the store, `resolver` fetches those that a command needs, and responses are delayed
-    while the data in memory exceeds `stall_bytes` (`cold_writes.py`).
+    With tiered storage, `resolver` fetches the offloaded values that a command needs, and responses are
+    delayed while the data in memory exceeds `stall_bytes` (`offloaded.py`).
     """
 
     def __init__(
         self, consensus: Consensus, admission: Admission, *, name: str, resolver: Resolver, stall_bytes: int
     ) -> None:
-        self.draining = False  # set for good by `drain`
+        self.draining = False  # set permanently by `drain`
         self.keys = admission.keys
         self._admission = admission
         self._consensus = consensus
         self._name = name
         self._next_forwarded: NextWrite | None = None  # None while nobody has asked for it
-        self.cold = ColdWrites(
+        self.offloaded = OffloadedWrites(
             lambda: consensus.machine, self.keys, resolver, bytes_max=admission.bytes_in_flight_max
         )
         self.throttle = Throttle(lambda: consensus.machine, stall_bytes)
@@ -134,7 +134,8 @@ class Writes:
 
     def check_leads(self, *, keyed: bool = False) -> None:
         """Checks a write before its body is read. Raises NotLeader with the leader's URL, NoLeader or
-        Draining. A `keyed` write passes while draining, because this node may have its outcome."""
+        Draining. A `keyed` write, which has an idempotency key, passes while draining, because this node may
+        have its outcome."""
         if self._consensus.leadership.role != "leader":
             raise self._not_leading()
         if self.draining and not keyed:
@@ -160,18 +161,20 @@ class Writes:
         - `owner` is the id of the caller's token, empty without one, or `NODE_OWNER`.
         - With `forward`, a follower sends the first command to the leader instead of raising NotLeader.
         - `origin` is set on the leader, for commands that a follower has forwarded.
-        - A `pipelined` command must not be overtaken, so it is not proposed again if it needs cold values.
+        - A `pipelined` command must not be overtaken, so it is not proposed again if it needs offloaded
+          values.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied). On a
         new leader, it may also get a rejection that had to wait for the entries of earlier terms.
 
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
-        Draining, OutOfSpace, BadRequest (not applied), or InFlight (unknown)."""
-        # Cold values are handled by the node that has the client, so not again after forwarding.
+        Draining, OutOfSpace, BadRequest (not applied), or InFlight (unknown).
+        """
+        # Offloaded values are handled by the node that has the client, so not again after forwarding.
         if origin is None and self._consensus.machine.objects.mode != "off":
             if not pipelined and any(map(may_need_values, commands)):
-                return self._write_cold(commands, done, deadline, owner=owner, forward=forward)
+                return self._write_offloaded(commands, done, deadline, owner=owner, forward=forward)
             done = self.throttle.delaying(commands[0], done, deadline)
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, deadline, size_bytes, owner)
@@ -183,7 +186,7 @@ class Writes:
             new_count = self.keys.count_new(commands)
             if new_count == 0 and self._replay(commands[0], done, deadline, origin):
                 return 1
-            if new_count < len(commands) or (new_count > 1 and size_bytes > TOGETHER_BYTES_MAX):
+            if new_count < len(commands) or (new_count > 1 and size_bytes > ENTRY_BYTES_MAX):
                 commands, size_bytes = _first_batch(commands, new_count)
             keys = keys_of(commands)
         try:
@@ -253,8 +256,8 @@ class Writes:
                 origin = origin.after(group.count)
 
     def _replay(self, command: Command, done: Done, deadline: Deadline, origin: Origin | None) -> bool:
-        """Completes a command whose idempotency key is known. Returns False if the key's outcome is still in
-        doubt. Raises InFlight."""
+        """Completes a command whose idempotency key is known. Returns False if the key's outcome is still
+        unknown. Raises InFlight."""
         assert command.idempotency is not None
         outcome = self.keys.known_outcome(command.idempotency)
         if outcome is None:
@@ -265,16 +268,16 @@ class Writes:
             self._consensus.propose_soon(origin.mark((command,)), done, deadline=deadline)
         return True
 
-    def _write_cold(
+    def _write_offloaded(
         self, commands: Sequence[Command], done: Done, deadline: Deadline, *, owner: str, forward: bool
     ) -> int:
-        """Like `write_soon`, for commands of which some may need cold values. Such a command may have to be
-        proposed a second time, so it goes alone, after those before it."""
+        """Like `write_soon`, for commands of which some may need offloaded values. Such a command may have to
+        be proposed a second time, so it goes alone, after those before it."""
         batch = list(takewhile(lambda command: not may_need_values(command), commands))
         if not batch:
             batch = [commands[0]]
             retry = partial(self._write_one, owner=owner, forward=forward)
-            done = partial(self.cold.ended, Attempt(commands[0], done, deadline, retry, owner))
+            done = partial(self.offloaded.ended, Attempt(commands[0], done, deadline, retry, owner))
         # `pipelined` keeps the batch from coming back here.
         return self.write_soon(
             batch,
@@ -382,9 +385,11 @@ class ForwardedIntake:
         )
 
     def _defer_retry(self, batch: ForwardedWrites, at: int) -> bool:
-        """Defers the retry of a `Cold` command while its key is in flight, and returns whether it did.
+        """Defers the retry of a command that needed offloaded values, while its idempotency key is in flight.
+        Returns whether it did.
 
-        A follower can apply the first attempt before the leader does, so its retry is not a duplicate."""
+        A follower can apply the first attempt before the leader does, so its retry is not a duplicate.
+        """
         command, term = batch.commands[at], self._consensus.leadership.term
 
         def resume() -> None:
@@ -402,10 +407,12 @@ class ForwardedIntake:
 def _first_batch(commands: Sequence[Command], new_count: int) -> tuple[Sequence[Command], int]:
     """Returns the leading commands that can share a log entry, at least one, and their size.
 
-    The first `new_count` commands have no known idempotency key. If that is 0, the first command's key is in
-    doubt. It is then proposed again, alone, and the log decides."""
+    The first `new_count` commands have no known idempotency key. If that is 0, an earlier write under the
+    first command's key has an unknown outcome. The command is then proposed again, alone, and the log
+    decides.
+    """
     sizes = list(accumulate(command.size_bytes for command in commands[: max(new_count, 1)]))
-    count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
+    count = max(1, bisect_right(sizes, ENTRY_BYTES_MAX))
     return commands[:count], sizes[count - 1]
 
 
@@ -421,7 +428,7 @@ class _Group:
     def __init__(self, done: GroupDone, start: int) -> None:
         self._done = done
         self._start = start
-        self.count = 1  # an outcome that is known at once concerns the first command alone
+        self.count = 1  # an outcome that is known immediately concerns the first command alone
 
     def ended(self, outcome: Outcome) -> None:
         self._done(self._start, self.count, outcome)

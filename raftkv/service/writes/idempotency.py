@@ -5,6 +5,10 @@
 - At most one write per key is in flight. A second one is told that the outcome is not known yet.
 - A write with an unknown outcome may still commit. Until that is decided, no response under its key says that
   nothing happened.
+
+For example, a client sends an increment with the key `k`, times out, and retries. While the first attempt may
+still commit, the retry is never reported as not applied. Once it has committed, the retry gets its stored
+*outcome*, which is the original result, so the counter increases only once.
 """
 
 from __future__ import annotations
@@ -36,8 +40,8 @@ from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 from raftkv.service.writes.long_lived import (
     OUTCOME_BYTES,
+    LongLivedCapacity,
     LongLivedExpiry,
-    LongLivedRoom,
     is_long_lived,
     outcome_bytes,
 )
@@ -46,10 +50,11 @@ from raftkv.system.units import readable_size
 
 C = TypeVar("C", bound=Command)
 
-RESPONSE_DIVISOR: Final = 4  # No response needs more than this part of the limit, or it might never fit.
+RESPONSE_DIVISOR: Final = 4  # A response is charged at most a quarter of the limit, or it might never fit.
 SHARE_STEP_MS: Final = 10_000  # the resolution at which outcomes' ages are tracked
-DELETES_SHARE: Final = 1 / 8  # of the limit; so much may one owner's deletes add once it has no room
-DELETES_CEILING: Final = 1.5  # times the limits; from there on, deletes are rejected too
+# An owner that has reached its limit may use this fraction of the total limit for deletes.
+DELETES_SHARE: Final = 1 / 8
+DELETES_CEILING: Final = 1.5  # At this multiple of the limits, deletes are rejected too.
 
 IGNORED_BYTES_MAX: Final = 256 << 10  # Less than this is not worth waking an idle cluster and its backup.
 OVERDUE_MS: Final = 1_000  # A cluster that takes writes is never this late.
@@ -70,8 +75,13 @@ def keyed(
     """Returns the command with an idempotency key and a fingerprint. `owner` is the token's id.
 
     `extra` covers parts of the request that are not in the command. `requested` is fingerprinted instead of
-    `command` if this node's settings filled in something that the client left open. The remaining arguments
-    are those of `Terms` and `acknowledging`."""
+    `command` if this node's settings filled in something that the client left open.
+
+    The fingerprint is a digest of the request, which detects the reuse of a key for a different request. It
+    also carries the key's options. `ttl_ms` is a custom retention period. `acknowledged` is the sequence
+    number up to which the client will not retry. `is_fenced` means that the write depends on a lock or a
+    lease.
+    """
     digest = hashlib.blake2b(meaning(requested or command) + extra, digest_size=16).digest()
     terms = Terms(ttl_ms, is_fenced) if is_fenced and (ttl_ms or not is_sequence(key)) else ttl_ms
     plain = acknowledging(digest, acknowledged) if acknowledged else digest
@@ -88,9 +98,10 @@ def keys_of(commands: Sequence[Command]) -> Sequence[Idempotency]:
 class IdempotencyKeys:
     """What a leader knows about idempotency keys, beyond the outcomes that the state machine stores.
 
-    A key is *in flight* from `begin` to `end`. If its write ends with an unknown outcome, the key is *in
-    doubt* until the log decides. New keys are rejected once the stored outcomes exceed `outcome_bytes_max`
-    or `outcomes_max`. Every member stores them, so the first is the lowest limit of any voter.
+    A key is *in flight* from `begin` to `end`. If its write ends with an unknown outcome, the key is
+    *unresolved* until the log decides. New keys are rejected once the stored outcomes exceed
+    `outcome_bytes_max` or `outcomes_max`. Every member stores them, so the first is the lowest limit of any
+    voter.
     """
 
     def __init__(self, consensus: Consensus, *, outcome_bytes_max: int, outcomes_max: int) -> None:
@@ -99,16 +110,16 @@ class IdempotencyKeys:
         self.outcomes_max = outcomes_max
         self._own_bytes_max = outcome_bytes_max
         self._limited_by = ""  # the follower whose limit is `outcome_bytes_max`, or empty for this node
-        self._pending_bytes = 0  # of the values that the outcomes of the writes in flight will hold
+        self._pending_bytes = 0  # the size of the values that the outcomes of the writes in flight will hold
         self._pending_by_owner: dict[str, int] = {}
-        self._last_rejected = ("", 0)  # an owner, and the room that its write needed
-        self.long_lived = LongLivedRoom(consensus)
-        self._deletes = Shares(lambda: consensus.machine.log_time_ms)  # see `_admit_delete`
-        self._in_flight: dict[bytes, Fingerprint] = {}  # by key
-        self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # by key in flight
+        self._last_rejected = ("", 0)  # an owner, and the space that its write needed
+        self.long_lived = LongLivedCapacity(consensus)
+        self._deletes = RecentUsage(lambda: consensus.machine.log_time_ms)  # see `_admit_delete`
+        self._in_flight: dict[bytes, Fingerprint] = {}  # keyed by key
+        self._waiters: dict[bytes, list[Callable[[], None]]] = {}  # keyed by key in flight
         # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
         # decided once that index is applied, so there are never more of these keys than commands in the log.
-        self._in_doubt: dict[bytes, int] = {}
+        self._unresolved: dict[bytes, int] = {}
 
     def read_followers(self, followers: Sequence[MemberRecord]) -> None:
         """Records the limits of the other members. Only a leader passes any."""
@@ -119,7 +130,7 @@ class IdempotencyKeys:
         self.outcome_bytes_max, self._limited_by = min(limits)
 
     def known_outcome(self, idempotency: Idempotency) -> Applied | None:
-        """Returns the result for a key that was used before, or None for a key that is new or in doubt.
+        """Returns the result for a key that was used before, or None for a key that is new or unresolved.
         Raises InFlight if the same request is in flight under it."""
         outcome = self._consensus.machine.outcome(idempotency)
         pending_fingerprint = self._in_flight.get(idempotency.key)
@@ -140,7 +151,7 @@ class IdempotencyKeys:
             if idempotency is None:
                 continue
             key = idempotency.key
-            if key in seen or key in self._in_flight or key in self._in_doubt:
+            if key in seen or key in self._in_flight or key in self._unresolved:
                 return number
             if machine.outcome(idempotency) is not None:
                 return number
@@ -158,11 +169,11 @@ class IdempotencyKeys:
             self.long_lived.release(keys)
 
     def reserve_long_lived(self, commands: Sequence[Command], owner: str) -> int:
-        """Returns how many leading commands have room for their long-lived outcomes, and keeps it for them
+        """Returns how many leading commands have space for their long-lived outcomes, and keeps it for them
         until `end`. Raises OutOfSpace if the first has none."""
         count = self.long_lived.reserve(commands, owner, self.outcome_bytes_max)
         if not count:
-            raise self.long_lived.refusal(owner, self.outcome_bytes_max, self._where)
+            raise self.long_lived.rejection(owner, self.outcome_bytes_max, self._where)
         return count
 
     @property
@@ -183,15 +194,15 @@ class IdempotencyKeys:
                 for resume in self._waiters.pop(idempotency.key, ()):
                     resume()
 
-    def note_doubt(self, keys: Sequence[Idempotency]) -> None:
+    def note_unknown_outcome(self, keys: Sequence[Idempotency]) -> None:
         """Records that these writes may still commit, although nobody waits for them any more."""
-        doubts, applied = self._in_doubt, self._consensus.machine.applied_index
+        unresolved, applied = self._unresolved, self._consensus.machine.applied_index
         # They are ordered by age, so those that have been decided are at the front.
-        while doubts and next(iter(doubts.values())) <= applied:
-            del doubts[next(iter(doubts))]
+        while unresolved and next(iter(unresolved.values())) <= applied:
+            del unresolved[next(iter(unresolved))]
         for idempotency in keys:
-            doubts.pop(idempotency.key, None)  # so that the newest is last
-            doubts[idempotency.key] = self._consensus.last_index
+            unresolved.pop(idempotency.key, None)  # so that the newest is last
+            unresolved[idempotency.key] = self._consensus.last_index
 
     def error_to_report(self, error: RaftkvError, keys: Sequence[Idempotency]) -> RaftkvError:
         """Returns the error to report for a rejected write. The write itself did nothing, but if an earlier
@@ -201,7 +212,7 @@ class IdempotencyKeys:
         if isinstance(error, NotLeader):  # The request goes on to the leader, which will know.
             return error
         if any(self._may_be_committed(idempotency.key) for idempotency in keys):
-            return _in_doubt_error(error)
+            return _unknown_outcome_error(error)
         return error
 
     def defer_rejection(self, error: RaftkvError, command: Command, done: Done, deadline: Deadline) -> bool:
@@ -233,7 +244,7 @@ class IdempotencyKeys:
         def report(failure: RaftkvError | None) -> None:
             is_used = idempotency.key in self._in_flight or consensus.machine.outcome(idempotency) is not None
             if failure is not None or is_used:
-                done(_in_doubt_error(rejection))
+                done(_unknown_outcome_error(rejection))
             else:
                 done(self.error_to_report(rejection, (idempotency,)))
 
@@ -246,16 +257,17 @@ class IdempotencyKeys:
     def _may_be_committed(self, key: bytes) -> bool:
         """Whether this node's log may hold a write under that key that is not applied yet."""
         applied = self._consensus.machine.applied_index
-        return applied < max(self._consensus.inherited_index, self._in_doubt.get(key, 0))
+        return applied < max(self._consensus.inherited_index, self._unresolved.get(key, 0))
 
-    def count_with_room(self, commands: Sequence[Command], owner: str, response_bytes: int) -> int:
-        """Returns how many leading commands have room for their outcomes. `response_bytes` is the size of the
-        values in all of them. Raises Overloaded if the first has no room.
+    def count_with_capacity(self, commands: Sequence[Command], owner: str, response_bytes: int) -> int:
+        """Returns how many leading commands have space for their outcomes. `response_bytes` is the size of
+        the values in all of them. Raises Overloaded if the first has no space.
 
-        A write may use the room that it releases. Otherwise a client at its limit could never deliver the
-        acknowledgement that brings it below the limit."""
-        room, pending = self._room(owner), self._pending_by_owner.get(owner, 0)
-        if self._needed(owner, pending + response_bytes + OUTCOME_BYTES * len(commands)) <= room:
+        A write may use the space that it releases. Otherwise a client at its limit could never deliver the
+        acknowledgement that brings it below the limit.
+        """
+        available, pending = self._available_bytes(owner), self._pending_by_owner.get(owner, 0)
+        if self._needed(owner, pending + response_bytes + OUTCOME_BYTES * len(commands)) <= available:
             return len(commands)
         machine = self._consensus.machine
         for number, command in enumerate(commands):
@@ -263,26 +275,26 @@ class IdempotencyKeys:
                 continue
             size = min(outcome_bytes(command, machine), self.outcome_bytes_max // RESPONSE_DIVISOR)
             pending += size
-            if self._needed(owner, pending) <= room:
+            if self._needed(owner, pending) <= available:
                 continue
             released = machine.idempotency.released_bytes(command.idempotency)
-            if released and pending - OUTCOME_BYTES <= max(room, 0) + released:
+            if released and pending - OUTCOME_BYTES <= max(available, 0) + released:
                 continue
             if self._admit_delete(command, owner):
                 continue
             if number:
                 return number
             self._last_rejected = owner, self._needed(owner, size)
-            raise self.refusal(owner)
+            raise self.rejection(owner)
         return len(commands)
 
     def note_pending(self, owner: str, growth_bytes: int) -> None:
-        """Counts the responses to writes in flight, so that a burst can't take the room of other owners."""
+        """Counts the responses to writes in flight, so that a burst can't take the space of other owners."""
         self._pending_bytes += growth_bytes
         if pending := self._pending_by_owner.pop(owner, 0) + growth_bytes:
             self._pending_by_owner[owner] = pending
 
-    def _room(self, owner: str) -> int:
+    def _available_bytes(self, owner: str) -> int:
         """Returns how much the owner may add to its stored outcomes, which is negative beyond a limit.
 
         An owner may hold as much as remains free. So one can use half of the memory, two a third each, and
@@ -298,24 +310,25 @@ class IdempotencyKeys:
 
     @staticmethod
     def _needed(owner: str, size_bytes: int) -> int:
-        """Without tokens there is nobody to leave room for, so writes pass until the limit is exceeded."""
+        """Without tokens there is nobody to leave space for, so writes pass until the limit is exceeded."""
         return size_bytes if owner else 0
 
     def _admit_delete(self, command: Command, owner: str) -> bool:
-        """Returns whether a keyed command may run although its owner has no room. If so, charges it.
+        """Returns whether a keyed command may run although its owner has no space. If so, charges it.
 
         The Python client gives every write a key, and must still be able to delete, revoke and unlock. Such
-        outcomes are small, unless they return values."""
+        outcomes are small, unless they return values.
+        """
         assert command.idempotency is not None
         machine = self._consensus.machine
         outcomes, sizes = machine.idempotency, Sizes(machine)
-        has_room = (
+        has_capacity = (
             self._deletes.of(owner) < DELETES_SHARE * self.outcome_bytes_max
             and outcomes.memory_bytes < DELETES_CEILING * self.outcome_bytes_max
             and outcomes.records < DELETES_CEILING * self.outcomes_max
         )
         only_deletes = command.growth(sizes) <= 0 and not any(sizes.values())
-        if not (has_room and only_deletes) or command.response_bytes(PendingWrites(machine)):
+        if not (has_capacity and only_deletes) or command.response_bytes(PendingWrites(machine)):
             return False
         if outcomes.adds_outcome(command.idempotency):
             self._deletes.note(owner, OUTCOME_BYTES)
@@ -327,9 +340,12 @@ class IdempotencyKeys:
         held = self._consensus.machine.idempotency.held_bytes
         largest = max(held, key=held.__getitem__, default="")
         rejected, needed = self._last_rejected
-        return self._room(largest) < self._needed(largest, OUTCOME_BYTES) or self._room(rejected) < needed
+        return (
+            self._available_bytes(largest) < self._needed(largest, OUTCOME_BYTES)
+            or self._available_bytes(rejected) < needed
+        )
 
-    def refusal(self, owner: str = "") -> Overloaded:
+    def rejection(self, owner: str = "") -> Overloaded:
         """Returns the error for a new key whose outcome can't be stored."""
         machine = self._consensus.machine
         held = readable_size(machine.idempotency.held_bytes.get(owner, 0))
@@ -380,7 +396,7 @@ class OutcomeExpiry:
         self._in_flight -= 1  # After a failure, the next check tries again.
 
 
-def _in_doubt_error(rejection: RaftkvError) -> InFlight:
+def _unknown_outcome_error(rejection: RaftkvError) -> InFlight:
     return InFlight(
         "an earlier request with this idempotency key may still be committed; retry to get its "
         f"outcome. This request was rejected: {rejection}"
@@ -394,7 +410,7 @@ class _Step(NamedTuple):
     bytes_by_owner: Counter[str]
 
 
-class Shares:
+class RecentUsage:
     """Adds up the bytes that each owner has been charged within the lifetime of an outcome."""
 
     def __init__(self, log_time_ms: Callable[[], int]) -> None:

@@ -1,8 +1,9 @@
-"""The leader's part in long-lived idempotency keys (`kv/long_lived.py`): their memory, and their expiry.
+"""The memory limit and the expiry of long-lived idempotency keys, which have an `idempotency_ttl`. The leader
+enforces both, and `kv/long_lived.py` stores the keys.
 
-Their outcomes stay for days, and none may be dropped early. So they don't compete with other outcomes, but
-have the same amount of memory for themselves. A token may hold as much as remains free. So the largest holder
-is always the first to be refused, and whoever holds little still finds room.
+Their outcomes, the stored responses, stay for days, and none may be dropped early. So they don't compete with
+other outcomes, but have the same amount of memory for themselves. A token may hold as much as remains free.
+So the largest holder is always the first to be rejected, and whoever holds little still finds space.
 
 That amount is not set aside, and nobody can delete an outcome. If they made a node's memory low, all writes
 would stop for days. So they also stay within the memory that the voters can really spare, by the same rule.
@@ -24,7 +25,7 @@ from raftkv.kv.operations.values import WithValues
 from raftkv.raft.requests.proposals import Done
 from raftkv.service.consensus import Consensus
 
-OUTCOME_BYTES: Final = 330  # of an outcome without values
+OUTCOME_BYTES: Final = 330  # the size of an outcome without values
 STEP_BYTES: Final = 16  # what each step of a transaction adds to that
 EXPIRED_AT_ONCE: Final = 256  # Among a million outcomes, this takes 2 to 3 ms.
 
@@ -38,17 +39,17 @@ def outcome_bytes(command: Command, machine: Machine) -> int:
     return OUTCOME_BYTES + STEP_BYTES * _steps(command) + command.response_bytes(PendingWrites(machine))
 
 
-class LongLivedRoom:
+class LongLivedCapacity:
     """Decides which new long-lived keys there is memory for.
 
-    Writes in flight count too. Otherwise one burst could take the room of all other tokens, for a week.
+    Writes in flight count too. Otherwise one burst could take the space of all other tokens, for a week.
     """
 
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
         self.reserved: dict[bytes, tuple[str, int]] = {}  # the owner and the bytes of each key in flight
         self._reserved_bytes: Counter[str] = Counter()  # the same, by owner
-        self._memory_bytes: int | None = None  # that they could take before a voter's memory is low
+        self._memory_bytes: int | None = None  # how much the outcomes may use before a voter is low on memory
 
     def read_memory(self, spare_bytes: int | None) -> None:
         """Call this after each new reading, with `Capacity.spare_memory_bytes`."""
@@ -58,20 +59,20 @@ class LongLivedRoom:
     def reserve(self, commands: Sequence[Command], owner: str, bytes_max: int) -> int:
         """Returns how many leading commands fit, and reserves their memory until `release`."""
         machine = self._consensus.machine
-        room = min(self._rooms(owner, bytes_max))
+        available = min(self._available_bytes(owner, bytes_max))
         for number, command in enumerate(commands):
             idempotency = command.idempotency
             if idempotency is None or not is_long_lived(command):
                 continue
             size = outcome_bytes(command, machine)
-            room -= size
-            if room < 0:
+            available -= size
+            if available < 0:
                 return number
             self.reserved[idempotency.key] = owner, size
             self._reserved_bytes[owner] += size
         return len(commands)
 
-    def _rooms(self, owner: str, bytes_max: int) -> tuple[int, int]:
+    def _available_bytes(self, owner: str, bytes_max: int) -> tuple[int, int]:
         """Returns how much more the owner may hold within `bytes_max`, and within the voters' memory."""
         stored = self._consensus.machine.idempotency.long_lived
         used = stored.memory_bytes + self._reserved_bytes.total()
@@ -89,11 +90,12 @@ class LongLivedRoom:
                 if not self._reserved_bytes[owner]:
                     del self._reserved_bytes[owner]
 
-    def refusal(self, owner: str, bytes_max: int, where: str) -> OutOfSpace:
-        """It is no Overloaded, because waiting for a moment does not help."""
+    def rejection(self, owner: str, bytes_max: int, where: str) -> OutOfSpace:
+        """Returns the error for a key that does not fit. It is not Overloaded, since a quick retry can't
+        help."""
         stored = self._consensus.machine.idempotency.long_lived
         held = stored.holdings.get(owner, Holding()).bytes
-        in_setting, in_memory = self._rooms(owner, bytes_max)
+        in_setting, in_memory = self._available_bytes(owner, bytes_max)
         if in_memory < in_setting:
             return MemoryLow(
                 f"there is no capacity to store this response: your long-lived idempotency keys use {held} "

@@ -1,4 +1,4 @@
-"""HTTP/2 frames (RFC 9113 §4.1) and protocol errors. PURE.
+"""HTTP/2 frames (RFC 9113 §4.1) and protocol errors. PURE (no I/O).
 
 3 bytes     size of the payload
 1 byte      type
@@ -32,7 +32,7 @@ GOAWAY: Final = 0x7
 WINDOW_UPDATE: Final = 0x8
 CONTINUATION: Final = 0x9
 
-ACK: Final = 0x1  # of SETTINGS and PING
+ACK: Final = 0x1  # a flag of SETTINGS and PING
 END_STREAM: Final = 0x1
 END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
@@ -48,7 +48,7 @@ STREAM_CLOSED, FRAME_SIZE_ERROR, REFUSED_STREAM, CANCEL = 0x5, 0x6, 0x7, 0x8
 COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 0x9, 0xB
 
 
-class Broken(Exception):
+class Http2Error(Exception):
     """A protocol violation by the client. It ends only `stream`, or the whole connection if that is 0."""
 
     def __init__(self, code: int, reason: str, stream: int = 0) -> None:
@@ -120,5 +120,5 @@ def unpadded(flags: int, payload: bytes) -> bytes:
     if not flags & PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
-        raise Broken(PROTOCOL_ERROR, "the padding is longer than its frame")
+        raise Http2Error(PROTOCOL_ERROR, "the padding is longer than its frame")
     return payload[1 : len(payload) - payload[0]]

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from raftkv.config.limits import Limits
 from raftkv.errors import RaftkvError
-from raftkv.wire.body import BodyServer, no_room
+from raftkv.wire.body import BodyServer, overload_error
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,
@@ -29,7 +29,7 @@ from raftkv.wire.http2.frames import (
     frame,
 )
 from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded
-from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, GRPC_RESOURCE_EXHAUSTED, Link, Stream
+from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, GRPC_RESOURCE_EXHAUSTED, Stream, StreamConnection
 from raftkv.wire.parsing import body_too_large
 
 GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
@@ -53,7 +53,8 @@ Unary = Callable[[Stream, bytes], None]
 class Grpc:
     """The handlers of gRPC requests. A path looks like `/etcdserverpb.KV/Range`."""
 
-    # By path: called with the stream and its whole body. It must not block, and responds at once or later.
+    # By path: called with the stream and its whole body. It must not block, and responds immediately or
+    # later.
     unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
     # Handles any other path in a task, which is cancelled if the client resets the stream or leaves.
     serve: Callable[[Stream], Awaitable[None]] | None = None
@@ -78,7 +79,12 @@ class UnaryStream(Stream):
     __slots__ = ("_handler", "_server", "_size")
 
     def __init__(
-        self, link: Link, number: int, received: RequestHeaders, handler: Unary, server: UnaryServer
+        self,
+        link: StreamConnection,
+        number: int,
+        received: RequestHeaders,
+        handler: Unary,
+        server: UnaryServer,
     ) -> None:
         Stream.__init__(self, link, number, received)  # `super()` is slow before Python 3.12.
         self._handler = handler
@@ -115,7 +121,7 @@ class UnaryStream(Stream):
         if size > limits.body_bytes_max:
             raise body_too_large(limits, None)
         if not self.charge_memory(size):
-            raise no_room(self._server)
+            raise overload_error(self._server)
         self._size = size
         self._incoming.append(data)
 
@@ -161,7 +167,11 @@ class LazyStream(Stream):
     __slots__ = ("_on_event", "_start_task")
 
     def __init__(
-        self, link: Link, number: int, received: RequestHeaders, start_task: Callable[[Stream], object]
+        self,
+        link: StreamConnection,
+        number: int,
+        received: RequestHeaders,
+        start_task: Callable[[Stream], object],
     ) -> None:
         super().__init__(link, number, received)
         self._on_event: Callable[[], None] | None = None

@@ -1,4 +1,4 @@
-"""Turns header blocks into validated requests, and response headers into blocks. PURE.
+"""Turns header blocks into validated requests, and response headers into blocks. PURE (no I/O).
 
 A client that repeats a request repeats its header block byte for byte, since its headers are in HPACK's
 dynamic table by then (`header_table.py`). So a connection caches decoded blocks until that table changes. A
@@ -17,7 +17,7 @@ from typing import Final
 
 from hpack import Encoder, NeverIndexedHeaderTuple
 
-from raftkv.wire.http2.frames import PROTOCOL_ERROR, Broken
+from raftkv.wire.http2.frames import PROTOCOL_ERROR, Http2Error
 from raftkv.wire.http2.header_table import Field, Table
 
 Headers = tuple[tuple[str, str], ...]
@@ -78,7 +78,7 @@ class HeaderBlocks:
         try:
             request = _request_of(fields, cacheable=small)
         except Malformed as error:
-            raise Broken(PROTOCOL_ERROR, str(error), stream) from error
+            raise Http2Error(PROTOCOL_ERROR, str(error), stream) from error
         if small and changes == self._table.changes:
             self._cache[block] = request
         return request

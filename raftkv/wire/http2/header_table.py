@@ -1,4 +1,4 @@
-"""Decodes header blocks with HPACK (RFC 7541). PURE.
+"""Decodes header blocks with HPACK (RFC 7541). PURE (no I/O).
 
 A block refers to fields by their index in a table, and may add fields to that table. So the decoder must see
 every block of a connection, in order. The first byte of each representation says what it is (§6):
@@ -21,11 +21,11 @@ from typing import Final, NamedTuple
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 from hpack.table import HeaderTable
 
-from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Broken
+from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Http2Error
 
 TABLE_BYTES_MAX: Final = 4096  # the default size of a client's dynamic table
 FIELD_OVERHEAD: Final = 32  # what a field counts beyond its name and value (§4.1)
-INTEGER_BYTES_MAX: Final = 4  # after the first byte; no valid integer needs more
+INTEGER_BYTES_MAX: Final = 4  # the length after the first byte; no valid integer needs more
 _EOS: Final = 256  # the Huffman code's last symbol, which is never sent
 
 # The patterns in the table above, each with the mask of its x.
@@ -59,9 +59,10 @@ class Table:
         """`list_bytes_max` bounds all headers of a block, since a few bytes can stand for many."""
         self._list_bytes_max = list_bytes_max
         self._fields = list(STATIC)  # by index, so the dynamic ones follow, the newest first
-        self._bytes = 0  # of the dynamic fields
+        self._bytes = 0  # the total size of the dynamic fields
         self._bytes_max = TABLE_BYTES_MAX
-        self.changes = 0  # After each, the same block may decode to other headers.
+        # Counts changes to the table. After each, the same block may decode to other headers.
+        self.changes = 0
 
     def decode(self, block: bytes) -> tuple[list[Field], int]:
         """Returns the headers and their size. Raises Broken, after which the connection must end, since the
@@ -77,7 +78,7 @@ class Table:
                     at += 1
                 elif _NEW_SIZE <= first < _ADDED:
                     if decoded:
-                        raise _broken("the table changes its size within a block")
+                        raise _compression_error("the table changes its size within a block")
                     maximum, at = _integer(block, at, _NEW_SIZE_MASK)
                     self._resize(maximum)
                     continue
@@ -85,12 +86,12 @@ class Table:
                     field, at = self._decode_field(block, at, first)
                 size += field.size
                 if size > self._list_bytes_max:
-                    raise Broken(
+                    raise Http2Error(
                         ENHANCE_YOUR_CALM, f"the headers have more than {self._list_bytes_max} bytes"
                     )
                 decoded.append(field)
         except IndexError:
-            raise _broken("it ends too early, or names a field that is not in the table") from None
+            raise _compression_error("it ends too early, or names a field that is not in the table") from None
         return decoded, size
 
     def _decode_field(self, block: bytes, at: int, first: int) -> tuple[Field, int]:
@@ -117,7 +118,7 @@ class Table:
 
     def _resize(self, maximum: int) -> None:
         if maximum > TABLE_BYTES_MAX:
-            raise _broken(f"the table may have at most {TABLE_BYTES_MAX} bytes")
+            raise _compression_error(f"the table may have at most {TABLE_BYTES_MAX} bytes")
         self.changes += 1
         self._bytes_max = maximum
         self._shrink()
@@ -139,7 +140,7 @@ def _integer(block: bytes, at: int, maximum: int) -> tuple[int, int]:
         value += (byte & 0x7F) << shift
         if byte < 0x80:
             return value, at
-    raise _broken("an integer is too large")
+    raise _compression_error("an integer is too large")
 
 
 def _string(block: bytes, at: int) -> tuple[bytes, int]:
@@ -158,11 +159,11 @@ def _string(block: bytes, at: int) -> tuple[bytes, int]:
     try:
         return _decode_huffman(text), end
     except ValueError:
-        raise _broken("a string is not valid Huffman code") from None
+        raise _compression_error("a string is not valid Huffman code") from None
 
 
-def _broken(reason: str) -> Broken:
-    return Broken(COMPRESSION_ERROR, f"a header block can't be read: {reason}")
+def _compression_error(reason: str) -> Http2Error:
+    return Http2Error(COMPRESSION_ERROR, f"a header block can't be read: {reason}")
 
 
 def _decode_huffman(data: bytes) -> bytes:
@@ -191,7 +192,7 @@ class _Node:
 
     def __init__(self, bits: str, codes: dict[str, int]) -> None:
         self.may_end = len(bits) < 8 and "0" not in bits  # the bits since the last character are padding
-        self.transitions: dict[int, _Transition] = {}  # by the next byte
+        self.transitions: dict[int, _Transition] = {}  # keyed by the next byte
         self.children: list[_Node | int] = [  # for the bits 0 and 1: a node or a character
             codes[code] if code in codes else _Node(code, codes) for code in (bits + "0", bits + "1")
         ]

@@ -22,7 +22,7 @@ from time import monotonic
 from typing import Final, Protocol
 
 from raftkv.access.certificates import Certificate
-from raftkv.budget import Budget, Part
+from raftkv.budget import Allocation, Budget
 from raftkv.config.limits import Limits
 from raftkv.system.futures import wake
 from raftkv.wire.body import EVICTION_GRACE_S
@@ -68,15 +68,15 @@ COMPLETE: Final = ResponseState.COMPLETE
 LOST: Final = ResponseState.LOST
 
 
-class Link(Protocol):
+class StreamConnection(Protocol):
     """What a stream needs of its connection, `http.http2.Http2Connection`."""
 
     who: str  # the client's address
     certificate: Certificate | None
     memory: Budget
     active_at: float  # when bytes last arrived or left
-    send_window: int  # of the whole connection
-    initial_send_window: int  # of each new stream
+    send_window: int  # the send window of the whole connection
+    initial_send_window: int  # the send window of each new stream
     paused: bool  # The transport's buffer is full, so no DATA may be sent.
 
     def send(self, *frames: bytes | memoryview) -> None:
@@ -144,7 +144,7 @@ class Stream:
         "who",
     )
 
-    def __init__(self, link: Link, number: int, received: RequestHeaders) -> None:
+    def __init__(self, link: StreamConnection, number: int, received: RequestHeaders) -> None:
         self.link = link
         self.number = number  # the stream identifier (§5.1.1)
         self.received = received
@@ -173,12 +173,12 @@ class Stream:
 
         # The stream's share of the memory budget (`raftkv/budget.py`). Most streams never need one.
         self.who = link.who  # the client that is charged
-        self._memory: Part | None = None
+        self._memory: Allocation | None = None
         self._held_bytes = 0  # the part of the response that the handler has in memory, and has yet to write
 
         # The connection gives these to a stream that needs them. A unary gRPC call usually needs neither.
         self.task: asyncio.Task[None] | None = None  # the handler's, while it runs
-        self.slot: Part | None = None  # in the budget of connections
+        self.slot: Allocation | None = None  # its allocation in the budget of connections
 
     @property
     def method(self) -> str:
@@ -398,7 +398,7 @@ class Stream:
         if self._memory is not None:
             self._memory.release()
         if self._incoming:
-            self.take()  # Unread bytes would shrink the connection's window for good.
+            self.take()  # Unread bytes would shrink the connection's window permanently.
         if self._reader is not None:
             wake(self._reader)
         self.link.finished(self)
@@ -433,7 +433,7 @@ class Stream:
         if self.ended:  # Nothing would release the charge.
             return False
         if self._memory is None:
-            self._memory = Part(self.link.memory, self.who, self)
+            self._memory = Allocation(self.link.memory, self.who, self)
         return self._memory.resize(size)
 
     @property
@@ -442,10 +442,11 @@ class Stream:
         return self.has_unsent and monotonic() - self.moved_at > EVICTION_GRACE_S
 
     def evict(self) -> bool:
-        """A budget calls this to make room for another client. A stream never refuses.
+        """A budget calls this to free space for another client. A stream can always be evicted.
 
         gRPC clients turn ENHANCE_YOUR_CALM into RESOURCE_EXHAUSTED, and etcd's then give up their watches.
-        So a stream that is between two messages sends that status itself, with the reason."""
+        So a stream that is between two messages sends that status itself, with the reason.
+        """
         if self.received.grpc and self.state is OPEN and not self._unsent:
             reason = (
                 f"raftkv: this node has run out of capacity for streams and watches, and client {self.who} "

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raftkv.api.ledger import WATCHES_PER_SLOT
+from raftkv.api.accounting import WATCHES_PER_SLOT
 from raftkv.api.token_slots import TOKENS_KEPT
 from raftkv.client.retry import IN_FLIGHT_MAX
 from raftkv.client.transport import requests

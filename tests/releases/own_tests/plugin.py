@@ -40,6 +40,10 @@ TEST_HANG_S = float(os.environ["TEST_HANG_S"])
 NODES = ExitStack()  # those of the current test
 # Today's names for the top-level names that a release's tests import.
 RENAMED: dict[str, str] = {
+    "Ledger": "ClientAccounting",
+    "Notes": "Attestations",
+    "Part": "Allocation",
+    "Taken": "TakeResult",
     "FOUNDED_INDEX": "BOOTSTRAP_INDEX",
 }
 

@@ -442,7 +442,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "leader-overfills-followers",
         "a leader checks only its own memory",
-        (Edit(capacity.Capacity, "read_voter", "VoterMemory(tightest)", "VoterMemory(None)"),),
+        (Edit(capacity.Capacity, "read_voter", "VoterMemory(smallest_voter)", "VoterMemory(None)"),),
         exposed_by=plot("small_memory"),
     ),
     Mutant(
@@ -472,7 +472,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "closed-connections-stay",
         "a closed connection and its slot keep each other in memory",
-        (Edit(budget.Part, "release", "self.holder = _GONE", "pass"),),
+        (Edit(budget.Allocation, "release", "self.holder = _RELEASED", "pass"),),
     ),
     Mutant(
         "throttle-adds-up",

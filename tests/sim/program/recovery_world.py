@@ -22,7 +22,7 @@ from unittest import mock
 from click import testing
 
 from cluster.commands.members.recover import recover
-from raftkv.api.authentication import Admission
+from raftkv.api.authentication import AccessControl
 from raftkv.client import ClientError
 from raftkv.config.limits import Limits
 from raftkv.errors import ClusterReplaced
@@ -192,7 +192,7 @@ MUTANTS = (
     Mutant(
         "client-goes-back",
         "the old cluster serves a client that has used the new one",
-        (Edit(Admission, "check_cluster", "cluster in head.predecessors.split()", "False"),),
+        (Edit(AccessControl, "check_cluster", "cluster in head.predecessors.split()", "False"),),
     ),
 )
 read_sources(MUTANTS)

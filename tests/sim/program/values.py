@@ -26,7 +26,7 @@ from raftkv.kv.machine import Machine
 from raftkv.model import Reference
 from raftkv.replicas import maintenance
 from raftkv.service import reservations, stored_values
-from raftkv.service.writes import cold_writes
+from raftkv.service.writes import offloaded
 from raftkv.values import garbage, offload
 from raftkv.values import objects as object_format
 from raftkv.values.objects import Objects, parse_part_name
@@ -98,7 +98,7 @@ class ValueShape:
                 (garbage, "SWEEP_MS", 1_000),
                 (stored_values, "COLLECT_S", 0.2),
                 (stored_values, "RETRY_S", 0.2),
-                (cold_writes, "DELAY_S", 0.03),
+                (offloaded, "DELAY_S", 0.03),
             ):
                 stack.enter_context(mock.patch.object(target, name, value))
             yield

@@ -14,10 +14,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.access import audit
-from raftkv.access.audit import Audit, AuditFile, Touched, unwritten
+from raftkv.access.audit import AccessedKeys, Audit, AuditFile, unwritten
 from raftkv.errors import NotAudited
 
-WRITE = Touched()
+WRITE = AccessedKeys()
 WRITE.check_key("write", b"a")
 
 
@@ -77,7 +77,7 @@ def test_audited_actions_are_rejected_while_the_file_is_unwritable(full_disk: Au
     wait_for(lambda: full_disk.failure != "")
     with pytest.raises(NotAudited, match="No space left on device"):
         required.check_touched(WRITE)
-    required.check_touched(Touched())  # nothing that must be recorded
+    required.check_touched(AccessedKeys())  # nothing that must be recorded
     Audit(file=full_disk, recorded="writes").check_touched(WRITE)  # not required
     full_disk.path.unlink()
     wait_for(lambda: not full_disk.failure)
@@ -172,8 +172,8 @@ def test_lines_that_a_slow_disk_has_lost_are_reported(tmp_path, monkeypatch, cap
     assert f"audit_written_again path={file.path} lost=2" in caplog.messages
 
 
-def request(reads: str = "", writes: str = "") -> Touched:
-    touched = Touched()
+def request(reads: str = "", writes: str = "") -> AccessedKeys:
+    touched = AccessedKeys()
     for key in reads:
         touched.check_between("read", key.encode() + b"1", key.encode() + b"3")
     for key in writes:
@@ -191,7 +191,9 @@ def request(reads: str = "", writes: str = "") -> Touched:
         ("all", request(), None),
     ],
 )
-def test_a_slow_disk_rejects_exactly_the_requests_that_get_a_line(recorded, touched: Touched, keys) -> None:
+def test_a_slow_disk_rejects_exactly_the_requests_that_get_a_line(
+    recorded, touched: AccessedKeys, keys
+) -> None:
     lines = []
     file = SimpleNamespace(
         failure="",

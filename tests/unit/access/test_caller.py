@@ -80,10 +80,10 @@ def test_even_a_token_without_grants_is_managed_only_by_an_administrator() -> No
 def test_a_caller_ends_with_the_caller_of_its_maker() -> None:
     """Otherwise it would keep the expiry and the rate limit of the old one."""
     record, token = make_token(("admin", b"")).record, make_token(("read", b"")).record
-    maker = Caller(record)
-    caller = Caller(token, maker=maker)
-    assert caller.is_equivalent(Caller(token, maker=maker))
-    assert not caller.is_equivalent(Caller(token, maker=Caller(record)))
+    creator = Caller(record)
+    caller = Caller(token, creator=creator)
+    assert caller.is_equivalent(Caller(token, creator=creator))
+    assert not caller.is_equivalent(Caller(token, creator=Caller(record)))
 
 
 KEYS = st.binary(min_size=1, max_size=3).map(lambda key: bytes(b"ab\xff"[byte % 3] for byte in key))

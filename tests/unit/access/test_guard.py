@@ -18,7 +18,7 @@ from raftkv.access import bootstrap, hasher, token_cache
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
 from raftkv.access.bootstrap import POLLS_BEFORE_TRANSFER, first_token, make_first_token
 from raftkv.access.caller import ANYONE, Caller, TokenBucket
-from raftkv.access.certificates import Certificate, Notes
+from raftkv.access.certificates import Attestations, Certificate
 from raftkv.access.guard import Guard, Unverified
 from raftkv.access.hasher import Hasher
 from raftkv.access.redaction import REDACTED, Redacting, redacted
@@ -433,7 +433,7 @@ async def test_token_loses_the_key_ranges_of_its_role_when_its_creator_is_narrow
 
 
 async def test_a_certificate_without_a_token_counts_as_presented(harness: Harness) -> None:
-    notes = Notes([b"cluster secret"])
+    notes = Attestations([b"cluster secret"])
     guard = Guard(lambda: harness.machine.tokens, harness.hasher, harness.refresh, notes=notes)
     note = notes.write(Certificate(("stranger",), 1e12))
 
@@ -443,7 +443,7 @@ async def test_a_certificate_without_a_token_counts_as_presented(harness: Harnes
 
 
 async def test_a_users_note_lasts_as_long_as_the_secret_that_signed_it(harness: Harness) -> None:
-    notes = Notes([b"old"])
+    notes = Attestations([b"old"])
     guard = Guard(lambda: harness.machine.tokens, harness.hasher, harness.refresh, notes=notes)
     harness.run(users.AddUser(False, without_password("0" * 16, "anna", created_ms=0)))
     header = f"Bearer {notes.write(Certificate(('anna',), 1e12))}"

@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from raftkv.access.certificates import Certificate, Notes
+from raftkv.access.certificates import Attestations, Certificate
 from raftkv.access.redaction import Redacting
 
 SECRET = b"pass\xffword\n"
@@ -23,7 +23,7 @@ def logged(formatter: Redacting, text: str) -> str:
         (f"rkv_12345678_{'s' * 32}", "rkv_12345678_[redacted]"),
         ("BEARER anything", "BEARER [redacted]"),
         ("eyJhbGciOiJSUzI1NiJ9.e30.c2lnbmF0dXJl", "[redacted]"),
-        (Notes([b"cluster secret"]).write(Certificate(("name",), 1e9)), "[redacted]"),
+        (Attestations([b"cluster secret"]).write(Certificate(("name",), 1e9)), "[redacted]"),
         ("-----BEGIN EC PRIVATE KEY-----\nkey\n-----END EC PRIVATE KEY-----", "[redacted]"),
         (SECRET.decode(errors="backslashreplace"), "[redacted]"),
         (repr(SECRET), "b'[redacted]'"),

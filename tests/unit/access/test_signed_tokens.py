@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.access.caller import Caller
-from raftkv.access.certificates import Certificate, Notes
+from raftkv.access.certificates import Attestations, Certificate
 from raftkv.access.guard import Guard, Superseded, Unverified, unknown_token
 from raftkv.access.issuers import Issuers
 from raftkv.access.secret import without_password
@@ -29,7 +29,7 @@ WEB_TOKEN = "Bearer head.claims.signature"
 @pytest.fixture
 def guard(harness: Harness) -> Iterator[Guard]:
     harness.run(users.AddUser(False, ANNA))
-    yield guard_of(harness, notes=Notes(SECRETS), sign_ins=SignIns(SECRETS, ttl_s=10))
+    yield guard_of(harness, notes=Attestations(SECRETS), sign_ins=SignIns(SECRETS, ttl_s=10))
     harness.hasher.close()
 
 
@@ -48,7 +48,7 @@ async def identify(guard: Guard, header: str) -> Caller:
 
 
 def note(*names: str, expires_s: float = 2000, secrets: list[bytes] = SECRETS) -> str:
-    return f"Bearer {Notes(secrets).write(Certificate(names, expires_s))}"
+    return f"Bearer {Attestations(secrets).write(Certificate(names, expires_s))}"
 
 
 def sign_in(user: User = ANNA) -> str:
@@ -145,7 +145,7 @@ def test_nothing_else_is_admitted_as_a_monitor(harness: Harness, guard: Guard) -
 def test_only_a_token_that_this_node_could_verify_gets_to_wait_for_that(
     harness: Harness, trusts: str
 ) -> None:
-    verifiers = {"notes": Notes(SECRETS), "issuers": Issuers({}, audience="raftkv")}
+    verifiers = {"notes": Attestations(SECRETS), "issuers": Issuers({}, audience="raftkv")}
     guard = guard_of(harness, **{kind: each for kind, each in verifiers.items() if kind == trusts})
 
     for kind, header in (("notes", note("anna")), ("issuers", WEB_TOKEN), ("garbage", "Bearer garbage")):

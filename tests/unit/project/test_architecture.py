@@ -331,8 +331,8 @@ ADMINISTRATIVE = {
 # What a handler may use of each object that leads to keys. Anything new is forbidden until it is listed.
 WITHOUT_KEYS = {
     "service": "admission capacity change_membership check_leads check_ready consensus exports has_peer_tls "
-    "holds lacks_token leadership leads leases list_bytes_max machine make_history_last name read_barrier "
-    "resolver resolving retiring stored_values transfer_leadership values watches write writes",
+    "holds lacks_token leadership leads leases list_bytes_max machine extend_history_retention name "
+    "read_barrier resolver resolving retiring stored_values transfer_leadership values watches write writes",
     "service.exports": "check_count slot",
     "service.watches": "closing leave reached resume",
     "machine": "bytes history keys leases objects quotas revision rules_level tokens",
@@ -344,8 +344,8 @@ RECEIVERS = {
     "service": "WatchStart WatchStream alarms header header_field member_id reserve wait_until_current "
     "accepts_uploads",
     "service.watches": "follow",
-    "machine": "check_after check_kept check_readable compacted is_retained may_be_overtaken usage_by_client "
-    "values_status",
+    "machine": "check_after check_has_history check_readable compacted is_retained may_be_overtaken "
+    "usage_by_client values_status",
 }
 
 

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.telemetry.request_log import LINES_PER_SECOND, Ended, RequestLog
+from raftkv.api.telemetry.request_log import LINES_PER_SECOND, CompletedRequest, RequestLog
 from raftkv.api.telemetry.trace import TraceContext, trace_context
 from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
@@ -81,9 +81,11 @@ def test_invalid_trace_headers_never_fail_a_request() -> None:
 # --- Slow and failed requests ------------------------------------------------------------------------------
 
 
-def finished_request(status: int = 200, seconds: float = 0.0, body: bytes = b"", **flags: bool) -> Ended:
+def finished_request(
+    status: int = 200, seconds: float = 0.0, body: bytes = b"", **flags: bool
+) -> CompletedRequest:
     headers = {"Traceparent": TRACEPARENT}
-    return Ended("PUT", "/v1/kv/{key}", status, seconds, "r-1", headers, body, **flags)
+    return CompletedRequest("PUT", "/v1/kv/{key}", status, seconds, "r-1", headers, body, **flags)
 
 
 def test_a_slow_request_is_logged_with_its_identifiers(caplog: pytest.LogCaptureFixture) -> None:

@@ -157,12 +157,12 @@ def test_admitted_writes_stay_within_the_quota(commands: list[Command], quota: i
 def test_usage_can_be_reduced_when_over_quota() -> None:
     machine = machine_with(a=30, b=30)
     capacity = Capacity(quota_bytes=40)
-    assert capacity.refusing(machine.bytes).keys() == {"quota"}
+    assert capacity.shortages(machine.bytes).keys() == {"quota"}
     assert fits(capacity, machine, Put(b"c", b"")) == 0
     for index, command in enumerate((Put(b"a", b"v" * 29), Delete(b"b"), DeletePrefix(b"zz", 1)), 9):
         assert fits(capacity, machine, command) == 1
         machine.apply(index, 0, command)
-    assert not capacity.refusing(machine.bytes)
+    assert not capacity.shortages(machine.bytes)
     assert fits(capacity, machine, Put(b"c", b"v")) == 1
 
 
@@ -242,7 +242,7 @@ def test_the_room_after_the_next_snapshot_decides_what_is_accepted(
     }
     assert capacity.bounded
     assert ", ".join(name for name, write in writes.items() if fits(capacity, machine, write)) == accepted
-    assert ("disk" in capacity.refusing(0)) == ("new" not in accepted)
+    assert ("disk" in capacity.shortages(0)) == ("new" not in accepted)
     assert bool(capacity.own_shortages(0)) == ("new" not in accepted and followers_room_bytes is None)
 
 
@@ -263,7 +263,7 @@ def test_a_long_journal_delays_writes_and_raises_the_alarm_only_if_it_stays() ->
         )
         assert not fits(capacity, machine, put)
         assert type(capacity.reject(put, machine)) is error
-        assert bool(capacity.refusing(0)) == (error is DiskSpaceLow)
+        assert bool(capacity.shortages(0)) == (error is DiskSpaceLow)
 
 
 @pytest.mark.parametrize(("value_mib", "error"), [(1, Overloaded), (3, DiskSpaceLow)])
@@ -294,7 +294,7 @@ def test_deleting_is_enough_on_a_volume_that_is_little_larger_than_the_minimum()
     capacity = Capacity(disk_free_bytes_min=64 * MIB)
     capacity.read(Reading(headroom=DiskHeadroom(63 * MIB)), 2 * MIB)
     capacity.read(Reading(headroom=DiskHeadroom(67 * MIB)), 0)
-    assert not capacity.refusing(0)
+    assert not capacity.shortages(0)
 
 
 @pytest.mark.parametrize(("reserved", "accepted"), [(50, True), (51, False)])
@@ -400,16 +400,16 @@ def test_a_leader_stops_for_the_voter_with_the_least_memory(quota_bytes: int) ->
     assert fits(capacity, machine, Put(b"b", b"v"), Put(b"c", b"v" * 50)) == 1
     error = capacity.reject(Put(b"c", b"v" * 50), machine)
     assert (type(error), "add memory to n2" in str(error)) == (MemoryLow, True)
-    assert not capacity.refusing(machine.bytes)
+    assert not capacity.shortages(machine.bytes)
 
     capacity.read_voter(MemberRecord("n2", data_bytes_max=0), machine.bytes)
     assert fits(capacity, machine, Put(b"a", b"v" * 100), Delete(b"a"), Put(b"b", b"")) == 2
-    assert "the memory of n2 is low" in capacity.refusing(machine.bytes)["memory"]
+    assert "the memory of n2 is low" in capacity.shortages(machine.bytes)["memory"]
     assert not capacity.own_shortages(machine.bytes), "another leader would have to stop as well"
     assert capacity.memory_is_low, "values must move to the store"
 
     capacity.read_voter(None, machine.bytes)
-    assert (capacity.refusing(machine.bytes), capacity.memory_is_low) == ({}, False)
+    assert (capacity.shortages(machine.bytes), capacity.memory_is_low) == ({}, False)
 
 
 def test_equal_members_are_stopped_by_the_quota_alone() -> None:
@@ -417,7 +417,7 @@ def test_equal_members_are_stopped_by_the_quota_alone() -> None:
     capacity = Capacity(quota_bytes=machine.bytes)
     capacity.read_voter(MemberRecord("n2", data_bytes_max=machine.bytes), machine.bytes)
     assert isinstance(capacity.reject(Put(b"b", b"v"), machine), QuotaExceeded)
-    assert (list(capacity.refusing(machine.bytes)), capacity.memory_is_low) == (["quota"], False)
+    assert (list(capacity.shortages(machine.bytes)), capacity.memory_is_low) == (["quota"], False)
 
 
 @pytest.mark.parametrize(

@@ -34,8 +34,8 @@ from raftkv.service import stored_values, watch_feeds
 from raftkv.service.reads import queries, scans
 from raftkv.service.reservations import reserve
 from raftkv.service.resources import Reading
-from raftkv.service.watchers import Taken
-from raftkv.service.writes import cold_writes
+from raftkv.service.watchers import TakeResult
+from raftkv.service.writes import offloaded
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from raftkv.values.offload import VALUE_BYTES_MIN, Marks
@@ -133,16 +133,16 @@ async def test_a_write_is_not_attempted_again_if_it_is_pipelined_or_late() -> No
 @in_virtual_time
 async def test_values_that_are_being_fetched_are_bounded_and_released_after_a_failure(monkeypatch) -> None:
     service = await cold_service(VALUES, write_bytes_in_flight_max=2 * (SIZE + APPEND.size_bytes))
-    attach, fetch, deadline = service.writes.cold.attach, service.values.cache.fetch, deadline_in(60)
+    attach, fetch, deadline = service.writes.offloaded.attach, service.values.cache.fetch, deadline_in(60)
     working, fetch.side_effect = fetch.side_effect, StoreUnavailable("down", reason="no_store")
     with pytest.raises(StoreUnavailable):
         await write(service, APPEND)
     fetch.side_effect = working
     outcomes = await asyncio.gather(*(attach(APPEND, deadline) for _ in range(3)), return_exceptions=True)
     assert list(map(type, outcomes)) == [WithValues, WithValues, Overloaded]
-    monkeypatch.setattr(cold_writes, "HELD_BYTES_MAX", 3 * SIZE)
+    monkeypatch.setattr(offloaded, "HELD_BYTES_MAX", 3 * SIZE)
     assert len((await attach(Transaction((), (BY_VALUE,), ()), deadline)).values) == 3
-    monkeypatch.setattr(cold_writes, "HELD_BYTES_MAX", 1)
+    monkeypatch.setattr(offloaded, "HELD_BYTES_MAX", 1)
     assert len((await attach(APPEND, deadline)).values) == 1
     with pytest.raises(BadRequest):
         await attach(Transaction((), (BY_VALUE,), ()), deadline)
@@ -154,16 +154,16 @@ async def test_only_a_write_that_may_need_a_cold_value_can_be_overtaken() -> Non
     for key, size in {b"small": SIZE - 1, b"old": SIZE, b"new": SIZE, b"x": 0}.items():
         await write(service, Put(key, bytes(size)))
     for key in (b"a", b"small", b"old", b"new", b"absent"):
-        assert cold_writes.may_be_overtaken(Append(key, b"", 1), service.machine) == (key in (b"a", b"old"))
-    assert cold_writes.may_be_overtaken(Transaction((), (Get(b"a"),), ()), service.machine)
-    assert not cold_writes.may_be_overtaken(Put(b"a", b""), service.machine)
+        assert offloaded.may_be_overtaken(Append(key, b"", 1), service.machine) == (key in (b"a", b"old"))
+    assert offloaded.may_be_overtaken(Transaction((), (Get(b"a"),), ()), service.machine)
+    assert not offloaded.may_be_overtaken(Put(b"a", b""), service.machine)
 
 
 @pytest.mark.parametrize(
     ("size", "meanwhile", "seconds"),
     [
         (SIZE - 1, Delete(b"x"), 0),
-        (SIZE, Delete(b"x"), cold_writes.DELAY_S),
+        (SIZE, Delete(b"x"), offloaded.DELAY_S),
         (SIZE, DeletePrefix(b"", 9), 0.25),
         (SIZE, SetValueMode("draining"), 0.25),
     ],
@@ -198,14 +198,14 @@ class Watcher:
         self.feed = service.watches.follow(self, ((b"", None),), form)
         self.fail = self.errors.append
 
-    def take(self, *, last: bool) -> Taken:
+    def take(self, *, last: bool) -> TakeResult:
         try:
             self.position, message = self.feed.after(self.position)
         except ValueNotInline as error:
             self.fail(error)
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         self.received += message
-        return Taken.CAUGHT_UP if self.feed.is_caught_up(self.position) else Taken.MORE
+        return TakeResult.CAUGHT_UP if self.feed.is_caught_up(self.position) else TakeResult.MORE
 
 
 @pytest.mark.parametrize(("read_ahead", "fetches"), [(0, 3), (2 * SIZE, 1)])
@@ -294,12 +294,12 @@ async def test_only_a_leader_with_a_working_store_makes_room(resign, monkeypatch
     for failure in (NotReady("later"), None):
         worker.step.side_effect = failure
         await jobs["move_values"]()
-        assert service.stored_values.makes_room() == (failure is None)
+        assert service.stored_values.is_offloading() == (failure is None)
     await jobs["collect_garbage"]()
     resign(service)
     await jobs["move_values"]()
     await jobs["collect_garbage"]()
-    assert (worker.step.call_count, worker.collect.call_count, service.stored_values.makes_room()) == (
+    assert (worker.step.call_count, worker.collect.call_count, service.stored_values.is_offloading()) == (
         2,
         1,
         False,

@@ -23,7 +23,7 @@ from raftkv.kv.operations import (
     RepeatableClaim,
 )
 from raftkv.service import lock_queue
-from raftkv.service.lock_queue import KEPT_QUEUE_KEYS_MIN, LockQueues, claims
+from raftkv.service.lock_queue import CACHED_QUEUE_KEYS_MIN, LockQueues, claims
 from tests.contract.local import LocalConsensus
 
 LOCK = b"jobs/"
@@ -117,25 +117,25 @@ def test_a_known_queue_has_no_holder_while_it_is_too_long(monkeypatch: pytest.Mo
 
 
 def test_a_kept_queue_that_grows_too_long_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_queue, "LOCK_KEYS_MAX", KEPT_QUEUE_KEYS_MIN)
-    bench = Bench(KEPT_QUEUE_KEYS_MIN)
+    monkeypatch.setattr(lock_queue, "LOCK_KEYS_MAX", CACHED_QUEUE_KEYS_MIN)
+    bench = Bench(CACHED_QUEUE_KEYS_MIN)
     bench.run(Put(LOCK + b"one more", b""))
     with pytest.raises(BadRequest, match="use a lock name with fewer keys"):
         bench.queues.of(LOCK)
 
 
 def test_only_the_latest_queues_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_queue, "KEPT_KEYS_MAX", 2 * KEPT_QUEUE_KEYS_MIN)
-    bench = Bench(KEPT_QUEUE_KEYS_MIN, b"a/")
+    monkeypatch.setattr(lock_queue, "CACHED_KEYS_MAX", 2 * CACHED_QUEUE_KEYS_MIN)
+    bench = Bench(CACHED_QUEUE_KEYS_MIN, b"a/")
     for lock in (b"b/", b"c/"):
-        bench.join(KEPT_QUEUE_KEYS_MIN, lock)
+        bench.join(CACHED_QUEUE_KEYS_MIN, lock)
     assert list(bench.queues._queues) == [b"b/", b"c/"]
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_a_kept_queue_that_cannot_catch_up_is_read_afresh(is_compacted: bool) -> None:
-    bench = Bench(KEPT_QUEUE_KEYS_MIN)
+    bench = Bench(CACHED_QUEUE_KEYS_MIN)
     bench.run(Delete(bench.queues.claim(LOCK).item.key))
-    for _ in range(KEPT_QUEUE_KEYS_MIN):
+    for _ in range(CACHED_QUEUE_KEYS_MIN):
         bench.run(Compact(bench.machine.revision) if is_compacted else Put(b"other", b""))
     assert bench.queues.claim(LOCK) == claims(bench.machine, LOCK)[0]

@@ -24,7 +24,7 @@ from raftkv.kv.operations import Compact, Delete, GrantLease, LeasedPut, leases
 from raftkv.kv.quotas import TokenQuota
 from raftkv.levels import WITH_LOCK_CLAIMS, WITH_QUOTAS, WITH_REPEATABLE_CLAIMS
 from raftkv.service import locks
-from raftkv.service.locks import Comeback, LockRequest, WaitingClient
+from raftkv.service.locks import LockRequest, ResumePolicy, WaitingClient
 from raftkv.system.clock import deadline_in
 from tests.unit.client.virtual import now_s
 from tests.unit.service.bench import in_virtual_time, settle, write
@@ -67,7 +67,7 @@ async def test_a_waiter_renews_and_ends_only_a_lease_that_it_manages(level: int,
     renewals, renew = set(), service.leases.renew
     service.leases.renew = lambda lease, deadline: renewals.add(now_s()) or renew(lease, deadline=deadline)
     with pytest.raises(LockHeld) as held:
-        await acquire(service, 2, ttl_ms=ttl_ms, wait_s=2.5, comeback=Comeback.AFTER_ERRORS)
+        await acquire(service, 2, ttl_ms=ttl_ms, wait_s=2.5, resume_policy=ResumePolicy.AFTER_ERRORS)
     assert (now_s(), held.value.token, held.value.holder) == (2.5, holder.claimed, "holder")
     assert renewals - {0} == ({1, 2} if ttl_ms else set())
     assert (service.machine.keys, service.machine.leases.count) == (1, 1 if ttl_ms else 2)
@@ -76,22 +76,22 @@ async def test_a_waiter_renews_and_ends_only_a_lease_that_it_manages(level: int,
 @pytest.mark.parametrize(
     ("error", "kept_for"),
     [
-        (NotLeader("", leader="n2", leader_url=""), set(Comeback)),
-        (Draining(""), {Comeback.AFTER_ERRORS, Comeback.ALWAYS}),
-        (ConnectionResetError(), {Comeback.AFTER_ERRORS, Comeback.ALWAYS}),
-        (Forbidden(""), {Comeback.ALWAYS}),
-        (asyncio.CancelledError(), {Comeback.ALWAYS}),
+        (NotLeader("", leader="n2", leader_url=""), set(ResumePolicy)),
+        (Draining(""), {ResumePolicy.AFTER_ERRORS, ResumePolicy.ALWAYS}),
+        (ConnectionResetError(), {ResumePolicy.AFTER_ERRORS, ResumePolicy.ALWAYS}),
+        (Forbidden(""), {ResumePolicy.ALWAYS}),
+        (asyncio.CancelledError(), {ResumePolicy.ALWAYS}),
     ],
 )
 @in_virtual_time
 async def test_a_failed_request_leaves_its_claim_only_to_a_client_that_comes_back(
     error, kept_for: set
 ) -> None:
-    for comeback in Comeback:
+    for resume_policy in ResumePolicy:
         _, service = make_service()
         with pytest.raises(type(error)):
-            await acquire(service, 1, recheck=Mock(side_effect=error), comeback=comeback)
-        assert service.machine.keys == (comeback in kept_for)
+            await acquire(service, 1, recheck=Mock(side_effect=error), resume_policy=resume_policy)
+        assert service.machine.keys == (resume_policy in kept_for)
 
 
 @in_virtual_time
@@ -113,7 +113,7 @@ async def test_a_stopping_node_gives_its_waiters_one_grace_period() -> None:
 async def test_short_outages_do_not_add_up_to_sending_a_waiter_away() -> None:
     consensus, service = make_service()
     await acquire(service, 1)
-    waiter = acquire(service, 2, comeback=Comeback.ALWAYS)
+    waiter = acquire(service, 2, resume_policy=ResumePolicy.ALWAYS)
     for consensus.propose_error in (None, NoLeader(""), None, Overloaded(""), None):
         await asyncio.sleep(0.9 * locks.UNAVAILABLE_GRACE_S)
     assert not waiter.done()
@@ -132,7 +132,7 @@ async def test_a_claim_is_in_doubt_once_any_attempt_may_have_been_applied(
     consensus, service = make_service()
     consensus.propose_soon = Mock(side_effect=[error("") for error in errors])
     with pytest.raises(reported):
-        await acquire(service, 1, comeback=Comeback.ALWAYS)
+        await acquire(service, 1, resume_policy=ResumePolicy.ALWAYS)
 
 
 @pytest.mark.parametrize(("handover_s", "claims"), [(1, 1), (60, 2)])

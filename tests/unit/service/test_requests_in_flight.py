@@ -27,7 +27,7 @@ from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
 from raftkv.service.reads.watch_start import WatchStart
 from raftkv.service.writes import long_lived
 from raftkv.service.writes.dispatch import NODE_OWNER, ForwardedIntake
-from raftkv.service.writes.idempotency import SHARE_STEP_MS, Shares, keyed
+from raftkv.service.writes.idempotency import SHARE_STEP_MS, RecentUsage, keyed
 from raftkv.service.writes.long_lived import OUTCOME_BYTES, STEP_BYTES
 from raftkv.system.clock import deadline_in
 from tests.unit.service.bench import forwarding, in_virtual_time, settle, write
@@ -232,7 +232,7 @@ async def test_all_long_lived_keys_that_are_due_expire_in_steps_even_after_a_fai
 
 def test_a_charge_for_deletes_ends_after_its_outcome() -> None:
     now_ms = Mock()
-    shares = Shares(now_ms)
+    shares = RecentUsage(now_ms)
     for now_ms.return_value in (0, SHARE_STEP_MS - 1, SHARE_STEP_MS):
         shares.note("a", 1)
     for later_ms, charged in ((SHARE_STEP_MS - 1, 3), (SHARE_STEP_MS, 1), (2 * SHARE_STEP_MS, 0)):
@@ -245,8 +245,8 @@ async def test_a_lasting_history_is_requested_until_it_is_granted() -> None:
     consensus, service = make_service()
     consensus.commit_error = NoLeader("")
     for lasts in (False, True, True):
-        service.make_history_last()
-        service.make_history_last()
+        service.extend_history_retention()
+        service.extend_history_retention()
         await settle()
         assert service.machine.history.lasts == lasts
     assert consensus.proposed == [MakeHistoryLast()] * 2
@@ -289,7 +289,7 @@ def test_a_key_stays_in_doubt_until_its_own_index_is_applied() -> None:
     consensus.abandoned = 2
     for attempt in attempts:
         service.machine.advance(service.machine.applied_index + 1)
-        keys.note_doubt(attempt)
+        keys.note_unknown_outcome(attempt)
     assert [type(keys.error_to_report(Overloaded(""), each)) for each in attempts] == [
         Overloaded,
         InFlight,

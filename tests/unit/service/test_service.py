@@ -45,7 +45,7 @@ from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import Freshness
-from raftkv.service.writes.dispatch import TOGETHER_BYTES_MAX
+from raftkv.service.writes.dispatch import ENTRY_BYTES_MAX
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from tests.contract.local import LocalConsensus
@@ -291,7 +291,7 @@ async def test_a_large_batch_is_split_into_several_entries() -> None:
     """
     consensus, service = make_service()
     consensus.hold()
-    small, large = Put(b"a", bytes(300 << 10)), Put(b"a", bytes(TOGETHER_BYTES_MAX))
+    small, large = Put(b"a", bytes(300 << 10)), Put(b"a", bytes(ENTRY_BYTES_MAX))
     assert write_all(service, [small] * 1000)[0] == 3
     assert service.writes.bytes_in_flight == 3 * small.size_bytes
     assert write_all(service, [large] * 2)[0] == 1
@@ -308,7 +308,7 @@ async def test_an_in_flight_key_blocks_the_rest_of_a_batch() -> None:
         write_all(service, [first, PUT])
     assert service.writes.in_flight == 2
     before, third = service.writes.bytes_in_flight, keyed(PUT, b"m")
-    assert write_all(service, [third, first, Put(b"a", bytes(TOGETHER_BYTES_MAX))])[0] == 1
+    assert write_all(service, [third, first, Put(b"a", bytes(ENTRY_BYTES_MAX))])[0] == 1
     assert service.writes.bytes_in_flight == before + third.size_bytes, (
         "later writes count only once they are submitted"
     )

@@ -20,7 +20,7 @@ from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHisto
 from raftkv.kv.prefixes import prefix_end
 from raftkv.service import watch_feeds, watches
 from raftkv.service.watch_feeds import Backlog, Feed, Range, Revision
-from raftkv.service.watchers import Taken
+from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import FeedIndex, Watches
 from tests.seeds import sample
 
@@ -96,19 +96,19 @@ class Reader:
     def __post_init__(self) -> None:
         self.feed = self.watches.follow(self, self.ranges, Text())
 
-    def take(self, *, last: bool) -> Taken:
+    def take(self, *, last: bool) -> TakeResult:
         if self.stopped or self.compacted:
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         try:
             message = self.feed.after(self.position)
         except Compacted:
             self.compacted = True
-            return Taken.NOT_READING
+            return TakeResult.NOT_READING
         assert message.position >= self.position
         self.position = message.position
         self.received += message.message
         self.messages += bool(message.message)
-        return Taken.CAUGHT_UP if self.feed.is_caught_up(message.position) else Taken.MORE
+        return TakeResult.CAUGHT_UP if self.feed.is_caught_up(message.position) else TakeResult.MORE
 
     def progress(self, revision: int) -> None:
         self.progressed.append(revision)
@@ -402,7 +402,7 @@ def test_a_watch_that_lags_reports_its_own_position(monkeypatch, is_node_current
     position = machine.revision - 1
     lagging, stopped = Reader(node, (prefix(b""),), position), Reader(node, (prefix(b""),), position)
     stopped.stopped = True
-    monkeypatch.setattr(lagging, "take", lambda *, last: Taken.MORE)
+    monkeypatch.setattr(lagging, "take", lambda *, last: TakeResult.MORE)
     monkeypatch.setattr(loop, "settle", loop.turn)  # It never catches up.
     loop.barrier_error = None if is_node_current else NoLeader("none is known")
     loop.pass_seconds(2 * watches.PROGRESS_S)

@@ -8,18 +8,18 @@ from typing import cast
 import pytest
 
 from raftkv.errors import Overloaded
-from raftkv.wire.body import Body, Carrier
+from raftkv.wire.body import Body, BodyConnection
 
 
 async def test_nothing_after_dropped_bytes_reaches_the_reader() -> None:
     """A batch would join the bytes around the gap to a line that the client never sent."""
-    body = Body(None, cast(Carrier, SimpleNamespace(resume_body=lambda: None)))
+    body = Body(None, cast(BodyConnection, SimpleNamespace(resume_body=lambda: None)))
     pieces = body.pieces()
     body.feed_frame(b'{"key": "a", ', ends=False)
     await anext(pieces)
 
     body.feed_frame(b'"value": "1"}\n{"key": "b", ', ends=False)
-    assert body.refuse(Overloaded("no room"))
+    assert body.reject(Overloaded("no room"))
     body.feed_frame(b'"value": "2"}\n', ends=True)
 
     with pytest.raises(Overloaded):

@@ -7,7 +7,7 @@ from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Broken
+from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Http2Error
 from raftkv.wire.http2.header_blocks import HeaderBlocks, encoded
 from raftkv.wire.http2.header_table import Table
 
@@ -52,7 +52,7 @@ def test_arbitrary_bytes_decode_like_hpack_or_are_rejected(blocks: list[bytes]) 
         try:
             expected = [(bytes(name), bytes(value)) for name, value in decoder.decode(block, raw=True)]
         except HPACKError:
-            with pytest.raises(Broken) as caught:
+            with pytest.raises(Http2Error) as caught:
                 table.decode(block)
             assert caught.value.code == COMPRESSION_ERROR
             return
@@ -62,13 +62,13 @@ def test_arbitrary_bytes_decode_like_hpack_or_are_rejected(blocks: list[bytes]) 
 def test_header_compression_bomb_is_rejected() -> None:
     table = Table(LIST_BYTES_MAX)
     table.decode(Encoder().encode([("x", "v" * 4000)], huffman=False))
-    with pytest.raises(Broken) as caught:
+    with pytest.raises(Http2Error) as caught:
         table.decode(b"\xbe" * 1000)
     assert caught.value.code == ENHANCE_YOUR_CALM
 
 
 def test_an_unterminated_integer_is_rejected() -> None:
-    with pytest.raises(Broken):
+    with pytest.raises(Http2Error):
         Table(LIST_BYTES_MAX).decode(b"\xff" * 50_000)
 
 
@@ -109,7 +109,7 @@ def test_a_rejected_request_does_not_change_the_meaning_of_later_ones(requests) 
     for path, is_malformed in requests:
         headers = [(":method", "GET"), (":scheme", "http"), (":path", path)]
         if is_malformed:
-            with pytest.raises(Broken):
+            with pytest.raises(Http2Error):
                 blocks.request(encoder.encode([*headers, NeverIndexedHeaderTuple("connection", "close")]), 1)
         else:
             assert blocks.request(encoder.encode(headers), 1).path == path.encode()

@@ -9,7 +9,7 @@ from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.wire.http2.frames import HEAD_BYTES
 from raftkv.wire.http2.header_blocks import RequestHeaders
-from raftkv.wire.http2.streams import Link, Stream
+from raftkv.wire.http2.streams import Stream, StreamConnection
 
 
 class Client:
@@ -23,7 +23,7 @@ class Client:
     def __init__(self) -> None:
         self.memory = Budget(1 << 30)
         self.received = b""
-        self.stream = Stream(cast(Link, self), 1, cast(RequestHeaders, None))
+        self.stream = Stream(cast(StreamConnection, self), 1, cast(RequestHeaders, None))
 
     def open_window(self, size: int) -> None:
         self.send_window += size

@@ -21,9 +21,9 @@ from raftkv.kv.operations import Increment, Put, RenewLeases
 from raftkv.kv.operations.values import SetValueMode
 from raftkv.raft.requests.forwarding import ForwardedWrites
 from raftkv.service.kv_service import KVService
-from raftkv.service.writes.cold_writes import Throttle
 from raftkv.service.writes.dispatch import NODE_OWNER, ForwardedIntake
 from raftkv.service.writes.idempotency import keyed, keys_of
+from raftkv.service.writes.offloaded import Throttle
 from raftkv.system.clock import deadline_in
 from tests.unit.service.test_service import PUT, make_service
 from tests.waiting import until
@@ -50,7 +50,7 @@ async def test_a_key_in_doubt_does_not_make_the_outcome_of_its_neighbours_unknow
     consensus, service = make_service()
     repeated, outcomes = keyed(PUT, b"key"), {}
     consensus.abandoned = 1
-    service.writes.keys.note_doubt(keys_of([repeated]))
+    service.writes.keys.note_unknown_outcome(keys_of([repeated]))
     consensus.commit_error = NoLeader("the batch never reached the log")
     service.writes.write_all(
         [PUT, repeated],

@@ -11,8 +11,8 @@ proxy are told apart by their tokens.
 | a watch | `watch_memory`; also `slots`, if it shares a stream with many others |
 | a request that waits for a lock, a change or a revision | the slot of its connection or stream |
 
-These are budgets (`raftkv/budget.py`). Nothing is refused while one has room, and then only to the owner that
-holds the most.
+These are budgets (`raftkv/budget.py`). Nothing is rejected until a budget is full, and then only the owner
+that holds the most is affected.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from raftkv.budget import CONNECTION, STREAM, Budget, Holder, Part
+from raftkv.budget import CONNECTION, STREAM, Allocation, Budget, Holder
 from raftkv.config.limits import Limits, watch_bytes_max
 from raftkv.errors import Overloaded
 from raftkv.kv.quotas import BeyondQuota
@@ -35,7 +35,7 @@ from raftkv.system.futures import while_wanted
 
 T = TypeVar("T")
 
-_refusals: Final = ThrottledLog(logging.getLogger("raftkv.http"))
+_rejection_log: Final = ThrottledLog(logging.getLogger("raftkv.http"))
 
 WATCH_BYTES: Final = 2 << 10  # what a watch takes besides its keys, if no other has the same range
 WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
@@ -54,7 +54,7 @@ class Usage:
     requests: int = 0
 
 
-class Ledger:
+class ClientAccounting:
     """The budgets of one node's clients. `machine_bytes` is the memory of the machine or the container."""
 
     def __init__(self, limits: Limits, machine_bytes: int) -> None:
@@ -66,7 +66,8 @@ class Ledger:
         self.requests: dict[str, int] = {}
         self._watches: Counter[str] = Counter()  # Both have only the owners whose count is not 0.
         self._waiters: Counter[str] = Counter()
-        self.reclaimable: dict[str, set[WatchCharge]] = {}  # by owner; see `WatchCharge.allow_reclaiming`
+        # Keyed by owner; see `WatchCharge.allow_reclaiming`.
+        self.reclaimable: dict[str, set[WatchCharge]] = {}
 
     def add_owner(self, owner: str) -> None:
         """Counts an owner's first request. If there are too many owners, the quieter half is forgotten."""
@@ -92,17 +93,17 @@ class Ledger:
             _add(self._waiters, owner, -1)
 
     async def wait(self, owner: str, event: Awaitable[T], check: Callable[[], None]) -> T:
-        """Awaits the event as a waiter. Raises as soon as `check` finds that the request may not go on."""
+        """Awaits the event as a waiter. Raises as soon as `check` finds that the request may not continue."""
         with self.waiting(owner):
             return await while_wanted(event, check, locks.RECHECK_S)
 
     def usage(self) -> dict[str, Usage]:
         """Returns the usage of each owner that has any. It visits every connection and stream."""
         usage: defaultdict[str, Usage] = defaultdict(Usage)
-        for slot in self.slots.parts():
+        for slot in self.slots.allocations():
             usage[slot.caller].connections += slot.use == CONNECTION
             usage[slot.caller].streams += slot.use == STREAM
-        for buffer in self.memory.parts():
+        for buffer in self.memory.allocations():
             usage[buffer.caller].buffer_bytes += buffer.size
         for owner, count in self._watches.items():
             usage[owner].watches = count
@@ -114,55 +115,57 @@ class Ledger:
 
 
 class WatchCharge:
-    """The watches of one connection or stream, which is their `holder`. If another owner needs their room,
-    the holder is evicted with all of them. Call `release` when it ends."""
+    """The watches of one connection or stream, which is their `holder`. If another owner needs their
+    capacity, the holder is evicted with all of them. Call `release` when it ends."""
 
-    __slots__ = ("_bytes", "_count", "_ledger", "_memory", "_owner", "_quota", "_slots")
+    __slots__ = ("_accounting", "_bytes", "_count", "_memory", "_owner", "_quota", "_slots")
 
-    def __init__(self, ledger: Ledger, owner: str, holder: Holder, quota: Callable[[], int | None]) -> None:
+    def __init__(
+        self, accounting: ClientAccounting, owner: str, holder: Holder, quota: Callable[[], int | None]
+    ) -> None:
         """`quota` returns how many watches the owner may have on this node now, or None for any number."""
         self._quota = quota
-        self._ledger = ledger
+        self._accounting = accounting
         self._owner = owner
         self._count = 0
         self._bytes = 0
-        self._memory = Part(ledger.watch_memory, owner, holder)
-        self._slots = Part(ledger.slots, owner, holder)  # besides the holder's own
+        self._memory = Allocation(accounting.watch_memory, owner, holder)
+        self._slots = Allocation(accounting.slots, owner, holder)  # in addition to the holder's own slot
 
     def add(self, ranges: Iterable[Range]) -> None:
         """Charges for one more watch, on these ranges. Raises OverQuota or Overloaded, and has then charged
         nothing."""
-        ledger, size = self._ledger, _bytes_of(ranges)
+        accounting, size = self._accounting, _bytes_of(ranges)
         limit = self._quota()
         while (
             limit is not None
-            and ledger.watches_of(self._owner) >= limit
-            and self._owner in ledger.reclaimable
+            and accounting.watches_of(self._owner) >= limit
+            and self._owner in accounting.reclaimable
         ):
-            next(iter(ledger.reclaimable[self._owner]))._reclaim()
-        count = ledger.watches_of(self._owner) + 1
+            next(iter(accounting.reclaimable[self._owner]))._reclaim()
+        count = accounting.watches_of(self._owner) + 1
         if limit is not None and count > limit:
             raise BeyondQuota(self._owner, "watches", limit, count).error()
         if not self._slots.resize(self._count // WATCHES_PER_SLOT):
-            raise self._no_room(
-                f"{ledger.slots.capacity} connections are open, counting {WATCHES_PER_SLOT} watches as one "
-                f"connection ({ledger.limits.flag('connections_max')})"
+            raise self._overload_error(
+                f"{accounting.slots.capacity} connections are open, counting {WATCHES_PER_SLOT} watches as "
+                f"one connection ({accounting.limits.flag('connections_max')})"
             )
         if not self._memory.resize(self._bytes + size):
             self._shrink()
-            raise self._no_room(
-                f"watches have exhausted their share of the node's memory, {ledger.watch_memory.capacity} "
-                f"bytes ({ledger.limits.flag('memory_bytes_max')})"
+            raise self._overload_error(
+                "watches have exhausted their share of the node's memory, "
+                f"{accounting.watch_memory.capacity} bytes ({accounting.limits.flag('memory_bytes_max')})"
             )
         self._count += 1
         self._bytes += size
-        ledger.count_watches(self._owner, 1)
+        accounting.count_watches(self._owner, 1)
 
     def allow_reclaiming(self) -> None:
         """Call this when the client seems to have left. Its watches then end as soon as their owner needs
         the quota for another one."""
         if self._count:
-            self._ledger.reclaimable.setdefault(self._owner, set()).add(self)
+            self._accounting.reclaimable.setdefault(self._owner, set()).add(self)
 
     def _reclaim(self) -> None:
         self._memory.holder.evict()
@@ -172,28 +175,28 @@ class WatchCharge:
         """Undoes one `add`."""
         self._count -= 1
         self._bytes -= _bytes_of(ranges)
-        self._ledger.count_watches(self._owner, -1)
+        self._accounting.count_watches(self._owner, -1)
         self._shrink()
 
     def release(self) -> None:
-        """Undoes every `add`, for good. Releasing twice is harmless."""
-        self._ledger.count_watches(self._owner, -self._count)
-        if charges := self._ledger.reclaimable.get(self._owner):
+        """Undoes every `add`, permanently. Releasing twice is harmless."""
+        self._accounting.count_watches(self._owner, -self._count)
+        if charges := self._accounting.reclaimable.get(self._owner):
             charges.discard(self)
             if not charges:
-                del self._ledger.reclaimable[self._owner]
+                del self._accounting.reclaimable[self._owner]
         self._count = self._bytes = 0
         self._memory.release()
         self._slots.release()
 
     def _shrink(self) -> None:
-        """A part that was evicted is empty already, and must not grow again."""
+        """An allocation that was evicted is empty already, and must not grow again."""
         self._memory.resize(min(self._memory.size, self._bytes))
         self._slots.resize(min(self._slots.size, max(0, self._count - 1) // WATCHES_PER_SLOT))
 
-    def _no_room(self, reason: str) -> Overloaded:
-        owner, count = self._owner, self._ledger.watches_of(self._owner)
-        _refusals.note(owner, "watch_refused client=%s watches=%d", owner, count)
+    def _overload_error(self, reason: str) -> Overloaded:
+        owner, count = self._owner, self._accounting.watches_of(self._owner)
+        _rejection_log.note(owner, "watch_refused client=%s watches=%d", owner, count)
         return Overloaded(
             f"{reason}, and client {owner} holds the most, with {count} watches; cancel those that it no "
             "longer needs"

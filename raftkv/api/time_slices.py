@@ -1,10 +1,13 @@
-"""Makes a request wait for its turn before it blocks the event loop. `scheduler.py` decides the order.
+"""Makes an expensive request wait for a time slice on the event loop.
 
-A turn is not returned. It ends with the current iteration of the loop, so take it right before the work.
+`Pipeline.turns` is the scheduler (`scheduler.py`) that decides the order.
+
+A time slice needs no release. It ends with the current iteration of the loop, so take it right before the
+work.
 
 A write is applied on every node, so a short request such as a range delete can stall the whole cluster. Its
-cost is estimated from this node's state before it is proposed. An expensive write waits for its caller's
-turn, and the caller is charged afterwards.
+cost is estimated from this node's state before it is proposed. An expensive write waits for a time slice, and
+the caller is charged afterwards.
 """
 
 from __future__ import annotations
@@ -17,25 +20,26 @@ from raftkv.errors import BadRequest, Overloaded
 from raftkv.kv.operations import Command, Fenced, Transaction
 from raftkv.service.reads.barrier import LINEARIZABLE, Freshness
 from raftkv.system.clock import seconds_until
-from raftkv.wire.body import no_room
+from raftkv.wire.body import overload_error
 
 # Event loop time per byte that each node spends to receive, log, send and apply a large write.
 SECONDS_PER_BYTE: Final = 4e-9
-SECONDS_PER_KEY: Final = 0.7e-6  # to delete, read or search one key of a range
-RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
+SECONDS_PER_KEY: Final = 0.7e-6  # the time to delete, read or search one key of a range
+RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for a time slice
 # --transaction-keys-max is meant for this timeout. A client that waits longer can get more work done.
 KEYS_LIMIT_TIMEOUT_S: Final = 5.0
 
 
 async def take(request: Request) -> None:
-    """Waits for the caller's turn, for work that may produce a large response.
+    """Waits for a time slice, for work that may produce a large response.
 
     Raises Overloaded if the wait times out, or if the caller's unread responses fill the memory. Raises
-    ConnectionResetError if the client is gone."""
+    ConnectionResetError if the client is gone.
+    """
     await take_for_write(request)
     server = request.connection.server
     if server.memory.is_filled_by(request.client):
-        raise no_room(server)
+        raise overload_error(server)
 
 
 async def take_for_write(request: Request) -> None:
@@ -54,13 +58,13 @@ async def take_for_write(request: Request) -> None:
 
 
 async def take_next(request: Request) -> None:
-    """Waits for the turn of a further part of a large response, without a timeout."""
+    """Waits for a time slice for the next part of a large response, without a timeout."""
     await request.pipeline.turns.take(request.client, continuation=True)
 
 
 async def take_for_scan(request: Request) -> None:
-    """Waits for the turn of a further step through a range. Raises once nobody waits for the result any more,
-    or the caller may no longer see it."""
+    """Waits for a time slice for the next step through a range. Raises once nobody waits for the result any
+    more, or the caller may no longer see it."""
     await take_next(request)
     request.recheck_rights()
     if request.connection.gone:
@@ -101,8 +105,8 @@ async def check_work(
     return visited
 
 
-async def range_turn(request: Request, command: Command) -> int:
-    """Waits for the caller's turn if the write scans many keys, and returns their number, or else 0. Raises
+async def take_for_range(request: Request, command: Command) -> int:
+    """Waits for a time slice if the write scans many keys, and returns their number, or else 0. Raises
     like `check_work`, `take_for_write` and `Request.recheck_rights`."""
     keys = many_range_keys(request, command) if request.service.accepts_writes else 0
     if not keys:

@@ -1,12 +1,12 @@
-"""What writes do differently while values are in the store. Both happen on the node that has the client.
+"""Handles writes that involve offloaded values, on the node that the client is connected to.
 
-**Cold values.** A command that needs the bytes of a value in the store has the result `Cold`, and no effect.
-This node then fetches the value, and proposes or forwards the command again with the bytes attached. A
-read-only transaction gets its values in the same way.
+**Fetching.** A command that needs the bytes of an offloaded value has no effect, and returns the result
+`Cold`. This node then fetches the value, and proposes or forwards the command again with the bytes attached.
+A read-only transaction gets its values in the same way.
 
-**Backpressure.** The *mover* is the leader's job that takes values from memory to the store. While it is
-behind, the responses to large writes are delayed. That slows their clients down to the speed of the store
-before the quota has to reject anything, and it reorders no writes.
+**Backpressure.** The *offloader* is the leader's job that takes values from memory to the backup store. While
+it is behind, the responses to large writes are delayed. That slows their clients down to the speed of the
+backup store before the quota has to reject anything, and it reorders no writes.
 """
 
 from __future__ import annotations
@@ -64,11 +64,12 @@ class Attempt:
     owner: str
 
 
-class ColdWrites:
-    """Fetches the cold values that commands need, and proposes those commands again.
+class OffloadedWrites:
+    """Fetches the offloaded values that commands need, and proposes those commands again.
 
-    At most `bytes_max` of commands and their values wait for the store at a time. That limit is shared by
-    token."""
+    At most `bytes_max` of commands and their values wait for the backup store at a time. That limit is shared
+    by token.
+    """
 
     def __init__(
         self, machine: Callable[[], Machine], keys: IdempotencyKeys, resolver: Resolver, *, bytes_max: int
@@ -77,21 +78,21 @@ class ColdWrites:
         self._keys = keys
         self._resolver = resolver
         self._shares = Shares(bytes_max, BYTES_DIVISOR)
-        self._bytes = 0  # of the commands that are waiting, with the values that they need
+        self._bytes = 0  # the size of the commands that are waiting, with the values that they need
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def attach(self, command: Command, deadline: Deadline, owner: str = "") -> Command:
         """Returns the command with the values that it needs in the current state. Raises StoreUnavailable,
         ValueLost, ValueNotInline, BadRequest or Overloaded."""
         values: dict[bytes, bytes] = {}
-        while True:  # Another value may move while this waits for the store.
+        while True:  # Another value may move while this waits for the backup store.
             needed = {reference.digest: reference for reference in command.needs(self._machine())}
             missing = [reference for digest, reference in needed.items() if digest not in values]
             if not missing:
                 attached = tuple((digest, values[digest]) for digest in needed)
                 return WithValues(command, attached, command.idempotency) if needed else command
             size = command.size_bytes + _attached_bytes(needed.values(), missing)
-            if self._bytes and size > self._shares.room(owner, self._bytes):
+            if self._bytes and size > self._shares.available(owner, self._bytes):
                 raise Overloaded(
                     "too many requests are waiting for values from the backup store; try again shortly"
                 )
@@ -149,7 +150,7 @@ class Throttle:
 
     def delaying(self, command: Command, done: Done, deadline: Deadline) -> Done:
         """Returns the callback to use for the command. It holds the response back if memory is short, and
-        the command is large enough for the mover to make room for it."""
+        the command is large enough for the offloader to free space for it."""
         is_retry = type(command) is WithValues  # Its callback is that of the first attempt.
         if self._is_stalled() and not is_retry and command.size_bytes >= offload.VALUE_BYTES_MIN:
             return partial(self.hold, done, deadline)
@@ -160,7 +161,7 @@ class Throttle:
         return machine.objects.mode == "on" and machine.bytes > self.stall_bytes
 
     def hold(self, done: Done, deadline: Deadline, outcome: Outcome) -> None:
-        """Calls `done` once the mover has caught up, and in any case well before the deadline."""
+        """Calls `done` once the offloader has caught up, and in any case well before the deadline."""
         if isinstance(outcome, RaftkvError) or not self._is_stalled():
             done(outcome)
             return
