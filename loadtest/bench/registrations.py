@@ -15,13 +15,14 @@ import resource
 import sys
 import tempfile
 import time
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import uvloop
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.client import Client
+from raftkv.client import Client, Registration
 
 PREFIX = "services/"
 TTL_S = 10.0
@@ -37,11 +38,12 @@ async def measure(cluster: LocalCluster, instance_count: int, mirror_count: int,
             return await enter(Client(cluster.api_urls(), tls=cluster.client_tls))
 
         admin = await new_client()
+        mirrors = [await enter((await new_client()).mirror(PREFIX)) for _ in range(mirror_count)]
         instances = [
-            await enter((await new_client()).register(f"{PREFIX}{number}", "10.0.0.7:80", ttl_s=TTL_S))
+            (await new_client()).register(f"{PREFIX}{number}", "10.0.0.7:80", ttl_s=TTL_S, wait=False)
             for number in range(instance_count)
         ]
-        mirrors = [await enter((await new_client()).mirror(PREFIX)) for _ in range(mirror_count)]
+        await enter(_registered(instances))
         revision_before = await admin.revision()
 
         cluster.kill_all()
@@ -74,6 +76,20 @@ async def measure(cluster: LocalCluster, instance_count: int, mirror_count: int,
     print(f"keys that expired and were restored: {recreated}")
     print(f"further elections: {elections} (limit 0)")
     return recovery_s <= RECOVERY_S_MAX and elections == 0
+
+
+@asynccontextmanager
+async def _registered(instances: list[Registration]) -> AsyncIterator[None]:
+    """Starts and stops the instances concurrently. One at a time, that would take longer than the outage."""
+    try:
+        for instance in instances:
+            await instance.__aenter__()
+            await asyncio.sleep(0)
+        for instance in instances:
+            await instance.wait(timeout_s=60)
+        yield
+    finally:
+        await asyncio.gather(*(instance.__aexit__() for instance in instances))
 
 
 def _term(cluster: LocalCluster) -> int:
