@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
 from raftkv.client.encoding import key_bytes, key_text
-from raftkv.client.room import Size
+from raftkv.client.headroom import Size
 from raftkv.kv import record
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
@@ -185,8 +185,8 @@ class RevertPlan:
 
     def _phases(self, is_last: Callable[[Write], bool]) -> list[list[Write]]:
         return [
-            [write for write in self.writes if not write.growth.needs_room and not is_last(write)],
-            [write for write in self.writes if write.growth.needs_room],
+            [write for write in self.writes if not write.growth.needs_space and not is_last(write)],
+            [write for write in self.writes if write.growth.needs_space],
             [write for write in self.writes if is_last(write)],
         ]
 

@@ -21,7 +21,7 @@ import aiohttp
 from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, Page, Pair
 from raftkv.client import Client, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
-from raftkv.client.room import Room, Size
+from raftkv.client.headroom import Headroom, Size
 from raftkv.system.phrases import counted, phrase
 
 RENEWALS_PER_TTL: Final = 4
@@ -106,21 +106,21 @@ class Copy:
     async def _make_room(self, revision: int) -> int:
         """Under a limit, makes the writes that free room first, and returns their number. Raises ClientError,
         with nothing written, if the copy would not fit even then."""
-        room = await Room.read(self._client)
-        if not room.is_limited:
+        headroom = await Headroom.read(self._client)
+        if not headroom.is_limited:
             return 0
         freeing: list[Pair] = []
         growing: list[tuple[str, Size]] = []
         async for page in self._etcd.pages(self._start, self._end, revision):
             for pair, growth in await self._differences(page):
-                if growth.needs_room:
+                if growth.needs_space:
                     growing.append((key_text(pair.key), growth))
                 elif any(growth):
-                    room.take(key_text(pair.key), growth)
+                    headroom.charge(key_text(pair.key), growth)
                     freeing.append(pair)
         for key, growth in growing:
-            room.take(key, growth)
-        if (error := room.shortage()) is not None:
+            headroom.charge(key, growth)
+        if (error := headroom.shortage()) is not None:
             raise error
         await self._write(freeing)
         return len(freeing)

@@ -13,7 +13,7 @@ error's `outcome` says whether the write may have been applied.
       transactions.py    atomic transactions
       batch.py           many operations in one stream
       copying.py         copy and move; `copy_steps.py` builds their transactions
-      watching.py        watches; `iterators.py` lets them, and listings, outlast a timeout
+      watching.py        watches; `iterators.py` makes watches and listings resumable
       mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
       registration.py    a key that is restored for as long as a service runs
@@ -25,7 +25,7 @@ error's `outcome` says whether the write may have been applied.
       wrappers.py        the blocking form of each kind of method
       loop_thread.py     the thread that runs the `Client`
     transport/         takes a request to a node that responds; start there to follow a `put`
-    room.py            predicts whether writes will fit into the quotas and onto the disk
+    headroom.py        predicts whether writes will fit into the quotas and onto the disk
     retry.py           decides whether a request may be sent again              PURE
     responses.py       the results and errors, and their parsing                PURE
     encoding.py        converts keys and values to and from JSON                PURE

@@ -23,7 +23,8 @@ from raftkv.client.transport.requests import Mixin, Request, json_request
 OPERATION_POLL_SECONDS: Final = 0.1
 OPERATION_ATTEMPTS_MAX: Final = 4  # A rolling restart can move the leadership several times.
 _LEADERSHIP_LOST: Final = ("store_fenced", "not_ready", "draining")  # Codes of a failed operation.
-_AS_STORED: Final = {"Raftkv-Snapshot-Format": "8"}  # the newest format of this release
+# Accepting the newest format avoids a conversion.
+_NEWEST_SNAPSHOT_FORMAT: Final = {"Raftkv-Snapshot-Format": "8"}
 _VALUES: Final = "/v1/cluster/values"
 _MEMBERS: Final = "/v1/cluster/members"
 
@@ -394,7 +395,7 @@ class Administration(Mixin):
         """
         path = f"/v1/snapshots/{quote(str(name), safe='')}/manifest"
         response = await self._requests.read(
-            path, _local_query(local), headers=_AS_STORED, only=endpoint, timeout_s=timeout_s
+            path, _local_query(local), headers=_NEWEST_SNAPSHOT_FORMAT, only=endpoint, timeout_s=timeout_s
         )
         return response.body
 
@@ -415,7 +416,7 @@ class Administration(Mixin):
         """
         path = f"/v1/snapshots/{quote(str(name), safe='')}/chunks/{number}"
         response = await self._requests.read(
-            path, _local_query(local), headers=_AS_STORED, only=endpoint, timeout_s=timeout_s
+            path, _local_query(local), headers=_NEWEST_SNAPSHOT_FORMAT, only=endpoint, timeout_s=timeout_s
         )
         return response.body
 

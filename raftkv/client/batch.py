@@ -45,10 +45,12 @@ from raftkv.client.transport.requests import (
 
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
-BUFFERED_BYTES_MAX: Final = 512 << 10  # are sent before the response begins; nginx allows 1 MiB by default
+# A stream sends this much before its response begins. By default, nginx accepts 1 MiB.
+BUFFERED_BYTES_MAX: Final = 512 << 10
 RESPONSE_BEGINS_S: Final = 0.5  # how long a stream then waits for the response to begin
 BUFFERING_ASSUMED_S: Final = 10.0  # Later streams skip that wait, but not for ever: a node may just be slow.
-LINE_SECONDS_MAX: Final = 100.0  # per line; shorter than the retention of idempotency keys
+# The timeout for one line. It is shorter than the retention period of idempotency keys.
+LINE_SECONDS_MAX: Final = 100.0
 SILENCE_SECONDS_MAX: Final = 10.0  # a stream that owes a response counts as lost after this long
 SILENCE_DOUBLINGS_MAX: Final = 2
 _PROBLEM_HEADERS: Final = {"content-type": "application/problem+json"}
@@ -105,10 +107,10 @@ class _Line:
     """One operation, encoded as a line of the request's body."""
 
     number: int  # its position in the batch, from 1, and the number in its idempotency key
-    key: object  # as the caller gave it; it only keeps two lines for one key apart
+    key: object  # This is only used to order lines that have the same key.
     body: bytes
     attempts: Attempts
-    added_at: float  # on the event loop's clock; its age is checked only after a stream has failed
+    added_at: float  # This is event loop time. A line's age is checked only after a stream has failed.
 
 
 class _BatchSender:
@@ -123,10 +125,11 @@ class _BatchSender:
         self._client_id = secrets.token_hex(8)
         self._window = _Window()
         self._source_error: Exception | None = None  # what the source has raised
-        self._silent_streams = 0  # in a row; each doubles the next wait, since a large line may just be slow
+        # Each consecutive timeout doubles the next one, since a large line may just be slow.
+        self._silent_streams = 0
         self._has_responded = False  # a response proves the endpoints right, so longer waits are worthwhile
         self._buffered_until = -math.inf  # until then, a proxy is assumed to hold back each request
-        self._upgrade_deadline = math.inf  # until then, lines may wait for the cluster's level to rise
+        self._upgrade_deadline = math.inf  # Lines wait until this time for a cluster upgrade to finish.
 
     async def run(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
         """Returns when every operation has its result. If the source raises an error, the lines before it are
@@ -145,7 +148,7 @@ class _BatchSender:
         """Runs in its own task, so that a broken stream doesn't end the source, which may be a generator."""
         try:
             async for operation in _iterate(operations):
-                await self._window.wait_for_room(_key_of(operation))
+                await self._window.wait_for_capacity(_key_of(operation))
                 self._admit(operation)
         except Exception as error:  # noqa: BLE001 (`run` raises it when the lines before it are finished)
             self._source_error = error
@@ -181,16 +184,16 @@ class _BatchSender:
             )
             if isinstance(opened, Stream):
                 body.response_began.set()
-                if body.has_waited_in_vain:
+                if body.has_response_timed_out:
                     self._buffered_until = clock() + BUFFERING_ASSUMED_S
                 step = await self._receive(opened.response, body, attempts)
             else:
                 step = opened
                 attempt_timeout_s *= 2
-            self._window.requeue(refused=attempts.last_outcome == "not_applied")
+            self._window.requeue(rejected=attempts.last_outcome == "not_applied")
             is_rejected = not isinstance(opened, Stream) and attempts.is_unauthenticated
             if is_rejected and self._has_new_identity():  # Only the old one could learn their outcomes.
-                self._give_up_on(lambda line: line.attempts.in_doubt)
+                self._give_up_on(lambda line: line.attempts.has_unknown_outcome)
             if self._window.finished_count > done_before:  # Progress resets the backoff.
                 attempts = Attempts(write=True, keyed=True, random=self._requests.random)
             match step:
@@ -261,7 +264,7 @@ class _BatchSender:
         self._has_responded = True
         is_outdated = self._requests.connections.credentials.are_outdated(self._credentials, status)
         step = line.attempts.responded(Response(status, _PROBLEM_HEADERS, text, None, is_outdated))
-        if isinstance(step, Again) and not is_outdated and self._is_lasting(line, document):
+        if isinstance(step, Again) and not is_outdated and self._is_permanent(line, document):
             step = Fail(line.attempts.out_of_time())  # retries would stall the other lines until its deadline
         match step:
             case Accept():
@@ -272,11 +275,13 @@ class _BatchSender:
                 self._window.retry_later(line)
         return step
 
-    def _is_lasting(self, line: _Line, refusal: Json) -> bool:
-        """An upgrade may be about to finish, or take days. So the whole batch waits for it once, as long as a
-        single write would. A line that may have been applied goes on, to learn its outcome."""
-        if line.attempts.in_doubt or not awaits_upgrade(str(refusal.get("detail"))):
-            return refusal.get("retryable") is False
+    def _is_permanent(self, line: _Line, rejection: Json) -> bool:
+        """Whether a rejected line should fail instead of being retried.
+
+        An upgrade may be about to finish, or take days. So the whole batch waits for it once, as long as a
+        single write would. A line that may have been applied is retried, to learn its outcome."""
+        if line.attempts.has_unknown_outcome or not awaits_upgrade(str(rejection.get("detail"))):
+            return rejection.get("retryable") is False
         now = asyncio.get_running_loop().time()
         self._upgrade_deadline = min(self._upgrade_deadline, now + self._requests.timeout_s)
         return now >= self._upgrade_deadline
@@ -294,7 +299,7 @@ class _Body:
         self._is_buffered = is_buffered
         self._has_ended = False
         self.response_began = asyncio.Event()
-        self.has_waited_in_vain = False  # for the response to begin
+        self.has_response_timed_out = False
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yields lines until the source ends. Stops early if the response doesn't begin, or if a line must be
@@ -317,7 +322,7 @@ class _Body:
                 async with asyncio.timeout(RESPONSE_BEGINS_S):
                     await self.response_began.wait()
             except TimeoutError:
-                self.has_waited_in_vain = not self.response_began.is_set()
+                self.has_response_timed_out = not self.response_began.is_set()
         return self.response_began.is_set()
 
 
@@ -327,14 +332,14 @@ class _Window:
 
     def __init__(self) -> None:
         self._unsent: deque[_Line] = deque()
-        self._sent: deque[_Line] = deque()  # on the open stream, in order
-        self._to_retry: list[_Line] = []  # on the next stream
-        self._keys: set[object] = set()  # of the lines in these three
-        self._bytes = 0  # of the same lines
+        self._sent: deque[_Line] = deque()  # These lines await responses on the open stream, in order.
+        self._to_retry: list[_Line] = []  # These lines will be resent on the next stream.
+        self._pending_keys: set[object] = set()
+        self._pending_bytes = 0
         self._numbers = KeyNumbers()
         self._source_ended = False  # no further line will be added
         self._to_send = asyncio.Event()  # wakes `wait_for_lines`
-        self._room_freed = asyncio.Event()  # wakes `wait_for_room`
+        self._capacity_freed = asyncio.Event()  # wakes `wait_for_capacity`
 
     @property
     def finished_count(self) -> int:
@@ -345,18 +350,20 @@ class _Window:
         """When the line that will be sent next was added."""
         return self._unsent[0].added_at if self._unsent else math.inf
 
-    async def wait_for_room(self, key: object) -> None:
+    async def wait_for_capacity(self, key: object) -> None:
         """Waits until the limits allow another line, and every earlier line for this key is finished."""
-        while not self._numbers.free() or self._bytes > IN_FLIGHT_BYTES_MAX or key in self._keys:
-            self._room_freed.clear()
-            await self._room_freed.wait()
+        while (
+            not self._numbers.free() or self._pending_bytes > IN_FLIGHT_BYTES_MAX or key in self._pending_keys
+        ):
+            self._capacity_freed.clear()
+            await self._capacity_freed.wait()
 
     def take_number(self) -> int:
         return self._numbers.take()
 
     def add(self, line: _Line) -> None:
-        self._bytes += len(line.body)
-        self._keys.add(line.key)
+        self._pending_bytes += len(line.body)
+        self._pending_keys.add(line.key)
         self._unsent.append(line)
         self._to_send.set()
 
@@ -399,10 +406,10 @@ class _Window:
         self._to_retry.append(line)
         self._to_send.set()
 
-    def requeue(self, *, refused: bool) -> None:
-        """Requeues the unfinished lines of the closed stream at the front, in order. If the node `refused`
+    def requeue(self, *, rejected: bool) -> None:
+        """Requeues the unfinished lines of the closed stream at the front, in order. If the node `rejected`
         the whole stream, it applied none of them. Otherwise it may have."""
-        if not refused:
+        if not rejected:
             for line in self._sent:
                 line.attempts.lost("the batch's connection broke before this operation got a response")
         pending = sorted([*self._to_retry, *self._sent], key=lambda line: line.number)
@@ -412,7 +419,7 @@ class _Window:
 
     @property
     def may_have_applied_lines(self) -> bool:
-        return any(line.attempts.in_doubt for line in self._unsent)
+        return any(line.attempts.has_unknown_outcome for line in self._unsent)
 
     def pop_unsent(self, condition: Callable[[_Line], bool]) -> list[_Line]:
         lines = list(filter(condition, self._unsent))
@@ -422,9 +429,9 @@ class _Window:
 
     def release(self, line: _Line) -> None:
         self._numbers.done(line.number)
-        self._bytes -= len(line.body)
-        self._keys.discard(line.key)
-        self._room_freed.set()
+        self._pending_bytes -= len(line.body)
+        self._pending_keys.discard(line.key)
+        self._capacity_freed.set()
 
 
 def _key_of(operation: Operation) -> object:

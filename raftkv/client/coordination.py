@@ -55,11 +55,12 @@ WAIT_S: Final = 2.0  # the wait per lock request; shorter than the timeout after
 # Each lock request is a write. So if a client has many waiters, each waits longer, and together they send
 # about this many requests per second.
 LOCK_REQUESTS_PER_S: Final = 50
-WAIT_S_MAX: Final = 30.0  # below the minute after which proxies cut off a silent request
+WAIT_S_MAX: Final = 30.0  # Proxies commonly close an idle request after a minute.
 KEEPALIVES_PER_TTL: Final = 3
-RETRY_S: Final = 0.1  # between two attempts to renew a lock's lease
-CANCELLED_S: Final = 2.0  # to revoke a lease after a cancellation; longer than an election takes
-OVERDUE_S: Final = 0.1  # to revoke a lease after the caller's time has run out
+RETRY_S: Final = 0.1  # The delay before a failed lease renewal is retried.
+# A cancelled task waits this long to revoke its lease, which is longer than an election.
+CANCELLED_S: Final = 2.0
+OVERDUE_S: Final = 0.1  # A caller that has timed out waits this long to revoke its lease.
 LEASE_GONE: Final = "its lease expired or was revoked"
 
 
@@ -237,7 +238,7 @@ async def _at_lock(kind: str, name: str, send: Callable[[str, Query], Awaitable[
         try:
             return (await send(f"/v1/{kind}/-", {"key": name})).json()
         except BadRequest as error:
-            if not error.problem.detail.startswith("query parameter 'key': "):
+            if not error.problem.detail.startswith("query parameter 'key': "):  # Nodes before 0.7.0 say this.
                 raise
     return (await send(f"/v1/{kind}/{quote(name, safe='')}", {})).json()
 

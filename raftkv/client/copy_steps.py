@@ -1,5 +1,10 @@
 """Builds the transactions of a copy or a move. PURE.
 
+For example, moving a/1 and a/2 to b/, starting at revision 57, is this transaction:
+
+    if    no key from b/1 to b/2 was written after revision 57, and a/1 and a/2 are unchanged
+    then  put b/1, delete a/1, put b/2, delete a/2
+
 A *pair* is a source key and its destination, as they were read. A *step* is the pairs of one transaction. Its
 comparisons make it fail rather than destroy a concurrent write:
 
@@ -20,8 +25,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client.encoding import Json, key_bytes
+from raftkv.client.headroom import Size
 from raftkv.client.responses import Item
-from raftkv.client.room import Size
 
 _SYNTAX_BYTES: Final = 400  # an upper bound for the JSON around the keys and the value of one pair
 _ESCAPE_BYTES: Final = 6  # JSON may need this many for one byte of a key
@@ -31,7 +36,7 @@ _ESCAPE_BYTES: Final = 6  # JSON may need this many for one byte of a key
 class Pair:
     source: Item
     destination: str
-    existing: Item | None  # at the destination
+    existing: Item | None  # The destination's current item, if it exists.
     moves: bool
     overwrites: bool
     # Whether one range comparison can cover this destination and that of the previous pair. It must not span
@@ -91,9 +96,9 @@ class Step:
 
 
 def transaction(
-    pairs: Sequence[Pair], began: int, lifetimes: Mapping[str, Json]
+    pairs: Sequence[Pair], start_revision: int, lifetimes: Mapping[str, Json]
 ) -> tuple[list[Json], list[Json]]:
-    """Returns the comparisons and the operations. `began` is the revision at which the copy began.
+    """Returns the comparisons and the operations. `start_revision` is the revision at which the copy began.
     `lifetimes` has the `ttl` or `lease` of the new keys, by the lease of their sources."""
     compare: list[Json] = []
     operations: list[Json] = []
@@ -104,7 +109,7 @@ def transaction(
             compare.append(has_revision(key, pair.existing.mod_revision))
         else:
             if run is None or not pair.is_adjacent:
-                run = {"start": key, **not_written_after(began)}
+                run = {"start": key, **not_written_after(start_revision)}
                 compare.append(run)
             run["end"] = key + "\0"
             value = base64.b64encode(source.value or b"").decode()

@@ -1,6 +1,6 @@
 """Copies and moves keys, with listings and the transactions of `copy_steps.py`.
 
-If everything fits into one transaction, that is all there is. Otherwise the keys are read twice, page by
+If everything fits into one transaction, the copy is atomic. Otherwise the keys are read twice, page by
 page: first to find whatever would stop the copy halfway, and then to write. Values are not kept in between,
 so memory doesn't grow with their total size. Such a copy can't read at one revision, because its own writes
 may push that revision out of the history.
@@ -25,6 +25,7 @@ from raftkv.client.coordination import Coordination
 from raftkv.client.copy_steps import Pair, Step, has_revision, not_written_after, transaction
 from raftkv.client.durations import seconds_text
 from raftkv.client.encoding import Json, key_bytes, key_text
+from raftkv.client.headroom import Headroom
 from raftkv.client.reads import PAGE_ITEMS, Reads
 from raftkv.client.responses import (
     NO_STATUS,
@@ -36,7 +37,6 @@ from raftkv.client.responses import (
     Problem,
     error_of,
 )
-from raftkv.client.room import Room
 from raftkv.client.transactions import Transactions
 from raftkv.client.transport.downloads import BLOCK_BYTES
 from raftkv.client.transport.requests import requests_of
@@ -47,8 +47,9 @@ from raftkv.system.threads import in_thread
 Existing: TypeAlias = Literal["fail", "overwrite", "skip"]
 
 ATTEMPTS_MAX: Final = 8  # A key that changes all the time is reported rather than retried for ever.
-STEPS_IN_FLIGHT: Final = 4  # hides the round trips, and lets steps share a sync
-STEP_BYTES: Final = 512 << 10  # of a copy that isn't atomic anyway, so that it doesn't delay other writers
+STEPS_IN_FLIGHT: Final = 4  # Concurrent steps overlap their round trips, and share an fsync.
+# A non-atomic copy uses transactions of this size, so that it doesn't delay other writers.
+STEP_BYTES: Final = 512 << 10
 LEASE_LOOKUPS_MAX: Final = 200  # Beyond this, listing all leases is likely to take fewer requests.
 TTL_S_MIN: Final = 0.1  # the shortest that a node accepts
 
@@ -172,8 +173,8 @@ class _Copy:
         self._pair = partial(Pair, moves=moves, overwrites=existing == "overwrite")
         self._expiries = _Expiries(client)
         self._limits: dict[str, int] = {}
-        self._began = 0  # A destination with a higher revision was written concurrently.
-        self._tally = _Tally()
+        self._start_revision = 0  # A destination with a higher revision was written concurrently.
+        self._counts = _Counts()
 
     async def run(
         self,
@@ -184,17 +185,17 @@ class _Copy:
         limits = (await requests_of(self._client).read("/v1/limits")).json()["limits"]
         self._limits = {limit["name"]: limit["value"] for limit in limits}
         for _ in range(ATTEMPTS_MAX):
-            room = await Room.read(self._client)
+            headroom = await Headroom.read(self._client)
             revision = await self._check_permissions()
-            self._began = self._began or revision
+            self._start_revision = self._start_revision or revision
             try:
-                step = await self._only_step(revision)
+                step = await self._as_single_step(revision)
             except Compacted:  # A second run may have to pass over very many keys that are copied already.
                 step = None
             if step is None:
-                return await self._run_in_steps(room, dry_run, on_check, on_progress)
-            await self._check(step, room, on_check)
-            if (shortage := room.shortage()) is not None:
+                return await self._run_in_steps(headroom, dry_run, on_check, on_progress)
+            await self._check(step, headroom, on_check)
+            if (shortage := headroom.shortage()) is not None:
                 raise shortage
             # An atomic move must not leave behind a key that was created in the meantime.
             whole = [self._selector(self._source) | not_written_after(revision)] if self._moves else []
@@ -206,10 +207,10 @@ class _Copy:
             "nothing was written; pause its writers and try again",
         )
 
-    async def _only_step(self, revision: int) -> Step | None:
+    async def _as_single_step(self, revision: int) -> Step | None:
         """Returns the whole work as one transaction, or None if it doesn't fit."""
         step, operations_max = Step(), self._limits["transaction_operations_max"] - (1 if self._moves else 0)
-        async with aclosing(self._pairs(_Tally(), revision)) as pairs:
+        async with aclosing(self._pairs(_Counts(), revision)) as pairs:
             async for pair in pairs:
                 if self._needs_upload(pair):
                     return None
@@ -219,19 +220,19 @@ class _Copy:
 
     async def _run_in_steps(
         self,
-        room: Room,
+        headroom: Headroom,
         dry_run: bool,
         on_check: Callable[[str, str, bool], None],
         on_progress: Callable[[int, int], None],
     ) -> Copied:
         total, in_flight_max = 0, STEPS_IN_FLIGHT
-        async with aclosing(self._steps(_Tally())) as steps:
+        async with aclosing(self._steps(_Counts())) as steps:
             async for step in steps:
-                await self._check(step, room, on_check)
+                await self._check(step, headroom, on_check)
                 total += len(step.pairs)
-                if step.is_upload or (room.is_limited and any(pair.existing for pair in step.pairs)):
+                if step.is_upload or (headroom.is_limited and any(pair.existing for pair in step.pairs)):
                     in_flight_max = 1  # A step may need the space that an earlier one frees.
-        if (shortage := room.shortage()) is not None:
+        if (shortage := headroom.shortage()) is not None:
             raise shortage
         atomic = not self._prefix and not self._moves  # one upload
         if dry_run:
@@ -239,17 +240,19 @@ class _Copy:
         done = await self._write_all(in_flight_max, _ignore if atomic else lambda n: on_progress(n, total))
         if self._moves and self._prefix:  # This includes keys that were created behind the listing.
             left = self._client.list(self._source, keys_only=True)
-            self._tally.conflicts += [item.key async for item in left if item.key not in self._tally.skipped]
-        if self._tally.conflicts and not self._prefix:
+            self._counts.conflicts += [
+                item.key async for item in left if item.key not in self._counts.skipped
+            ]
+        if self._counts.conflicts and not self._prefix:
             detail = f"{self._source!r} or {self._destination!r} was changed concurrently; check both keys"
             raise _error("precondition_failed", detail)
         return self._result(done, atomic=atomic)
 
     def _result(self, keys: int, *, atomic: bool) -> Copied:
-        tally = self._tally
-        revision = max(tally.revision, self._began)
-        conflicts = tuple(sorted(set(tally.conflicts), key=key_bytes))
-        return Copied(keys, tally.unchanged, len(tally.skipped), conflicts, atomic, revision)
+        counts = self._counts
+        revision = max(counts.revision, self._start_revision)
+        conflicts = tuple(sorted(set(counts.conflicts), key=key_bytes))
+        return Copied(keys, counts.unchanged, len(counts.skipped), conflicts, atomic, revision)
 
     async def _check_permissions(self) -> int:
         """Returns the current revision. Reading is checked by the reads themselves."""
@@ -265,20 +268,22 @@ class _Copy:
     def _selector(self, name: str) -> Json:
         return {"prefix" if self._prefix else "key": name}
 
-    async def _check(self, step: Step, room: Room, on_check: Callable[[str, str, bool], None]) -> None:
-        if room.is_limited:
+    async def _check(
+        self, step: Step, headroom: Headroom, on_check: Callable[[str, str, bool], None]
+    ) -> None:
+        if headroom.is_limited:
             for growths in step.growths():
-                room.take_together(growths)
+                headroom.charge_transaction(growths)
         # Attaching a key to a lease requires permission to write all of the lease's keys.
         if self._moves and (leases := {pair.source.lease for pair in step.pairs} - {None}):
             await self._authorize([{"touch": {"key": self._source, "lease": lease}} for lease in leases])
         for pair in step.pairs:
             on_check(pair.source.key, pair.destination, pair.existing is not None and not pair.is_copied)
 
-    async def _steps(self, tally: _Tally) -> AsyncGenerator[Step]:
+    async def _steps(self, counts: _Counts) -> AsyncGenerator[Step]:
         maxima = self._limits["transaction_operations_max"], min(STEP_BYTES, self._limits["body_bytes_max"])
         step = Step()
-        async with aclosing(self._pairs(tally)) as pairs:
+        async with aclosing(self._pairs(counts)) as pairs:
             async for pair in pairs:
                 is_upload = self._needs_upload(pair)
                 if is_upload or not step.add(pair, *maxima):
@@ -293,19 +298,19 @@ class _Copy:
         is_too_large = pair.source.is_large or pair.body_bytes > self._limits["body_bytes_max"]
         return is_too_large and not pair.is_copied
 
-    async def _pairs(self, tally: _Tally, revision: int | None = None) -> AsyncGenerator[Pair]:
+    async def _pairs(self, counts: _Counts, revision: int | None = None) -> AsyncGenerator[Pair]:
         """Begins a pass over the source. Yields the pairs that need a write, and counts the others."""
-        self._tally = tally
+        self._counts = counts
         is_empty, follows_put = True, False
         async with aclosing(self._read_pairs(revision)) as pairs:
             async for pair in pairs:
-                is_empty, is_wanted = False, self._select(pair)
+                is_empty, is_wanted = False, self._classify(pair)
                 is_put = is_wanted and not pair.is_copied
                 pair.is_adjacent &= follows_put and is_put
                 follows_put = is_put
                 if is_wanted:
                     yield pair
-        if is_empty and not tally.is_writing:
+        if is_empty and not counts.is_writing:
             what = "no key begins with" if self._prefix else "there is no key"
             raise _error("key_not_found", f"{what} {self._source!r}")
 
@@ -331,23 +336,24 @@ class _Copy:
         except NotFound:
             return None
 
-    def _select(self, pair: Pair) -> bool:
-        """Returns whether the pair needs a write. An obstacle is an error until writing has begun."""
-        source, tally = pair.source, self._tally
+    def _classify(self, pair: Pair) -> bool:
+        """Returns whether the pair needs a write. Otherwise, it counts the pair as skipped, unchanged or
+        conflicting. Until writing has begun, a conflict raises ClientError instead."""
+        source, counts = pair.source, self._counts
         omits_claim = self._prefix and not self._moves and is_claim(source.key, source.lease)
         if omits_claim or (self._existing == "skip" and pair.existing and not pair.is_copied):
-            tally.skipped.add(source.key)
+            counts.skipped.add(source.key)
         elif pair.is_copied and not self._moves:
-            tally.unchanged += 1
-        elif (obstacle := self._obstacle(pair)) is None:
+            counts.unchanged += 1
+        elif (conflict := self._conflict(pair)) is None:
             return True
-        elif tally.is_writing:
-            tally.conflicts.append(source.key)
+        elif counts.is_writing:
+            counts.conflicts.append(source.key)
         else:
-            raise obstacle
+            raise conflict
         return False
 
-    def _obstacle(self, pair: Pair) -> ClientError | None:
+    def _conflict(self, pair: Pair) -> ClientError | None:
         key, existing = pair.destination, pair.existing
         for item in (pair.source, existing):
             if item is not None and is_claim(item.key, item.lease):
@@ -359,7 +365,7 @@ class _Copy:
             return None
         if self._existing == "fail":
             detail = f"{key!r} exists, and differs from {pair.source.key!r}"
-        elif existing.mod_revision > self._began:
+        elif existing.mod_revision > self._start_revision:
             detail = f"{key!r} was written concurrently"
         else:
             return None
@@ -378,7 +384,7 @@ class _Copy:
                 on_progress(done)
 
         try:
-            async with aclosing(self._steps(_Tally(is_writing=True))) as steps:
+            async with aclosing(self._steps(_Counts(is_writing=True))) as steps:
                 async for step in steps:
                     await drain(in_flight_max - 1)
                     in_flight.append(asyncio.create_task(self._write(step.pairs)))
@@ -410,10 +416,10 @@ class _Copy:
             elif await self._commit([pair]):
                 return 1
             fresh = await self._read_pair(pair.source.key, pair.destination)
-            if fresh is None or not self._select(fresh):
+            if fresh is None or not self._classify(fresh):
                 return 0
             pair = fresh
-        self._tally.conflicts.append(pair.source.key)
+        self._counts.conflicts.append(pair.source.key)
         return 0
 
     async def _commit(self, pairs: Sequence[Pair], conditions: Sequence[Json] = ()) -> bool:
@@ -423,12 +429,12 @@ class _Copy:
             lifetimes = {lease: await self._lifetime(lease) for lease in leases if lease}
         except NotFound:
             return False
-        compare, operations = transaction(pairs, self._began, lifetimes)
+        compare, operations = transaction(pairs, self._start_revision, lifetimes)
         return await self._transact([*compare, *conditions], operations)
 
     async def _transact(self, compare: Sequence[Json], operations: Sequence[Json]) -> bool:
         result = await self._client.txn(compare, operations)
-        self._tally.note(result.revision)
+        self._counts.record_revision(result.revision)
         if result.succeeded:
             self._on_commit(result.revision)
         return result.succeeded
@@ -461,7 +467,7 @@ class _Copy:
                 )
         except (NotFound, PreconditionFailed):
             return None
-        self._tally.note(written.revision)
+        self._counts.record_revision(written.revision)
         self._on_commit(written.revision)
         return written.revision
 
@@ -472,11 +478,11 @@ class _Copy:
         both = has_revision(source.key, source.mod_revision), has_revision(pair.destination, copy_revision)
         if await self._transact(both, [{"delete": {"key": source.key}}]):
             return 1
-        self._tally.conflicts.append(source.key)
+        self._counts.conflicts.append(source.key)
         return 0
 
 
-class _Tally:
+class _Counts:
     """What one pass over the source has found, as in `Copied`."""
 
     def __init__(self, *, is_writing: bool = False) -> None:
@@ -486,7 +492,7 @@ class _Tally:
         self.conflicts: list[str] = []
         self.revision = 0
 
-    def note(self, revision: int) -> None:
+    def record_revision(self, revision: int) -> None:
         self.revision = max(self.revision, revision)
 
 

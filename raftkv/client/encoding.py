@@ -156,7 +156,7 @@ def fields_of_value(value: bytes) -> Json:
 
 
 def _shortest_fields_of_value(value: bytes) -> Json:
-    """Like `fields_of_value`, but also uses base64 where that is shorter. A node's limits leave room for
+    """Like `fields_of_value`, but also uses base64 where that is shorter. A node's limits allow for
     base64, while JSON escapes can make a value six times as long."""
     fields = fields_of_value(value)
     if "base64" in fields or len(value) <= _SHORT_VALUE_BYTES_MAX:

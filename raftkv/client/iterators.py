@@ -1,8 +1,8 @@
 """The iterator of listings and watches, which neither a timeout nor an error ends.
 
 An exception finishes an asynchronous generator. So after `asyncio.wait_for(anext(items), 1)` has timed out
-once, a listing would look complete. Here a task of its own reads the generator, and goes on if the caller is
-cancelled. The generator yields whole pages, since each step costs a task.
+once, a listing would look complete. Here a task of its own reads the generator, and continues if the caller
+is cancelled. The generator yields whole pages, since each step costs a task.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class LastPage(list[T]):
 
 
 class LikeAsyncGenerator(AsyncGenerator[T, None]):
-    """Passes for a native generator, because frameworks recognize a stream by that concrete type."""
+    """Reports itself as a native generator, because frameworks recognize a stream by that concrete type."""
 
     @property  # type: ignore[misc]  # `isinstance` reads it, and nobody assigns it
     def __class__(self) -> type:
@@ -42,7 +42,8 @@ class PagedIterator(LikeAsyncGenerator[T]):
     must keep its position outside of the generator, or else raise an error."""
 
     def __init__(self, pages: Callable[[], Pages[T]]) -> None:
-        self._step: asyncio.Task[Sequence[T] | None] | None = None  # until a caller has taken its result
+        # The task that fetches the next page. It is kept until a caller has taken its result.
+        self._step: asyncio.Task[Sequence[T] | None] | None = None
         self._resume = pages
         self._pages = pages()
         self._ready: deque[T] = deque()

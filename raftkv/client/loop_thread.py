@@ -1,7 +1,7 @@
 """The thread on which a `SyncClient` runs its `Client`.
 
-A caller hands a coroutine to the thread's event loop, and blocks until it has ended. The loop goes on between
-calls, so it keeps renewing locks and updating mirrors.
+A caller hands a coroutine to the thread's event loop, and blocks until it has ended. The loop keeps running
+between calls, so it keeps renewing locks and updating mirrors.
 
 Three things can interfere. A signal such as Ctrl-C can interrupt the caller at any point, and its call must
 then be cancelled. A user's callback can block the loop, so that no timeout fires there; the loop is then
@@ -83,7 +83,7 @@ class LoopThread:
         return pending.take_result()
 
     async def run_from_loop(self, call: Coroutine[Any, Any, T]) -> T:
-        """Like `run`, for a caller on another event loop. The call goes on if that caller is cancelled."""
+        """Like `run`, for a caller on another event loop. The call continues if that caller is cancelled."""
         ended = asyncio.Event()
         pending = self._submit(call, on_end=partial(_call_soon, asyncio.get_running_loop(), ended.set))
         await ended.wait()
@@ -145,7 +145,7 @@ class LoopThread:
                     raise RuntimeError(CLOSED)
                 return call
         except RuntimeError:
-            coroutine.close()  # or Python would warn that it was never awaited
+            coroutine.close()  # Otherwise, Python would warn that it was never awaited.
             raise
 
     def _check_caller(self) -> None:
@@ -176,7 +176,7 @@ class _Call(Generic[T]):
     ) -> None:
         self.loop = loop
         self._coroutine = coroutine
-        self._task: asyncio.Task[T] | None = None  # from `_begin` until `take_result`
+        self._task: asyncio.Task[T] | None = None  # `_begin` sets it, and `take_result` clears it.
         self._ended = Wakeup()
         self._on_end = on_end or self._ended.set
         self._is_abandoned = False  # The caller has given up, and may have reported that nothing was written.
@@ -216,7 +216,7 @@ class _Call(Generic[T]):
         assert self._task is not None
         try:
             return self._task.result()
-        except asyncio.CancelledError:  # by `_Runner._shut_down`
+        except asyncio.CancelledError:  # `_Runner._shut_down` has cancelled the call.
             raise RuntimeError(CLOSED) from None
         finally:
             self._task = None  # An error's traceback refers to this call, which would make a cycle.
@@ -295,7 +295,7 @@ class _Runner:
             for task in others:
                 task.cancel()
             await asyncio.gather(*others, return_exceptions=True)
-            await self.loop.shutdown_asyncgens()  # such as an export that was not read to its end
+            await self.loop.shutdown_asyncgens()  # For example, an export may not have been read to its end.
         finally:
             self.loop.stop()
 

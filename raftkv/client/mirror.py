@@ -25,9 +25,9 @@ from raftkv.system.threads import FORKED, STALE_AFTER_FORK
 
 log = logging.getLogger("raftkv.client")
 
-RETRY_S: Final = 1.0  # after a rejection, such as of a token that may be replaced soon
+RETRY_S: Final = 1.0  # The delay after a rejected watch. An invalid token, for example, may be replaced soon.
 SILENCE_S: Final = 2.5  # how long `wait` stays with a silent node; doubled each time it runs out
-SILENCE_S_MIN: Final = 0.5  # or a loop of short waits would keep reconnecting
+SILENCE_S_MIN: Final = 0.5  # Without a minimum, a loop of short waits would keep reconnecting.
 
 _REQUIRED: Final[Any] = object()
 
@@ -118,11 +118,11 @@ class Mirror:
 
         # Only `_follow` assigns these. Other threads may read them.
         self._current: Snapshot | None = None  # None until the first listing is complete
-        self._values: _Values = {}  # those of `_current`; replaced only if a value changes
+        self._values: _Values = {}  # This is shared with `_current`, and replaced only if a value changes.
         self._last_contact_at = -math.inf  # the time of the latest update, by `now_s`
         self._error: Exception | None = None  # why the watch has failed since that update
 
-        self._pid: int | None = None  # of the process that keeps the mirror up to date, during the block
+        self._pid: int | None = None  # The process that updates the mirror. It is set only during the block.
         self._warned_of_fork = False
         self._watch = OpenWatch()  # lets `wait` move the watch away from a silent node
         self._task: asyncio.Task[None] | None = None  # runs `_follow`; it stays set after the block

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.client.coordination import WAIT_S, release_lease
 from raftkv.client.encoding import Json
+from raftkv.client.headroom import is_out_of_space
 from raftkv.client.queue_protocol import (
     BACKING_OFF,
     Claim,
@@ -30,7 +31,6 @@ from raftkv.client.responses import (
     LockLost,
     Problem,
 )
-from raftkv.client.room import lacks_room
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put
 from raftkv.client.transport.requests import requests_of
 from raftkv.system.clock import now_s
@@ -117,7 +117,7 @@ class QueueTransactions:
             await release_lease(client, lease, self._ttl_s)
             raise
         except ClientError as error:
-            if lacks_room(error):
+            if is_out_of_space(error):
                 await release_lease(client, lease, self._ttl_s)
                 detail = f"{_NEEDS_UPGRADE}: {error.problem.detail}"
                 raise type(error)(replace(error.problem, detail=detail)) from None
@@ -167,7 +167,7 @@ class QueueTransactions:
         try:
             result = await self._client.txn([Compare(keys.claim, "lease", "==", claim.lease)], steps)
         except ClientError as rejection:
-            if not (error and lacks_room(rejection)):
+            if not (error and is_out_of_space(rejection)):
                 raise
             await self._finish(claim, operations)
             return

@@ -20,6 +20,7 @@ from raftkv.client.compat import Compat
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, RETRY_S, Keepalive, release_lease
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of, fields_of_key
+from raftkv.client.headroom import Size
 from raftkv.client.iterators import PagedIterator, Pages, take_ready
 from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.queue_fallback import QueueTransactions
@@ -49,7 +50,6 @@ from raftkv.client.responses import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.room import Size
 from raftkv.client.transactions import Compare, Delete
 from raftkv.client.transport.requests import ANSWER_SECONDS, requests_of
 from raftkv.system.clock import now_s
@@ -404,7 +404,7 @@ def default_attempts_max() -> int | None:
 
 
 def growths_of_retry(queue: str, job: JobStatus) -> list[tuple[str, Size]]:
-    """Returns how moving a dead letter back changes its two keys, for `Room.refusal`."""
+    """Returns how moving a dead letter back changes its two keys, for `Headroom.predict_error`."""
     keys = JobKeys(queue, job.id)
     size = Size.of(keys.job, len(job.value))
     return [(keys.job, size), (keys.dead, Size() - size)]

@@ -51,7 +51,7 @@ T = TypeVar("T")
 Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default", since None is a useful default
 
-PAGE_ITEMS: Final = 1000  # in one request of `list`, unless the node allows fewer
+PAGE_ITEMS: Final = 1000  # The page size of `list`, unless the node's limit is lower.
 KEYS_PER_REQUEST: Final = 128  # `get_many` reads fewer if the node requires it.
 SILENCE_S: Final = 25.0  # the read timeout during an export
 

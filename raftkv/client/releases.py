@@ -1,7 +1,7 @@
-"""Says which release a feature needs, when an older node refuses it. PURE.
+"""Says which release a feature needs, when an older node rejects it. PURE.
 
-A node refuses every route, query parameter and JSON member that it doesn't know, and its error names them. A
-published release never changes its words, so they identify the feature without another request. Unknown
+A node rejects every route, query parameter and JSON member that it doesn't know, and its error names them. A
+published release never changes its messages, so they identify the feature without another request. Unknown
 headers are ignored instead, so a header must never carry a feature that the client depends on.
 """
 
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 class _Feature(NamedTuple):
     name: str
     release: str
-    refusal: str  # a pattern for the start of the `detail` with which earlier releases refuse it
+    error_pattern: str  # This matches the start of the `detail` in an earlier release's error.
 
 
 def _route(path: str) -> str:
@@ -55,7 +55,7 @@ _FEATURES: Final = (
 
 
 def awaits_upgrade(detail: str) -> bool:
-    """Whether a node has refused a feature that it knows, because another member is too old."""
+    """Whether a node has rejected a feature that it knows, because another member is too old."""
     return detail.endswith("upgrade all members first")
 
 
@@ -66,7 +66,7 @@ def lacks_queues(detail: str) -> bool:
 
 def with_needed_release(detail: str) -> str:
     """Returns the detail of a node's error, preceded by the remedy if that node is too old."""
-    for name, release, refusal in _FEATURES:
-        if re.match(refusal, detail):
+    for name, release, error_pattern in _FEATURES:
+        if re.match(error_pattern, detail):
             return f"{name} needs raftkv {release} or later, so upgrade the nodes (server error: {detail})"
     return detail

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 NO_STATUS: Final = 0  # the `status` of a problem that the client has detected itself
 
-_SETTLED_POSITION: Final = 5  # among the arguments of `Problem`, in their legacy order
+_SETTLED_POSITION: Final = 5  # The index of `settled` in the legacy argument order of `Problem`.
 _T = TypeVar("_T")
 _QUOTED_BYTES_MAX: Final = 200  # An error message quotes this much of another server's response.
 

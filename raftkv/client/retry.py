@@ -7,6 +7,9 @@ Once an attempt at a write may have been applied, a later rejection says nothing
 response from the state machine does, and it is marked `settled`. After any other rejection the write is
 retried until the deadline, and then its outcome is unknown.
 
+For example, a put times out at n1, and its retry gets 401 from n2. The caller must not be told that the put
+was rejected, because n1 may have committed it.
+
 The client follows this rule, and so does a node that forwards a write to the leader.
 """
 
@@ -68,7 +71,7 @@ Step = Accept | Again | Fail
 
 REPEAT = Again(0)  # The client has corrected the request, so the same node can have it again.
 
-CUT_OFF = "no response in time"  # ends the description of an attempt that has timed out
+ATTEMPT_TIMED_OUT = "no response in time"
 CLIENT_LIMIT = "client_limit"  # the code of a request that a limit of its own process has held back
 
 
@@ -82,9 +85,9 @@ class Attempts:
         self._random = random
         self.patient = patient
         self.has_open_attempt = False  # whether another attempt has been sent and still awaits its response
-        self._ambiguous_problem: Problem | None = None  # from the latest attempt that may have written
-        self._last: Problem | None = None  # from the latest attempt that failed
-        self._last_response: Problem | None = None  # from the latest attempt that a node rejected
+        self._ambiguous_problem: Problem | None = None  # The latest failure that may have applied the write.
+        self._last: Problem | None = None  # The latest failure of any kind.
+        self._last_response: Problem | None = None  # The latest error response from a node.
         self._retries = 0  # the exponent of the backoff
 
     def responded(self, response: Response) -> Step:
@@ -115,7 +118,11 @@ class Attempts:
     def not_sent(self, detail: str) -> Again | Fail:
         """Handles a failure to connect: no node received the request."""
         last = self._last
-        if last is not None and last.code in ("unreachable", CLIENT_LIMIT) and detail.endswith(CUT_OFF):
+        if (
+            last is not None
+            and last.code in ("unreachable", CLIENT_LIMIT)
+            and detail.endswith(ATTEMPT_TIMED_OUT)
+        ):
             return self._retry(last)  # the earlier error is more informative than a timeout
         return self._retry(transient("unreachable", detail))
 
@@ -133,18 +140,18 @@ class Attempts:
         return self._retry(Problem(NO_STATUS, "connection_lost", detail, outcome, retryable=True))
 
     @property
-    def in_doubt(self) -> bool:
+    def has_unknown_outcome(self) -> bool:
         """Whether an attempt at a write may have been applied."""
         return self._ambiguous_problem is not None
 
     @property
     def _may_be_applied(self) -> bool:
-        return self.in_doubt or (self._write and self.has_open_attempt)
+        return self.has_unknown_outcome or (self._write and self.has_open_attempt)
 
     @property
     def is_unapplied_write(self) -> bool:
         """Whether the request is a write that has certainly not been applied so far."""
-        return self._write and not self.in_doubt
+        return self._write and not self.has_unknown_outcome
 
     @property
     def is_at_limit(self) -> bool:
@@ -171,8 +178,8 @@ class Attempts:
             return OutcomeUnknown(ambiguous)
         if last is None:
             return deadline_exceeded()
-        is_cut_off = last.code == "connection_lost" and last.detail.endswith(CUT_OFF)
-        if response is None or not (last.code == "unreachable" or is_cut_off):
+        has_timed_out = last.code == "connection_lost" and last.detail.endswith(ATTEMPT_TIMED_OUT)
+        if response is None or not (last.code == "unreachable" or has_timed_out):
             return Unavailable(last)
         # Only a node that responded can name the cause. Without a quorum, that also explains the dead ones.
         if response.code == "no_leader":

@@ -55,7 +55,7 @@ from raftkv.client.transport.requests import (
 log = logging.getLogger("raftkv.client")
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
-RETRY_S: Final = 0.1  # after a failure that has outlasted the retries of its request
+RETRY_S: Final = 0.1  # The delay before reopening a watch whose request has exhausted its retries.
 _NDJSON: Final = "application/x-ndjson"
 _CURSOR: Final = re.compile(
     r"(?P<revision>[0-9]+)(?:\.(?P<changes>[1-9][0-9]*)|:(?P<items>[1-9][0-9]*)(?::(?P<relisted>[0-9]+))?)?"
@@ -312,11 +312,12 @@ class _Position:
     """
 
     after: int | None  # All changes up to this revision are delivered. None until the watch has a start.
-    resumes_at: _Cursor | None = None  # from an earlier watch, which may have left a part of its revision
+    # The cursor of an earlier watch, which may have stopped partway through a revision.
+    resumes_at: _Cursor | None = None
     has_started: bool = False  # whether a node has ever accepted the watch
     listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
     listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
-    listing_cursor: str = ""  # of the last item of the first listing
+    listing_cursor: str = ""  # The cursor of the last item that the first listing delivered.
     reports_progress: bool = False
 
     @classmethod
@@ -331,7 +332,7 @@ class _Position:
     def step_over_missing_revision(self, message: Mapping[str, Any]) -> bool:
         """A cursor inside a transaction asks for that revision again, so the node has checked only the one
         before it. If the stream skips the transaction, a restore has probably undone it. This then moves the
-        position there and returns True, and the node judges that revision in the next request."""
+        position there and returns True, and the node validates that revision in the next request."""
         cursor, after = self.resumes_at, self.after
         if cursor is None or after is None or not after < cursor.revision < message["revision"]:
             return False

@@ -71,7 +71,7 @@ class _Fetcher(Generic[T]):
         self.items = items
         self._mutex = asyncio.Lock()  # The fetch of an interrupted caller may still be running.
         self.ready: deque[T] = deque()
-        self.errors: list[Exception] = []  # at most one, and only while no item is ready
+        self.errors: list[Exception] = []  # This holds at most one error, and only while no item is ready.
         self.has_last_page = False
         self.has_ended = False
 
@@ -93,8 +93,8 @@ class _Items(Generator[T, None, None]):
     """A blocking iterator, which any thread may read or close. With `timeout_s`, a reader gives up if the
     loop is stalled after that time.
 
-    A native generator would be finished by Ctrl-C or an error, and then look complete. But this class passes
-    for one, because frameworks such as FastAPI recognize a sequence by that concrete type."""
+    A native generator would be finished by Ctrl-C or an error, and then look complete. But this class reports
+    itself as one, because frameworks such as FastAPI recognize a sequence by that concrete type."""
 
     gi_code = (lambda: (yield)).__code__  # `inspect.isawaitable` reads this of every generator.
 
@@ -150,7 +150,8 @@ class SyncBlock(AbstractContextManager[T]):
         self._create = create
         self._thread = thread
         self._wait_s = wait_s
-        self._open: dict[int, AbstractContextManager[T]] = {}  # by the thread that has entered each
+        # Maps each thread to the block that it has entered.
+        self._open: dict[int, AbstractContextManager[T]] = {}
         create()  # Wrong arguments raise now.
 
     def __enter__(self) -> T:
@@ -226,14 +227,14 @@ def _check_has_run(function: Callable[..., Any], result: T) -> T:
             _warn_of_late_result(str(name))
         return result
     if inspect.iscoroutine(result):
-        result.close()  # or Python would warn that it was never awaited
+        result.close()  # Otherwise, Python would warn that it was never awaited.
     raise TypeError(
         f"the body of {name} would run after its block has ended; "
         "put this decorator directly above the `def`, or use `with` inside it"
     )
 
 
-@lru_cache  # once for each function
+@lru_cache  # The cache limits this to one warning per function.
 def _warn_of_late_result(function: str) -> None:
     reason = "what it returns is awaited after its block has ended; to cover that too, make it an `async def`"
     log.warning("awaited_outside_block function=%s reason=%s", function, reason)
@@ -272,7 +273,7 @@ class _Block(Generic[T]):
     def __init__(self, block: AbstractAsyncContextManager[T]) -> None:
         self._block = block
         self._mutex = asyncio.Lock()  # makes `leave` wait until `enter` has succeeded or failed
-        self._enter_task: asyncio.Task[Any] | None = None  # once `enter` has begun
+        self._enter_task: asyncio.Task[Any] | None = None  # This is set when `enter` begins.
         self._entered = False  # whether the block still needs its `__aexit__`
 
     async def enter(self) -> T:

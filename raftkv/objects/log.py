@@ -64,7 +64,7 @@ from typing import Final, NamedTuple
 
 from raftkv.client import Append, Change, Client, ClientError, Compare, Put
 from raftkv.client.encoding import Json, fields_of_key
-from raftkv.client.room import Room
+from raftkv.client.headroom import Headroom
 
 NO_SEGMENT: Final = 0  # comes before every segment, and is the open one of an empty log
 FIRST_SEGMENT: Final = 1
@@ -280,12 +280,12 @@ class Log:
     async def stored_bytes(self) -> int:
         return int((await self._client.usage(self.prefix))["bytes"])
 
-    async def remaining_quota(self, sizes: Sizes) -> Room:
+    async def remaining_quota(self, sizes: Sizes) -> Headroom:
         """Returns what is left of the quotas. It is unlimited if the cluster reports none."""
         if "quota_bytes" in sizes.cluster_limits:
             with suppress(ClientError):
-                return await Room.read(self._client)
-        return Room({})
+                return await Headroom.read(self._client)
+        return Headroom({})
 
     async def newest_revision(self) -> int:
         """Returns a revision that includes every entry appended before the call, or 0 for an empty log."""

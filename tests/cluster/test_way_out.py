@@ -18,7 +18,7 @@ import pytest
 from pysyncobj.batteries import ReplDict
 
 from raftkv.client import ClientError, Put, QueueEmpty, SyncClient
-from raftkv.client.room import lacks_room
+from raftkv.client.headroom import is_out_of_space
 from raftkv.objects import Replica, replica
 from tests.deployed.cluster import DeployedCluster, Team, deployed
 from tests.waiting import wait_settled
@@ -51,7 +51,7 @@ def until_full(write: Callable[[int], object]) -> int:
         try:
             write(count)
         except ClientError as error:
-            if not (lacks_room(error) and "delete" in str(error)):
+            if not (is_out_of_space(error) and "delete" in str(error)):
                 raise
             return count
     pytest.fail("nothing was refused")

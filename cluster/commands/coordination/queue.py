@@ -28,6 +28,7 @@ from cluster.commands.output import escaped, output_option, preview, print_json,
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import BadRequest, Job, LockLost, SyncClient
 from raftkv.client.encoding import fields_of_value
+from raftkv.client.headroom import Headroom
 from raftkv.client.queues import (
     ATTEMPTS_MAX,
     BACKOFF_S,
@@ -37,7 +38,6 @@ from raftkv.client.queues import (
     default_attempts_max,
     growths_of_retry,
 )
-from raftkv.client.room import Room
 
 _ID = Number(1)
 
@@ -211,11 +211,13 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient)
 def _check_room(client: SyncClient, name: str, ids: set[int]) -> None:
     """Raises OverQuota unless all these dead letters fit. Only a quota of `NAME/jobs/` can refuse them."""
     try:
-        room = Room(client.quotas())
+        headroom = Headroom(client.quotas())
     except BadRequest:  # The nodes know no quotas.
         return
-    dead = client.queue(name).jobs("dead") if room.is_limited else ()
-    if error := room.refusal(each for job in dead if job.id in ids for each in growths_of_retry(name, job)):
+    dead = client.queue(name).jobs("dead") if headroom.is_limited else ()
+    if error := headroom.predict_error(
+        each for job in dead if job.id in ids for each in growths_of_retry(name, job)
+    ):
         raise error
 
 

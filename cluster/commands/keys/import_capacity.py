@@ -8,15 +8,15 @@ from typing import Any
 from cluster.commands.keys.import_dry_run import content_of
 from cluster.formats.records import Record
 from raftkv.client import ClientError
-from raftkv.client.room import Room, Size
+from raftkv.client.headroom import Headroom, Size
 
 
 class CapacityCheck:
     """Takes the records in the order of the file. A record with a condition may change nothing, so it is left
     out unless it frees space."""
 
-    def __init__(self, room: Room) -> None:
-        self._room = room
+    def __init__(self, headroom: Headroom) -> None:
+        self._headroom = headroom
         self._sizes: dict[str, Size] = {}  # what earlier records would leave
         self._growths: list[tuple[str, Size]] = []
 
@@ -29,23 +29,23 @@ class CapacityCheck:
     def rejection_of(self, record: Record, stored: Mapping[str, Any] | None) -> ClientError | None:
         """Like `add`, for a partial import. Returns the error that the record would get."""
         old, new = self._before_and_after(record, stored)
-        error = self._room.refusal([(record.key, new - old)])
+        error = self._headroom.predict_error([(record.key, new - old)])
         if error is None:
             self._sizes[record.key] = new
-            self._room.take(record.key, new - old)
+            self._headroom.charge(record.key, new - old)
         return error
 
     def fits_atomically(self) -> bool:
-        return self._room.refusal(self._growths) is None
+        return self._headroom.predict_error(self._growths) is None
 
     def keys_to_write_first(self) -> set[str]:
         """Returns the keys whose records only free space. Raises ClientError if a batch would not fit even if
         it began with them. Call it once, and last."""
-        growing = {key for key, growth in self._growths if growth.needs_room}
+        growing = {key for key, growth in self._growths if growth.needs_space}
         first = {key for key, growth in self._growths if any(growth)} - growing
         for key, growth in sorted(self._growths, key=lambda write: write[0] not in first):
-            self._room.take(key, growth)
-        if (error := self._room.shortage()) is not None:
+            self._headroom.charge(key, growth)
+        if (error := self._headroom.shortage()) is not None:
             raise error
         return first
 
@@ -56,7 +56,7 @@ class CapacityCheck:
         old = self._sizes.get(record.key, old)
         new = size_after(record, old)
         is_conditional = any(name.startswith("if_") for name in record.operation)
-        return old, old if is_conditional and (new - old).needs_room else new
+        return old, old if is_conditional and (new - old).needs_space else new
 
 
 def size_after(record: Record, old: Size) -> Size:

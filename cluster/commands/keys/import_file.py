@@ -54,7 +54,7 @@ from raftkv.client import (
 )
 from raftkv.client.claims import is_claim
 from raftkv.client.compat import Compat
-from raftkv.client.room import Room, Size, lacks_room
+from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.system.phrases import counted, phrase
 
@@ -172,7 +172,7 @@ class FileImport:
             plan.add(record, stored)
 
         async with self._connect() as client:
-            check = CapacityCheck(await Room.read(client))
+            check = CapacityCheck(await Headroom.read(client))
             await self._read_keys(client, self._without_claims(source), on_stored, self._reject_or_fail)
             fits_atomically = check.fits_atomically()
             try:
@@ -220,13 +220,13 @@ class FileImport:
 
     async def _check_capacity(self, client: Client, source: Source) -> set[str]:
         """Returns the keys to write first, which free space. Raises ClientError if the file won't fit."""
-        room = await Room.read(client)
-        if room.is_limited:
+        headroom = await Headroom.read(client)
+        if headroom.is_limited:
             async for record in self._records(source):
-                room.take(record.key, size_after(record, Size()))
-        if room.shortage() is None:  # It fits even if all of its keys are new, so none has to be read.
+                headroom.charge(record.key, size_after(record, Size()))
+        if headroom.shortage() is None:  # It fits even if all of its keys are new, so none has to be read.
             return set()
-        check = CapacityCheck(await Room.read(client))
+        check = CapacityCheck(await Headroom.read(client))
         records = (each async for each in self._records(source) if not is_claim(each.key, each.lease))
         # A token may write keys that it can't read. Nobody knows whether those grow.
         await self._read_keys(client, records, check.add, on_error=lambda record, error: None)
@@ -252,14 +252,14 @@ class FileImport:
         out_of_space: list[tuple[Record, ClientError]] = []
 
         def on_result(record: Record, result: LineResult) -> None:
-            if result.error is not None and lacks_room(result.error):
+            if result.error is not None and is_out_of_space(result.error):
                 out_of_space[1:] = [(record, result.error)]
             elif result.error is not None and not isinstance(result.error, PreconditionFailed):
                 self._reject_or_fail(record, result.error)
 
         await _send_batch(client, puts(), on_result)
         # Other records may free the space that one lacks, but only a cluster that reports its space can tell.
-        if out_of_space and (await Room.read(client)).left("", "stored_bytes") == math.inf:
+        if out_of_space and (await Headroom.read(client)).remaining("", "stored_bytes") == math.inf:
             self._reject_or_fail(*out_of_space[0])
         if refused := self._counts.refused:
             raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
@@ -277,7 +277,7 @@ class FileImport:
             self._on_commit((await client.txn(success=puts)).revision)
         except (BadRequest, Unavailable) as error:  # It is certain that nothing was written.
             self._counts.in_transaction = 0
-            if isinstance(error, Unavailable) or lacks_room(error):
+            if isinstance(error, Unavailable) or is_out_of_space(error):
                 raise
             return False  # Validation has accepted each key, so this cluster's transactions are smaller.
         self._counts.in_transaction = 0

@@ -30,8 +30,8 @@ from cluster.commands.wording import report
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
 from raftkv.client.copy_steps import has_revision
 from raftkv.client.encoding import key_text
+from raftkv.client.headroom import Headroom, is_out_of_space
 from raftkv.client.responses import NO_STATUS, Problem, error_of
-from raftkv.client.room import Room, lacks_room
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
 from raftkv.errors import Forbidden, RaftkvError, ValueLost
 from raftkv.kv.record import Key
@@ -108,7 +108,7 @@ async def check_capacity(connect: Callable[[], Client], plan: RevertPlan, values
     async with connect() as client:
         if await _fits_transaction(client, plan, values):
             growths = ((key_text(write.key), write.growth) for write in plan.writes)
-            if (await Room.read(client)).refusal(growths) is None:
+            if (await Headroom.read(client)).predict_error(growths) is None:
                 return
         await _choose_phases(client, plan, values)
 
@@ -197,7 +197,7 @@ async def _write_transaction(client: Client, plan: RevertPlan, values: Values, o
     try:
         result = await client.txn(compare, operations)
     except (BadRequest, NotFound) as error:
-        if lacks_room(error):
+        if is_out_of_space(error):
             raise
         return False
     if result.succeeded:
@@ -220,10 +220,10 @@ async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> li
     if not (plan.is_unit and any(item and _is_large(item) and not item.mod_revision for item in items)):
         orders.append(plan.phases())
     for phases in orders:
-        room = await Room.read(client)
+        headroom = await Headroom.read(client)
         for write in chain(*phases):
-            room.take(key_text(write.key), write.growth)
-        if (error := room.shortage()) is None:
+            headroom.charge(key_text(write.key), write.growth)
+        if (error := headroom.shortage()) is None:
             return [writes for writes in phases if writes]
     click.echo("nothing was written", err=True)
     assert error is not None
@@ -238,7 +238,8 @@ async def _validate(
 
     def on_result(write: Write, result: int | _Error) -> None:
         is_expected = isinstance(result, PreconditionFailed | NotFound) or (
-            isinstance(result, ClientError) and (lacks_room(result) or result.problem.code == ignored_code)
+            isinstance(result, ClientError)
+            and (is_out_of_space(result) or result.problem.code == ignored_code)
         )
         if not is_expected:
             outcome.record(write, result)

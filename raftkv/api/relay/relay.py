@@ -30,7 +30,7 @@ from raftkv.api.request import Request, Streamed
 from raftkv.budget import Allocation, Budget
 from raftkv.client.responses import Problem, problem_of
 from raftkv.client.responses import Response as Received
-from raftkv.client.retry import CUT_OFF, Again, Attempts, Fail, KeyNumbers
+from raftkv.client.retry import ATTEMPT_TIMED_OUT, Again, Attempts, Fail, KeyNumbers
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, Draining, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.net.tls.credentials import Credentials
@@ -100,7 +100,9 @@ class Relay:
             suppress(NoResponse, NoLeader),
             closing(self.leader.exchange(method, target, headers, body)) as call,
         ):
-            reply = await self.leader.send(call, lambda: None if seconds_until(deadline) else CUT_OFF)
+            reply = await self.leader.send(
+                call, lambda: None if seconds_until(deadline) else ATTEMPT_TIMED_OUT
+            )
             return reply.response.status == 200
         return False
 
@@ -129,7 +131,7 @@ class Relay:
                     return response
                 problem = problem_of(_received(response), write=write)
                 step = attempts.refused(problem, headers={})
-                is_worth_retrying = attempts.in_doubt or problem.code in LEADERSHIP_MOVES
+                is_worth_retrying = attempts.has_unknown_outcome or problem.code in LEADERSHIP_MOVES
                 if isinstance(step, Fail) or not is_worth_retrying:
                     return response
             except NoResponse as lost:
@@ -137,13 +139,13 @@ class Relay:
                 step = attempts.lost(cause) if attempt.is_sent else attempts.not_sent(cause)
             except RaftkvError as error:  # This node raised the error itself.
                 step = attempts.refused(_problem(error), headers={})
-                if isinstance(step, Fail) or not attempts.in_doubt:
+                if isinstance(step, Fail) or not attempts.has_unknown_outcome:
                     raise
             if attempt.is_abandoned:
                 await self._end_lease(request)
                 raise ConnectionResetError("the client is gone")
             if not isinstance(step, Again) or step.delay_s >= seconds_until(request.deadline):
-                if attempts.in_doubt:
+                if attempts.has_unknown_outcome:
                     raise _outcome_unknown(attempts.out_of_time().problem.detail)
                 raise unreachable(cause)
             await asyncio.sleep(step.delay_s)
@@ -221,7 +223,7 @@ class _Attempt:
         if self.is_abandoned:
             return "the client is gone"
         if not seconds_until(self.request.deadline):
-            return CUT_OFF
+            return ATTEMPT_TIMED_OUT
         # A leader that steps down still responds, and nothing else can determine the outcome of such a
         # request.
         needs_this_leader = self.is_sent and not self.repeatable

@@ -23,13 +23,13 @@ from dataclasses import dataclass, replace
 from raftkv.client.responses import Value
 
 ENTRY_BYTES = 400  # the estimated overhead of an entry, excluding its key and value
-CHARACTER_BYTES_MAX = 4  # in a str
+CHARACTER_BYTES_MAX = 4  # Python stores a character in at most this many bytes.
 
 
 @dataclass(slots=True)
 class _CacheEntry:
     value: Value | None  # None: the key was missing
-    current_at: float  # on the cache's clock
+    current_at: float  # When the value was last known to be current, by the cache's clock.
     current_revision: int  # a store revision at which the key had this value
 
 

@@ -25,7 +25,7 @@ from yarl import URL
 
 from raftkv.client.credentials import CredentialSource
 from raftkv.client.responses import Response
-from raftkv.client.retry import CUT_OFF
+from raftkv.client.retry import ATTEMPT_TIMED_OUT
 from raftkv.client.transport.sessions import (
     Link,
     Pool,
@@ -40,10 +40,12 @@ from raftkv.net.resolver import Resolver
 from raftkv.net.tls.contexts import system_context
 from raftkv.system.threads import FORKED
 
-CONNECT_SECONDS: Final = 1.0  # including TLS; it doubles for a node each time that it runs out
+# The timeout for connecting, including TLS. It doubles for a node each time that it expires.
+CONNECT_SECONDS: Final = 1.0
 CONNECT_SECONDS_MAX: Final = 4.0
-STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
-LINE_BYTES_MAX: Final = 64 << 20  # for a batch's response line or an exported item
+# The timeout for a stream's response headers, which come with its first line.
+STREAM_OPEN_SECONDS: Final = 10.0
+LINE_BYTES_MAX: Final = 64 << 20  # The size limit for a line of a batch response or an export.
 PLAIN_BODY_BYTES_MAX: Final = 1 << 20  # aiohttp warns of larger bodies that are bytes
 CLOSED: Final = "this client is closed; create a new one"
 TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
@@ -78,13 +80,14 @@ class Connections:
         self.has_credentials = token is not None or tls is not None or "Authorization" in headers
         self._resolver = Resolver()
         self.is_instrumented = False  # whether a tracing library observes the requests
-        self._connect_s: dict[str, float] = {}  # for the nodes whose latest connection has timed out
+        # The increased timeouts for nodes whose latest connection has timed out.
+        self._connect_s: dict[str, float] = {}
         self._sessions: dict[Pool, aiohttp.ClientSession] = {}
         self._pid: int | None = None  # the process that has opened the sessions, if any
-        self._loop: asyncio.AbstractEventLoop | None = None  # to which the sessions belong
+        self._loop: asyncio.AbstractEventLoop | None = None  # The sessions belong to this loop.
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
         self._closed = False
-        self.predecessors = ""  # the clusters that a node has named as replaced by its own
+        self.predecessors = ""  # The IDs of the clusters that a restore or a recovery has replaced.
 
     async def request(
         self,
@@ -348,4 +351,4 @@ def _reason(error: Exception) -> str:
         cause = error.os_error
         if isinstance(cause, ConnectionError) and cause.errno:
             return os.strerror(cause.errno).lower()
-    return str(cause) or CUT_OFF
+    return str(cause) or ATTEMPT_TIMED_OUT

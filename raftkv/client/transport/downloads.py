@@ -52,7 +52,7 @@ class ValueReader:
     ) -> None:
         self._requests = requests
         self._request = request
-        self.timeout_s = seconds(timeout_s)  # for each wait without progress; None means the client's
+        self.timeout_s = seconds(timeout_s)  # The inactivity timeout. None selects the client's timeout.
         # Where the next `read` begins. After a `seek` it may lie outside the block, or beyond the value.
         self._position = 0
         # The part of the value that is in memory, and its offset. A small value is one block.
@@ -97,7 +97,8 @@ class ValueReader:
     def seek(self, position: int) -> None:
         """Sets the read position to the given offset from the start of the value."""
         if position < 0:
-            raise OSError(errno.EINVAL, f"the position {position} is negative")  # as for a real file
+            # A real file raises this too.
+            raise OSError(errno.EINVAL, f"the position {position} is negative")
         self._position = position
 
     def tell(self) -> int:
@@ -166,7 +167,7 @@ class ValueReader:
 
     async def _verify(self, block: bytes) -> None:
         """Withholds the last block of a damaged value, so that it never looks complete."""
-        digest = self._digest.copy()  # The thread goes on even if this read is cancelled.
+        digest = self._digest.copy()  # The thread continues even if this read is cancelled.
         await in_thread(lambda: digest.update(block))
         if self._hashed + len(block) == self.size and digest.hexdigest() != self.sha256:
             detail = (

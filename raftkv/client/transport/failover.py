@@ -5,6 +5,9 @@ silent for its timeout is *overdue*, and another node is asked. If the request i
 the overdue attempt stays open and the first result counts, which is known as *hedging*. Otherwise a call that
 needs a little longer than an attempt would fail, however much of its timeout was left.
 
+For example, a read goes to n1, which is paused. After 2.5 s it is also sent to n2, which responds. The client
+returns that result, abandons the attempt at n1, and starts later reads at n2.
+
 `Attempts` says whether to try again (`client/retry.py`), and `Nodes` remembers the outcome for later calls.
 """
 
@@ -18,7 +21,7 @@ from enum import Enum, auto
 from typing import Final
 
 from raftkv.client.responses import OutcomeUnknown, Response, Unavailable
-from raftkv.client.retry import CUT_OFF, REPEAT, Accept, Again, Attempts, Fail, Step
+from raftkv.client.retry import ATTEMPT_TIMED_OUT, REPEAT, Accept, Again, Attempts, Fail, Step
 from raftkv.client.transport.attempt import Attempt
 from raftkv.client.transport.connections import NoResponse
 from raftkv.client.transport.nodes import Nodes
@@ -30,7 +33,7 @@ RENEWAL_LEAD_S: Final = 0.1  # how long a throttled renewal is retried ahead of 
 
 
 class Pace(Enum):
-    """How soon a call turns from a silent node to another one."""
+    """How soon a call fails over from a silent node to another one."""
 
     RELAXED = auto()  # The silence may be legitimate, or the request can't be repeated.
     PROMPT = auto()  # A healthy node responds immediately.
@@ -49,25 +52,25 @@ class Policy:
     only: str | None = None  # the URL of the node that gets all attempts
     queued_s: float = 0.0  # how long the call has waited for its slot
     needed_s: float = 0.0  # an attempt with less time than this is unlikely to get its response
-    limit_deadline: float = math.inf  # until when the request is repeated although a limit rejects it
+    limit_deadline: float = math.inf  # A request that a limit rejects is retried until this time.
 
 
 class Failover:
     """The attempts at one call. `send` makes an attempt at a node, and returns its response or raises
-    NoResponse. `judge` returns the step that follows a response."""
+    NoResponse. `on_response` returns the step that follows a response."""
 
     def __init__(
         self,
         method: str,
         send: Callable[[str, Link], Awaitable[Response]],
-        judge: Callable[[Attempt, Response], Awaitable[Step]],
+        on_response: Callable[[Attempt, Response], Awaitable[Step]],
         attempts: Attempts,
         policy: Policy,
         nodes: Nodes,
     ) -> None:
         self._method = method
         self._send = send
-        self._judge = judge
+        self._on_response = on_response
         self._attempts = attempts
         self._policy = policy
         self._nodes = nodes
@@ -147,7 +150,7 @@ class Failover:
         self._attempts.has_open_attempt = any(each.link.established for each in self._open)
         try:
             response = attempt.take()
-            step = await self._judge(attempt, response)
+            step = await self._on_response(attempt, response)
         except NoResponse as failure:
             step = note_no_response(failure, attempt.origin, self._attempts, self._nodes)
             if failure.at_limit and self._open:  # The overdue attempt has a file descriptor to spare.
@@ -213,7 +216,7 @@ class Failover:
             self._drop(self._open[-1])
         origin = policy.only or min(nodes.in_order(), key=lambda each: self._rank.get(each, -1.0))
         attempt = Attempt.in_task(origin, self._send)
-        if policy.keeps_identity and (self._open or self._attempts.in_doubt):
+        if policy.keeps_identity and (self._open or self._attempts.has_unknown_outcome):
             attempt.link.credentials = self._previous.link.credentials
         self._add(attempt)
 
@@ -230,7 +233,7 @@ class Failover:
         return self._attempts.out_of_time()
 
     def _describe(self, attempt: Attempt) -> str:
-        return f"{self._method} {attempt.origin}: {CUT_OFF}"
+        return f"{self._method} {attempt.origin}: {ATTEMPT_TIMED_OUT}"
 
 
 def _is_result(step: Step) -> bool:

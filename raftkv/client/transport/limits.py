@@ -13,13 +13,13 @@ from typing import Any, Final
 
 from raftkv.client.durations import seconds_text
 
-KEPT_S: Final = 60.0  # An operator may raise a limit again while the client runs.
+LIMITS_TTL_S: Final = 60.0  # An operator may raise a limit again while the client runs.
 
 _WAITS: Final = ("timeout", "wait")
 
 
 class PageSize(int):
-    """A `limit` that may be lowered, because its caller goes on to the next page."""
+    """A `limit` that may be lowered, because its caller continues with the next page."""
 
 
 class NodeLimits:
@@ -39,7 +39,7 @@ class NodeLimits:
         for limit in document.get("limits", ()):
             name, value = limit["name"], limit["value"]
             self._lowest[name] = min(value, self._lowest.get(name, value))
-        self._known_until = now + KEPT_S
+        self._known_until = now + LIMITS_TTL_S
 
     def fit(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Lowers the amounts in a query or a JSON body. A wait is 0, or ends with "s" or "ms"."""

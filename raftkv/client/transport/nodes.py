@@ -20,7 +20,8 @@ LATENCY_SAMPLES: Final = 4  # A node counts as slow if this many consecutive res
 class _Observations:
     latencies_s: deque[float] = field(default_factory=lambda: deque([0.0], LATENCY_SAMPLES))
     responded_at: float = -math.inf
-    silent_since: float = math.inf  # since when an attempt has waited, and the node has responded to none
+    # The start of the current period in which the node has responded to no request.
+    silent_since: float = math.inf
     avoided_until: float = -math.inf
 
 

@@ -174,8 +174,8 @@ class _Batch:
         self._kind = kind
         self._context = copy_context()
         self._link = Link(batcher.connections.credentials.current(pinned))
-        self._calls: dict[Attempt, Call] = {}  # those that still wait for this batch
-        self._sent: list[Attempt] = []  # by their index in the request
+        self._calls: dict[Attempt, Call] = {}  # These calls still await their responses.
+        self._sent: list[Attempt] = []  # The attempts in the order of the request.
         self._has_response = False
         self._due_at = math.inf  # One timer serves all calls. Those that it wakes early continue to wait.
         # The loop's task factory may be eager, and would then send the batch before its first call is added.

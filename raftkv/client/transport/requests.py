@@ -82,11 +82,13 @@ from raftkv.client.transport.slots import Slots
 BRIEF_REQUESTS_MAX: Final = 512  # Without a limit, a burst could open a connection for each call.
 # If thousands of watches started at once, each would time out behind the others, and all would start again.
 STARTING_WATCHES_MAX: Final = 128
-TIMEOUT_SECONDS_MIN: Final = 0.001  # for a request whose time has run out, since a timeout must be positive
+# A timeout must be positive, so a request whose time has run out gets this one.
+TIMEOUT_SECONDS_MIN: Final = 0.001
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
 ATTEMPT_SECONDS_FIRST: Final = 2.5  # the timeout of a first attempt; `failover.py` derives the later ones
 SLOW_LINK_BYTES_PER_S: Final = 125_000  # 1 Mbit/s; a second copy of a body would only slow down the first
-ANSWER_SECONDS: Final = 1.0  # for the response to a request that waits on the node until the caller's timeout
+# The time allowed for a response to arrive after a long poll has ended on the node.
+ANSWER_SECONDS: Final = 1.0
 
 # A key that no proxy, and no URL library, would rewrite in a path. Every other key goes in the query.
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]*(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
@@ -130,12 +132,12 @@ class Request:
         return self.wait_s > 0 or "timeout" in self.query
 
     @property
-    def can_ask_for_less(self) -> bool:
+    def has_adjustable_limits(self) -> bool:
         return self.waits_on_node or isinstance(self.query.get("limit"), PageSize)
 
     def within(self, limits: NodeLimits) -> Request:
         """Returns the request with a page size and a wait that the limits allow."""
-        if not self.can_ask_for_less:
+        if not self.has_adjustable_limits:
             return self
         body = self.body and msgspec.json.encode(limits.fit(msgspec.json.decode(self.body)))
         return replace(self, query=limits.fit(self.query), body=body)
@@ -341,14 +343,14 @@ class Requests:
         clock = state.loop.time
         called_at = clock()
         over_quota: OverQuota | None = None
-        untried: set[str] = set()  # since the first rejection by a quota
+        untried: set[str] = set()  # The nodes that have not been tried since the first quota error.
 
         async def send(origin: str, link: Link) -> Response:
             untried.discard(origin)
             url = request.url(origin)
             return await self.connections.open("GET", url, None, request.headers, purpose=purpose, link=link)
 
-        async def judge(attempt: Attempt, response: Response) -> Step:
+        async def on_response(attempt: Attempt, response: Response) -> Step:
             nonlocal over_quota
             self._note_response(response)
             step = attempts.responded(response)
@@ -366,7 +368,7 @@ class Requests:
         try:
             if deadline == math.inf:  # The wait for a slot counts only since the queue has last moved.
                 policy.limit_deadline = max(called_at, self._stream_opened_at) + self.timeout_s
-            failover = Failover("GET", send, judge, attempts, policy, self.nodes)
+            failover = Failover("GET", send, on_response, attempts, policy, self.nodes)
             response, origin = await failover.run(Attempt.in_task(self.nodes.current, send))
         except Unavailable as error:
             raise over_quota or error from None
@@ -480,10 +482,10 @@ class Requests:
             url, headers = request.url(origin), request.current_headers()
             return await send_with(request.method, url, request.body, headers, link=link)
 
-        async def judge(attempt: Attempt, response: Response) -> Step:
+        async def on_response(attempt: Attempt, response: Response) -> Step:
             nonlocal request, refitted_at
             self._note_attempt(request, attempt, response)
-            if response.status == HTTPStatus.BAD_REQUEST and request.can_ask_for_less:
+            if response.status == HTTPStatus.BAD_REQUEST and request.has_adjustable_limits:
                 if attempt.link.started_at < refitted_at:
                     return REPEAT
                 timeout_s = min(policy.attempt_s, policy.deadline - clock())
@@ -493,12 +495,14 @@ class Requests:
                     if (fitted := request.within(self._limits)) != request:
                         request, refitted_at = fitted, clock()
                         return REPEAT
-                elif problem_of(reported, write=False).retryable:  # such as a token's rate limit
+                elif problem_of(reported, write=False).retryable:  # For example, the token is rate limited.
                     response = reported
             return attempts.responded(response)
 
         first = first or Attempt.in_task(policy.only or self.nodes.choose(to_leader=mode.to_leader), send)
-        response, _ = await Failover(request.method, send, judge, attempts, policy, self.nodes).run(first)
+        response, _ = await Failover(request.method, send, on_response, attempts, policy, self.nodes).run(
+            first
+        )
         return response
 
     async def _get_limits(self, origin: str, timeout_s: float) -> Response:

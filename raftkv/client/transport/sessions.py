@@ -189,7 +189,8 @@ class _Connector(aiohttp.TCPConnector):
             resolver=cast(AbstractResolver, resolver),
             use_dns_cache=False,
         )
-        self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()  # by protocol
+        # Maps each asyncio protocol to its transport.
+        self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()
         self._own_loop = asyncio.get_running_loop()
         self._connect_lock = asyncio.Lock()
         _connectors.add(self)

@@ -20,7 +20,7 @@ from uuid import UUID
 from raftkv.client.durations import Duration
 from raftkv.client.encoding import idempotency_text
 from raftkv.client.responses import NO_STATUS, OutcomeUnknown, Problem, Response
-from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail
+from raftkv.client.retry import ATTEMPT_TIMED_OUT, Accept, Attempts, Fail
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
 from raftkv.client.transport.sessions import Link
@@ -43,7 +43,7 @@ class Source:
         self._lock = threading.Lock()  # A failed attempt's read may still be running.
         # Where the value begins in the file, or None for a pipe.
         self._start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
-        self.is_repeatable = True  # until a pipe is read beyond `head`
+        self.is_repeatable = True  # This becomes False once a pipe is read beyond `head`.
         self.head = self._read(STREAMED_BYTES_MIN)
         self.size: int | None = len(self.head)
         if len(self.head) == STREAMED_BYTES_MIN:
@@ -103,7 +103,7 @@ async def upload(
     link = Link()
     while source.is_repeatable and (remaining_s := progress.deadline - loop.time()) > 0:
         attempt = _Attempt(source, progress, accept_s=min(attempt_timeout_s, remaining_s))
-        link = Link(link.credentials if attempts.in_doubt else None)
+        link = Link(link.credentials if attempts.has_unknown_outcome else None)
         result = await attempt.run(requests.connections, request, origin, link)
         if isinstance(result, Response):
             step = attempts.responded(result)
@@ -111,7 +111,11 @@ async def upload(
                 attempt.check_digest(result)
                 return result
         else:
-            step = attempts.lost(result.detail) if result.in_doubt else attempts.not_sent(result.detail)
+            step = (
+                attempts.lost(result.detail)
+                if result.has_unknown_outcome
+                else attempts.not_sent(result.detail)
+            )
             attempt_timeout_s *= 2
         if isinstance(step, Fail):
             raise step.error
@@ -135,19 +139,19 @@ def _with_upload_headers(request: Request, size: int | None, idempotency_key: st
 @dataclass(frozen=True, slots=True)
 class _Progress:
     """How far an upload has come. Only bytes that no earlier attempt has sent extend its deadline. Otherwise
-    an upload that never gets a response would go on for ever."""
+    an upload that never gets a response would be retried indefinitely."""
 
     stall_s: float  # how long the upload may go without progress
-    deadline: float  # on the event loop's clock
+    deadline: float  # This is event loop time.
     sent: int = 0  # the most bytes that one attempt has sent
 
 
 @dataclass(frozen=True, slots=True)
-class _Unanswered:
+class _FailedAttempt:
     """An attempt that ended without a response."""
 
     detail: str
-    in_doubt: bool  # whether the node may have applied the write
+    has_unknown_outcome: bool  # whether the node may have applied the write
 
 
 class _Attempt:
@@ -169,11 +173,12 @@ class _Attempt:
         self._digest = hashlib.sha256()
         self._is_running = True  # aiohttp reads `_body` in its own task, which may outlive `run`
         self._body_ended = False  # Once set, the node may have the whole value, and may apply it.
-        self._file_error: Exception | None = None  # from `_body`; `run` raises it instead of retrying
+        # If `_body` can't read the file, `run` raises this instead of retrying.
+        self._file_error: Exception | None = None
 
     async def run(
         self, connections: Connections, request: Request, origin: str, link: Link
-    ) -> Response | _Unanswered:
+    ) -> Response | _FailedAttempt:
         """Sends the request. If reading the file fails, raises that error."""
         url = request.url(origin)
         try:
@@ -184,9 +189,11 @@ class _Attempt:
         except (NoResponse, TimeoutError) as failure:
             if self._file_error is not None:
                 raise self._file_error from None
-            detail = str(failure) or f"{request.method} {origin}: {CUT_OFF}"
+            detail = str(failure) or f"{request.method} {origin}: {ATTEMPT_TIMED_OUT}"
             # A node applies nothing until it has the whole body.
-            return _Unanswered(detail, in_doubt=self._body_ended or self._sent == self._source.size)
+            return _FailedAttempt(
+                detail, has_unknown_outcome=self._body_ended or self._sent == self._source.size
+            )
         finally:
             self._is_running = False
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client import ClientError
-from raftkv.client.room import Size, lacks_room
+from raftkv.client.headroom import Size, is_out_of_space
 from raftkv.objects.log import Chunk, Contents, Dispute, Log, ReplicaError, Rule, Sizes, join_chunks
 from raftkv.objects.older.rules import HookRule
 from raftkv.objects.replication.monitor import Monitor
@@ -114,7 +114,7 @@ class Checkpointer:
             await self._log.truncate(segment)
         except ClientError as error:
             log.warning("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
-            if lacks_room(error):
+            if is_out_of_space(error):
                 await self._clean_up(expects_chunks=False)
         finally:
             self._saves_running -= 1
@@ -124,7 +124,9 @@ class Checkpointer:
         """Raises ClientError instead of filling the quota with the first chunks of a state that can't fit."""
         if size > self._sizes.value_bytes:
             needed = Size(size // self._sizes.value_bytes, size, size)
-            if error := (await self._log.remaining_quota(self._sizes)).refusal([(self._log.prefix, needed)]):
+            if error := (await self._log.remaining_quota(self._sizes)).predict_error(
+                [(self._log.prefix, needed)]
+            ):
                 raise error
 
     async def wait_and_clean_up(self, open_segment: int) -> None:

@@ -14,7 +14,7 @@ import math
 from typing import Final
 
 from raftkv.client import ClientError
-from raftkv.client.room import Room, Size
+from raftkv.client.headroom import Headroom, Size
 from raftkv.objects.calls import has_arguments
 from raftkv.objects.log import Log, Sizes
 from raftkv.objects.replication.checkpointer import Checkpointer
@@ -35,7 +35,7 @@ class QuotaGuard:
         self._player = player
         self._checkpointer = checkpointer
         self._sizes = sizes
-        self._remaining = Room({})
+        self._remaining = Headroom({})
         # The quota is read when the player's `applied_bytes` reaches this. A tiny log needs no reading.
         self._next_reading_at = RESERVED_BYTES / 2
         self._tried: tuple[object, ...] = ()  # the situation at the last `has_changed`
@@ -62,14 +62,14 @@ class QuotaGuard:
         if not self._must_keep_reserve(batch):
             return None
         size = self._size_of(batch) + RESERVED_BYTES
-        return self._remaining.refusal([(self._log.prefix, Size(1 + RESERVED_KEYS, size, size))])
+        return self._remaining.predict_error([(self._log.prefix, Size(1 + RESERVED_KEYS, size, size))])
 
     async def allows_swap(self, batch: CallBatch, state_bytes: int) -> bool:
         """Whether a transaction that replaces the log with a checkpoint fits into a request, and would leave
         the same space as `rejection` does."""
         if state_bytes > self._sizes.swapped_bytes_max:
             return False
-        left = self._remaining.left(self._log.prefix, "bytes", "stored_bytes")
+        left = self._remaining.remaining(self._log.prefix, "bytes", "stored_bytes")
         if left == math.inf or not self._must_keep_reserve(batch):
             return True
         try:
@@ -112,8 +112,8 @@ class QuotaGuard:
         """Returns the headroom in keys and in bytes. If the last checkpoint would not fit again, all space
         counts: a new one is still worth a try now and then, since the state may have shrunk."""
         prefix, needed = self._log.prefix, self._player.checkpoint_bytes
-        keys = self._remaining.left(prefix, "keys") - needed // self._sizes.value_bytes - RESERVED_KEYS
-        size = self._remaining.left(prefix, "bytes", "stored_bytes")
+        keys = self._remaining.remaining(prefix, "keys") - needed // self._sizes.value_bytes - RESERVED_KEYS
+        size = self._remaining.remaining(prefix, "bytes", "stored_bytes")
         if self._player.announced_bytes:  # Its first chunks must not suggest that the state no longer fits.
             return keys, size - self._player.announced_bytes
         return keys, size - needed if size >= needed else size

@@ -17,8 +17,8 @@ from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
 from raftkv.client import BadRequest, ClientError
+from raftkv.client.headroom import is_out_of_space
 from raftkv.client.responses import Unavailable, transient
-from raftkv.client.room import lacks_room
 from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Update
 from raftkv.objects.calls import Call
@@ -283,7 +283,9 @@ class Replicator:
                 may_be_appended = True
                 timeout_s = await self._watch.expect(is_settled, timeout_s)
             except ClientError as error:
-                if not may_be_appended and (lacks_room(error) or (swap and isinstance(error, BadRequest))):
+                if not may_be_appended and (
+                    is_out_of_space(error) or (swap and isinstance(error, BadRequest))
+                ):
                     return error
                 if isinstance(error, BadRequest):
                     self._outbox.fail_batch(

@@ -45,6 +45,7 @@ RENAMED: dict[str, str] = {
     "Part": "Allocation",
     "Taken": "TakeResult",
     "FOUNDED_INDEX": "BOOTSTRAP_INDEX",
+    "CUT_OFF": "ATTEMPT_TIMED_OUT",
 }
 
 settings.register_profile(

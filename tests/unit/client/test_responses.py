@@ -19,7 +19,7 @@ from raftkv.client.environment import (
     token_of,
 )
 from raftkv.client.responses import Problem, Response, error_of, integer_of, problem_of, revision_of
-from raftkv.client.retry import CUT_OFF, Attempts, origin_of
+from raftkv.client.retry import ATTEMPT_TIMED_OUT, Attempts, origin_of
 from raftkv.client.transport.requests import requests_of
 from raftkv.errors import ConfigError
 from tests.unit.client.virtual import N1, N2, Nodes, in_virtual_time, ok, refusal
@@ -73,9 +73,12 @@ def test_a_problem_takes_its_arguments_in_the_order_of_each_release() -> None:
 @pytest.mark.parametrize(
     ("failures", "named"),
     [
-        (["refused", CUT_OFF], "refused"),
+        (["refused", ATTEMPT_TIMED_OUT], "refused"),
         (["refused", "no route"], "no route"),
-        ([refusal(503, "draining", retryable=True), CUT_OFF], f"{CUT_OFF} (last response: draining)"),
+        (
+            [refusal(503, "draining", retryable=True), ATTEMPT_TIMED_OUT],
+            f"{ATTEMPT_TIMED_OUT} (last response: draining)",
+        ),
     ],
 )
 def test_a_timeout_hides_no_earlier_reason_why_no_node_was_reached(failures: list, named: str) -> None:

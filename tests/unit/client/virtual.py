@@ -16,7 +16,7 @@ from yarl import URL
 
 from raftkv.client import Client, coordination, mirror
 from raftkv.client.responses import Response
-from raftkv.client.retry import CUT_OFF
+from raftkv.client.retry import ATTEMPT_TIMED_OUT
 from raftkv.client.transport.connections import NoResponse
 from raftkv.client.transport.requests import requests_of
 
@@ -111,7 +111,7 @@ class Nodes:
             async with asyncio.timeout(timeout_s):
                 await asyncio.sleep(NEVER_S if response is None else self.delay_s)
         except TimeoutError:
-            raise NoResponse(CUT_OFF, connected=True) from None
+            raise NoResponse(ATTEMPT_TIMED_OUT, connected=True) from None
         return response
 
 

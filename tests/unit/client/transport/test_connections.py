@@ -13,7 +13,7 @@ import pytest
 from yarl import URL
 
 from raftkv.client import Client
-from raftkv.client.retry import CUT_OFF
+from raftkv.client.retry import ATTEMPT_TIMED_OUT
 from raftkv.client.transport import connections
 from raftkv.client.transport.connections import Connections, NoResponse, read_lines
 from raftkv.client.transport.sessions import Link
@@ -61,7 +61,7 @@ async def test_a_user_of_the_session_gets_aiohttps_own_errors() -> None:
         (ConnectionRefusedError(errno.ECONNREFUSED, "Connect call failed"), "connection refused"),
         (ConnectionResetError("during the handshake"), "during the handshake"),
         (OSError(1, "certificate verify failed"), "certificate verify failed"),
-        (TimeoutError(), CUT_OFF),
+        (TimeoutError(), ATTEMPT_TIMED_OUT),
     ],
 )
 async def test_a_failure_to_connect_is_named_by_its_cause(cause: OSError, reason: str) -> None:

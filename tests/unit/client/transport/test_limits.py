@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.client.transport.limits import KEPT_S, NodeLimits, PageSize
+from raftkv.client.transport.limits import LIMITS_TTL_S, NodeLimits, PageSize
 
 
 def report(**limits: int) -> dict[str, object]:
@@ -23,6 +23,6 @@ def test_only_pages_and_waits_are_reduced() -> None:
 
 def test_the_lowest_limit_holds_until_it_may_have_been_raised() -> None:
     limits = NodeLimits()
-    for now, reported, expected in ((0, 5, 5), (1, 9, 5), (2, 3, 3), (2 + KEPT_S, 9, 9)):
+    for now, reported, expected in ((0, 5, 5), (1, 9, 5), (2, 3, 3), (2 + LIMITS_TTL_S, 9, 9)):
         limits.note(report(list_items_max=reported), now)
         assert limits.fit({"limit": PageSize(100)}) == {"limit": expected}

@@ -1,6 +1,9 @@
-"""Predicts whether writes will fit, so that work of several steps can be refused before its first.
+"""Predicts whether writes will fit, so that a bulk operation can be rejected before its first write.
 
-A prediction reserves nothing: another writer may take the room. Only the cluster enforces the limits.
+For example, if a prefix has a quota of 100 keys and contains 98, its headroom is 2 keys. After `charge` has
+counted five new keys, `shortage` returns an error that reports the 3 that don't fit.
+
+A prediction reserves nothing: another writer may use the space first. Only the cluster enforces the limits.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ from raftkv.model import DEFAULT_CONTENT_TYPE
 Measure = Literal["keys", "bytes", "stored_bytes"]
 
 
-def lacks_room(error: BaseException | None) -> bool:
-    """Whether a write was refused because it adds data: by a quota, or for lack of disk space or memory."""
+def is_out_of_space(error: BaseException | None) -> bool:
+    """Whether a write was rejected because it adds data: by a quota, or for lack of disk space or memory."""
     if isinstance(error, OverQuota):
         return str(error.problem.fields.get("quota")).startswith(("keys", "bytes"))
     return (
@@ -33,11 +36,11 @@ def lacks_room(error: BaseException | None) -> bool:
 
 
 class Size(NamedTuple):
-    """What a key takes, or by how much that grows. `Size()` is a key that does not exist."""
+    """The space that a key uses, or a change in that space. `Size()` is a key that does not exist."""
 
     keys: int = 0
-    bytes: int = 0  # as a prefix's quota counts them
-    stored_bytes: int = 0  # as the cluster does, with the content type
+    bytes: int = 0  # Prefix quotas count the key and the value.
+    stored_bytes: int = 0  # The cluster-wide limit also counts the content type.
 
     @classmethod
     def of(cls, key: str, value_bytes: int, content_type: str = DEFAULT_CONTENT_TYPE) -> Size:
@@ -48,7 +51,7 @@ class Size(NamedTuple):
         return Size(self.keys - old.keys, self.bytes - old.bytes, self.stored_bytes - old.stored_bytes)
 
     @property
-    def needs_room(self) -> bool:
+    def needs_space(self) -> bool:
         return max(self) > 0
 
 
@@ -56,40 +59,40 @@ class Size(NamedTuple):
 class _Limit:
     prefix: bytes
     measure: Measure
-    left: int  # negative above a quota that was lowered
+    remaining: int  # This is negative if a quota was lowered below the current usage.
     problem: Problem
-    missing: int = 0  # the most that any write has lacked
+    shortfall: int = 0  # The largest amount by which a write has exceeded the limit.
 
-    def take(self, amount: int) -> None:
+    def charge(self, amount: int) -> None:
         # A disk that is low stays so for a while, whatever is deleted.
         if amount > 0 or self.problem.code in ("over_quota", QuotaExceeded.code):
-            self.left -= amount
+            self.remaining -= amount
         if amount > 0:
-            self.missing = max(self.missing, -self.left)
+            self.shortfall = max(self.shortfall, -self.remaining)
 
-    def error(self, missing: int) -> ClientError:
+    def error(self, shortfall: int) -> ClientError:
         unit = "keys" if self.measure == "keys" else "bytes"
-        detail = f"this needs room for {missing} more {unit}, but {self.problem.detail}"
+        detail = f"this needs room for {shortfall} more {unit}, but {self.problem.detail}"
         return error_of(replace(self.problem, detail=detail), {})
 
 
-class Room:
-    """What is left under each limit that the caller's token can see. `take` plays writes through."""
+class Headroom:
+    """The remaining capacity under each limit that the caller's token can see."""
 
     def __init__(self, quotas: Json) -> None:
-        """`quotas` is a response of `GET /v1/quotas`."""
+        """`quotas` is a response of `GET /v1/quotas`, whose field "room" is the cluster's free space."""
         self._limits = [limit for quota in quotas.get("prefixes", ()) for limit in _limits_of(quota)]
-        if room := quotas.get("room"):
+        if headroom := quotas.get("room"):
             status = HTTPStatus.INSUFFICIENT_STORAGE.value
-            problem = Problem(status, room["code"], room["detail"], "not_applied", retryable=False)
-            self._limits.append(_Limit(b"", "stored_bytes", room["bytes"], problem))
+            problem = Problem(status, headroom["code"], headroom["detail"], "not_applied", retryable=False)
+            self._limits.append(_Limit(b"", "stored_bytes", headroom["bytes"], problem))
         self._by_prefix: dict[bytes, list[_Limit]] = {}
         for limit in self._limits:
             self._by_prefix.setdefault(limit.prefix, []).append(limit)
         self._lengths = sorted(set(map(len, self._by_prefix)))
 
     @classmethod
-    async def read(cls, client: Mixin) -> Room:
+    async def read(cls, client: Mixin) -> Headroom:
         """Nodes of earlier releases report only the quotas of prefixes, or nothing. Raises ClientError."""
         for query in ({"room": "true"}, {}):
             with suppress(BadRequest, NotARaftkv):
@@ -100,40 +103,42 @@ class Room:
     def is_limited(self) -> bool:
         return bool(self._limits)
 
-    def left(self, key: str, *measures: Measure) -> float:
-        """Returns the least room that any of the key's limits leaves, which is infinite without one."""
-        return min((each.left for each in self._over(key) if each.measure in measures), default=math.inf)
+    def remaining(self, key: str, *measures: Measure) -> float:
+        """Returns the smallest headroom among the key's limits, or infinity if it has none."""
+        return min(
+            (each.remaining for each in self._limits_for(key) if each.measure in measures), default=math.inf
+        )
 
-    def refusal(self, writes: Iterable[tuple[str, Size]]) -> ClientError | None:
+    def predict_error(self, writes: Iterable[tuple[str, Size]]) -> ClientError | None:
         """Returns the error that one transaction with these growths would get now. It counts nothing."""
         for limit, total in self._totals(writes):
-            if total > max(limit.left, 0):
-                return limit.error(total - limit.left)
+            if total > max(limit.remaining, 0):
+                return limit.error(total - limit.remaining)
         return None
 
-    def take(self, key: str, growth: Size) -> None:
+    def charge(self, key: str, growth: Size) -> None:
         """Counts the next write, whether or not it fits."""
-        for limit in self._over(key):
-            limit.take(getattr(growth, limit.measure))
+        for limit in self._limits_for(key):
+            limit.charge(getattr(growth, limit.measure))
 
-    def take_together(self, writes: Iterable[tuple[str, Size]]) -> None:
-        """Like `take`, for a transaction, which counts by its net effect."""
+    def charge_transaction(self, writes: Iterable[tuple[str, Size]]) -> None:
+        """Like `charge`, for a transaction, which counts by its net effect."""
         for limit, total in self._totals(writes):
-            limit.take(total)
+            limit.charge(total)
 
     def shortage(self) -> ClientError | None:
         """Returns an error if one of the counted writes did not fit. It names what all of them need."""
-        return next((limit.error(limit.missing) for limit in self._limits if limit.missing), None)
+        return next((limit.error(limit.shortfall) for limit in self._limits if limit.shortfall), None)
 
     def _totals(self, writes: Iterable[tuple[str, Size]]) -> Iterable[tuple[_Limit, int]]:
         totals: dict[tuple[bytes, Measure], tuple[_Limit, int]] = {}
         for key, growth in writes:
-            for limit in self._over(key):
+            for limit in self._limits_for(key):
                 _, total = totals.get((limit.prefix, limit.measure), (limit, 0))
                 totals[limit.prefix, limit.measure] = limit, total + getattr(growth, limit.measure)
         return totals.values()
 
-    def _over(self, key: str) -> list[_Limit]:
+    def _limits_for(self, key: str) -> list[_Limit]:
         data = key_bytes(key)
         prefixes = (data[:length] for length in self._lengths if length <= len(data))
         return [limit for prefix in prefixes for limit in self._by_prefix.get(prefix, ())]

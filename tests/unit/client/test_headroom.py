@@ -7,7 +7,7 @@ import math
 import pytest
 
 from raftkv.client import OverQuota
-from raftkv.client.room import Room, Size, lacks_room
+from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.errors import QuotaExceeded
 
 
@@ -35,21 +35,21 @@ def test_a_transaction_is_charged_to_every_quota_over_its_keys(writes, limit: in
         quota(prefix="a/b/", bytes_max=60),
         quota(prefix_base64="/w==", keys_max=0),
     ]
-    room = Room({"prefixes": quotas})
-    refusal = room.refusal(writes)
-    room.take_together(writes)
-    for error in (refusal, room.shortage()):
+    headroom = Headroom({"prefixes": quotas})
+    refusal = headroom.predict_error(writes)
+    headroom.charge_transaction(writes)
+    for error in (refusal, headroom.shortage()):
         assert (error and error.problem.fields["limit"]) == limit
-        assert isinstance(error, OverQuota) == lacks_room(error) == (limit is not None)
+        assert isinstance(error, OverQuota) == is_out_of_space(error) == (limit is not None)
 
 
 @pytest.mark.parametrize(("code", "left"), [(QuotaExceeded.code, 9), ("disk_full", -2)])
 def test_a_later_delete_excuses_no_shortage_and_frees_only_a_quota(code: str, left: int) -> None:
-    room = Room({"room": {"code": code, "detail": "", "bytes": 10}})
+    headroom = Headroom({"room": {"code": code, "detail": "", "bytes": 10}})
     for growth in (11, -11, 1):
-        room.take("k", Size(stored_bytes=growth))
-    assert (room.left("k", "stored_bytes"), room.left("k", "keys")) == (left, math.inf)
-    assert (room.shortage().problem.code, lacks_room(room.shortage())) == (code, True)
+        headroom.charge("k", Size(stored_bytes=growth))
+    assert (headroom.remaining("k", "stored_bytes"), headroom.remaining("k", "keys")) == (left, math.inf)
+    assert (headroom.shortage().problem.code, is_out_of_space(headroom.shortage())) == (code, True)
 
 
 def test_a_key_counts_in_bytes_and_a_content_type_only_for_the_cluster() -> None:
