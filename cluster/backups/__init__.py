@@ -2,7 +2,7 @@
 
 restore.py          writes the data directories of a new cluster
 etcd_snapshot.py    a file of `etcdctl snapshot save` as the source of a restore
-values.py           copies and fetches the values that a backup only refers to
+values.py           copies and fetches offloaded values
 survivors.py        counts the keys and leases that a restored cluster will have
 later_writes.py     finds the members and backups that are ahead of a surviving disk
 drill.py            restores into scratch nodes, and compares them with the backup

@@ -131,7 +131,7 @@ class RevertPlan:
     """
 
     only_missing: bool = False  # Keys that exist now are left as they are.
-    is_unit: bool = False  # The writes belong together, so they are applied atomically if possible.
+    prefers_atomic: bool = False  # The writes belong together, so they are applied atomically if possible.
     validates: bool = False  # Nothing is written unless the cluster accepts every put.
     writes: list[Write] = field(default_factory=list)
     counts: dict[Kind, int] = field(default_factory=lambda: {"created": 0, "changed": 0, "deleted": 0})

@@ -2,7 +2,7 @@
 
 The restored files are checked against the manifest: the state's SHA-256, recomputed from the pages, the
 counts and the state hash. Every node is then compared with the restored state over HTTP: each key, its value,
-its content type and its revisions. Values in the store are copied to a scratch store, and the nodes serve
+its content type and its revisions. Offloaded values are copied to a scratch store, and the nodes serve
 them from there.
 
 Time passes on the nodes: their first log entry already expires old idempotency records, and keys expire with
@@ -141,9 +141,9 @@ class _Summary(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Observation:
-    index: int  # of the last log entry that the node had applied
-    summary: _Summary  # after that entry
-    difference: str | None  # the first one between its keys and the backup's, or None if they are equal
+    index: int  # The index of the last log entry that the node had applied.
+    summary: _Summary
+    difference: str | None  # The first difference from the backup's keys, or None if they are equal.
 
 
 def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation:

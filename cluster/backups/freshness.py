@@ -12,12 +12,12 @@ from typing import Any, Final, NamedTuple
 from raftkv.client import ClientError, SyncClient
 from raftkv.raft.core.quorum import majority
 
-NODE_S: Final = 5.0  # for each node; long enough for an election
+NODE_S: Final = 5.0  # The timeout for each node. It is long enough for an election.
 
 
 class ChosenNode(NamedTuple):
     url: str
-    warning: str  # or "" if the node has every write that was acknowledged before it was chosen
+    warning: str  # This is empty if the node has every write that was acknowledged before it was chosen.
 
 
 def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:

@@ -31,9 +31,10 @@ class NodeReader:
     def __init__(self, client: SyncClient, *, local: bool = False) -> None:
         self._local = local  # whether to read the node's own disk, even if it has a store
         self._client = client
-        self._manifest: Manifest | None = None  # the last one that was fetched
+        self._manifest: Manifest | None = None  # The most recently fetched manifest.
         self._node: str | None = None  # the URL of the node that sent it
-        self._chunk: _Chunk | None = None  # the last one; a chunk is read in parts, but sent whole
+        # The latest chunk is cached, because it is sent whole but read in parts.
+        self._chunk: _Chunk | None = None
 
     def location(self, name: str) -> str:
         return f"{name} of {self._node or self._client.node}"

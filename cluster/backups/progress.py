@@ -26,7 +26,7 @@ class ProgressBar:
         self._on_terminal = self._terminal.isatty()
         self._clock = clock
         self._step = ""
-        self._started_at = 0.0  # of the current step
+        self._step_started_at = 0.0
         self._draw_at = 0.0  # The bar is not drawn before this time.
 
     def __enter__(self) -> Self:
@@ -43,14 +43,14 @@ class ProgressBar:
         """`done` and `total` may be in any unit."""
         now = self._clock()
         if step != self._step:
-            self._step, self._started_at = step, now
+            self._step, self._step_started_at = step, now
             self._draw_at = now + QUIET_SECONDS
         if now < self._draw_at or not done:
             return
         self._draw_at = now + REDRAW_SECONDS
         share = min(done / total, 1.0)
         filled = round(share * WIDTH)
-        remaining_s = (now - self._started_at) * (1 / share - 1)
+        remaining_s = (now - self._step_started_at) * (1 / share - 1)
         self._draw(f"{step} [{'#' * filled}{'-' * (WIDTH - filled)}] {share:.0%}, {remaining_s:.0f} s left")
 
     def _draw(self, text: str) -> None:

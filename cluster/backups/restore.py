@@ -3,7 +3,7 @@
 `raftkv backup restore`, `raftkv up --restore-from` and `raftkv backup drill` all call `restore_from`, which
 
     1. reads the chosen state into memory, and verifies it;
-    2. copies any values that the state refers to into the new cluster's store;
+    2. copies any offloaded values into the new cluster's store;
     3. writes a data directory for each member (`raftkv/node/restore.py`).
 
 The directories come last, so that no node can start before its values are there.
@@ -90,13 +90,13 @@ class NewCluster:
     """The cluster that a restore creates."""
 
     members: Sequence[Member]
-    directories: dict[str, Path]  # of the members that this machine restores, by name
-    store: Destination  # receives the values that the backup only refers to
+    directories: dict[str, Path]  # Maps each member that this machine restores to its data directory.
+    store: Destination  # The offloaded values are copied here.
     shared_id: str | None = None  # `--new-cluster-id`; without it, the id is random
-    keys: DiskKeys = NOT_ENCRYPTED  # for both stores, and for the directories
+    keys: DiskKeys = NOT_ENCRYPTED  # These apply to both backup stores, and to the data directories.
     revisions: Revisions = "auto"
     is_drill: bool = False  # A drill records what it finds in the source, which a real restore only reads.
-    is_copy: bool = False  # The old cluster goes on; see `raftkv/node/copies.py`.
+    is_copy: bool = False  # The old cluster keeps running; see `raftkv/node/copies.py`.
     is_local: bool = False  # `raftkv up` runs it, which can't change the ports later.
 
 
@@ -142,7 +142,7 @@ class _Restore:
         """Nobody else knows the random id, so there is nothing to agree on."""
         check = Check(source, self.bar.report, self.bar.show) if self.new.is_drill else None
         recovered = _read(source, self.target, self.bar, check)
-        _refuse_originals_ports(recovered, self.new)
+        _check_ports_differ_from_original(recovered, self.new)
         choose_revisions(recovered, self.bar.report, self.new.revisions)
         cluster = generate_id()
         self._copy_values(recovered, source, cluster, check)
@@ -173,11 +173,11 @@ class _Restore:
         membership = membership_of(cluster, self.new.members)
         plan = restore_plan.read_plan(records, membership, self.target, is_copy=self.new.is_copy)
         if plan is None:
-            _refuse_used_id(source, cluster)
+            _check_id_is_unused(source, cluster)
             with suppress(StoreUnavailable):  # The new store need not exist yet.
-                _refuse_used_id(BackupStore(new_store), cluster)
+                _check_id_is_unused(BackupStore(new_store), cluster)
             recovered = _read(source, self.target, self.bar)
-            _refuse_originals_ports(recovered, self.new)
+            _check_ports_differ_from_original(recovered, self.new)
             plan = restore_plan.make_plan(
                 records, membership, self.target, recovered, is_copy=self.new.is_copy
             )
@@ -199,7 +199,7 @@ class _Restore:
         with open_store(self.new.store.url, self.new.keys.keys) as store:
             # Once another machine has copied the values, backups with this id are the new cluster's own.
             if shared and not has_copied_values(store, cluster):
-                _refuse_used_id(store, cluster)
+                _check_id_is_unused(store, cluster)
             copy_to_cluster(
                 recovered,
                 cluster,
@@ -243,8 +243,8 @@ def _id_for_state(shared_id: str, recovered: Recovered) -> str:
     return hashlib.sha256(shared_id.encode() + recovered.machine.state_hash).hexdigest()[:32]
 
 
-def _refuse_originals_ports(recovered: Recovered, new: NewCluster) -> None:
-    """A local copy could never start there."""
+def _check_ports_differ_from_original(recovered: Recovered, new: NewCluster) -> None:
+    """Rejects a local copy on the original cluster's ports, where it could never start."""
     if not (new.is_copy and new.is_local):
         return
     original = Original(recovered.cluster, recovered.source_members)
@@ -256,7 +256,7 @@ def _refuse_originals_ports(recovered: Recovered, new: NewCluster) -> None:
         )
 
 
-def _refuse_used_id(store: BackupStore, cluster: str) -> None:
+def _check_id_is_unused(store: BackupStore, cluster: str) -> None:
     """Two clusters with the same id would issue the same revisions and mix their backups."""
     if cluster in store.clusters():
         raise BadRequest(

@@ -1,4 +1,4 @@
-"""The commands' access to values that a backup only refers to (`--values-in-store`).
+"""Copies, fetches and deletes a backup's offloaded values (`--values-in-store`).
 
 A snapshot has only a reference to such a value, whose bytes are in an object of the cluster that wrote it.
 Each cluster deletes the objects that it no longer needs, so a restored cluster must get its own copy.
@@ -42,7 +42,7 @@ def has_values(machine: Machine) -> bool:
     return any(stored.state == "live" for stored in machine.objects.scan())
 
 
-def refers_to_values(reader: Reader, manifest: Manifest) -> bool:
+def snapshot_has_values(reader: Reader, manifest: Manifest) -> bool:
     """Like `has_values`, without loading the snapshot."""
     return has_values(_only_objects(reader, manifest))
 
@@ -59,8 +59,8 @@ def _only_objects(reader: Reader, manifest: Manifest) -> Machine:
 def free_unused_values(snapshots: PublishedSnapshots) -> int:
     """Deletes the objects that no snapshot in a directory of `backup create` needs, and returns their number.
 
-    A cluster's own store or mirror is left to its leader. An object goes only if the newest snapshot shows
-    that the cluster is done with it, because a concurrent `backup create` copies its values first.
+    A cluster's own store or mirror is left to its leader. An object is deleted only if the newest snapshot
+    shows that the cluster is done with it, because a concurrent `backup create` copies its values first.
     """
     store, catalogue = snapshots.store, snapshots.catalogue()
     if catalogue.log or not catalogue.snapshots or load_move(store, snapshots.cluster).version is not None:
@@ -148,7 +148,7 @@ def _alternatives(source: BackupStore, recovered: Recovered) -> str:
 
 
 def with_value(item: Item, objects: Objects) -> Item:
-    """Fetches a cold value. A large one stays a reference, as in the API. Raises ValueLost."""
+    """Fetches an offloaded value. A large one stays a reference, as in the API. Raises ValueLost."""
     if item.reference is None or item.reference.large:
         return item
     return replace(item, value=b"".join(read_pieces(objects, item.reference)), reference=None)

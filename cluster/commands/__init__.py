@@ -14,7 +14,7 @@ only what its commands use, and no `__init__.py` imports anything.
 
 These modules are shared between commands:
 
-    group.py, guesses.py    command groups, and answers to what users of other stores type
+    group.py, guesses.py    command groups, and suggestions for commands from other stores
     connection.py           the client and its options
     failures.py             the report of a failed request
     retrying.py             `--retry-forever`

@@ -5,7 +5,8 @@ the three parts itself: `@connection_options`, `client_settings` and `failures.e
 
 The options depend on each other. `--context` names a stored cluster, which supplies the variables that the
 other options default to. The TLS files decide whether an endpoint without a scheme gets https. So the
-callbacks leave their results in one record, `_Given`, where later options and `client_settings` find them.
+callbacks leave their results in one record, `_ParsedOptions`, where later options and `client_settings` find
+them.
 """
 
 from __future__ import annotations
@@ -38,19 +39,19 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 @dataclass(slots=True)
-class _Given:
-    """What the options of the running command have said so far."""
+class _ParsedOptions:
+    """The connection options that have been parsed so far."""
 
     variables: Mapping[str, str]  # the environment, with the chosen context applied
     options: dict[str, str] = field(default_factory=dict)  # the text of those in `_CLUSTER_OPTIONS`
-    tls_files: dict[str, Path] = field(default_factory=dict)  # by the name of their option
+    tls_files: dict[str, Path] = field(default_factory=dict)  # The keys are option names, such as "ca_file".
     token_file: Path | None = None
     has_warned: bool = False  # A command may build several clients.
 
 
-def _given(ctx: click.Context) -> _Given:
-    given: _Given = ctx.meta.setdefault(__name__, _Given(os.environ))
-    return given
+def _parsed_options(ctx: click.Context) -> _ParsedOptions:
+    parsed: _ParsedOptions = ctx.meta.setdefault(__name__, _ParsedOptions(os.environ))
+    return parsed
 
 
 class _Setting(click.Option):
@@ -58,7 +59,7 @@ class _Setting(click.Option):
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         assert isinstance(self.envvar, str)
-        return _given(ctx).variables.get(self.envvar) or None
+        return _parsed_options(ctx).variables.get(self.envvar) or None
 
 
 class _ContextOption(click.Option):
@@ -67,7 +68,7 @@ class _ContextOption(click.Option):
     def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
     ) -> tuple[Any, list[str]]:
-        _given(ctx).options = {
+        _parsed_options(ctx).options = {
             name: opts[name] for name in _CLUSTER_OPTIONS if isinstance(opts.get(name), str)
         }
         return super().handle_parse_result(ctx, opts, args)
@@ -95,7 +96,7 @@ def connection_options(command: _Command) -> _Command:
 
 def given_connection_options() -> list[str]:
     """Returns the options that a suggested command needs to reach the same cluster as the running one."""
-    options = _given(click.get_current_context()).options
+    options = _parsed_options(click.get_current_context()).options
     return [word for name, text in options.items() for word in (f"--{name.replace('_', '-')}", text)]
 
 
@@ -143,7 +144,7 @@ def security_options(command: _Command) -> _Command:
             type=_FILE,
             callback=callback,
             expose_value=False,
-            is_eager=True,  # before --endpoints, whose scheme depends on them
+            is_eager=True,  # These files determine the scheme of --endpoints, so they are parsed first.
             metavar="FILE",
             help=help,
         )(command)
@@ -162,10 +163,10 @@ def security_options(command: _Command) -> _Command:
 
 def _apply_context(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
     """Treats `--endpoints` like RAFTKV_ENDPOINTS, so that the current context's token isn't sent there."""
-    overrides = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": _given(ctx).options.get("endpoints")}
-    given = {variable: text for variable, text in overrides.items() if text}
+    overrides = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": _parsed_options(ctx).options.get("endpoints")}
+    parsed = {variable: text for variable, text in overrides.items() if text}
     try:
-        _given(ctx).variables = in_context({**os.environ, **given})
+        _parsed_options(ctx).variables = in_context({**os.environ, **parsed})
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 
@@ -176,18 +177,18 @@ def _parse_endpoints_option(
     if value is None:
         return None
     try:
-        return parse_endpoints(value, "https" if _given(ctx).tls_files else "http")
+        return parse_endpoints(value, "https" if _parsed_options(ctx).tls_files else "http")
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
 
 def _store_tls_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
     if value is not None:
-        _given(ctx).tls_files[str(option.name)] = value
+        _parsed_options(ctx).tls_files[str(option.name)] = value
 
 
 def _store_token_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:
-    _given(ctx).token_file = value
+    _parsed_options(ctx).token_file = value
 
 
 def with_client(command: Callable[..., None]) -> Callable[..., None]:
@@ -205,13 +206,13 @@ def with_client(command: Callable[..., None]) -> Callable[..., None]:
 def client_settings() -> dict[str, Any]:
     """Returns a client's `tls` and `token` from the running command's options. Raises UsageError."""
     ctx = click.get_current_context(silent=True)
-    given = _Given(os.environ) if ctx is None else _given(ctx)
-    files = given.tls_files
+    parsed = _ParsedOptions(os.environ) if ctx is None else _parsed_options(ctx)
+    files = parsed.tls_files
     try:
         # No option takes the token itself, because other users can read a command line.
-        token = token_of(given.variables, given.token_file)
+        token = token_of(parsed.variables, parsed.token_file)
         if ctx is None or not ctx.resilient_parsing:  # Shell completion must print nothing.
-            _warn_if_token_is_ignored(given, token)
+            _warn_if_token_is_ignored(parsed, token)
         settings: dict[str, Any] = {} if token is None else {"token": token}
         if files:
             tls = tls_context(files.get("ca_file"), files.get("cert_file"), files.get("key_file"))
@@ -221,10 +222,10 @@ def client_settings() -> dict[str, Any]:
     return settings
 
 
-def _warn_if_token_is_ignored(given: _Given, token: str | Path | None) -> None:
+def _warn_if_token_is_ignored(parsed: _ParsedOptions, token: str | Path | None) -> None:
     variables = dict(os.environ)
-    if "token_file" in given.options:  # Every option overrides its own variable, which surprises nobody.
+    if "token_file" in parsed.options:  # Every option overrides its own variable, which surprises nobody.
         variables.pop("RAFTKV_TOKEN_FILE", None)
-    if not given.has_warned and (warning := ignored_token_warning(variables, token)):
-        given.has_warned = True
+    if not parsed.has_warned and (warning := ignored_token_warning(variables, token)):
+        parsed.has_warned = True
         click.echo(f"raftkv: warning: {warning}", err=True)

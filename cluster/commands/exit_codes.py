@@ -1,7 +1,7 @@
 """The exit codes that most commands share. Scripts depend on them, so a code never changes its meaning."""
 
 EXIT_OTHER = 1
-EXIT_USAGE = 2  # Click uses it for wrong usage. A request that the cluster refuses gets it too.
+EXIT_USAGE = 2  # Click uses it for wrong usage. A request that the cluster rejects gets it too.
 EXIT_NOT_FOUND = 3
 EXIT_PRECONDITION = 4
 EXIT_UNAVAILABLE = 5  # The failed request wrote nothing. Earlier ones, as in an import, may have.

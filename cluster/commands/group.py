@@ -1,4 +1,5 @@
-"""A command group that accepts options in any position, lists its commands by task, and answers guesses."""
+"""A command group that accepts options in any position, lists its commands by task, and suggests alternatives
+for unknown commands."""
 
 from __future__ import annotations
 
@@ -81,7 +82,7 @@ class Group(click.Group):
         """`--endpoints URL get KEY` becomes `get --endpoints URL KEY`, since the command has the option."""
         options, remaining = _split_options(args)
         if remaining[:1] == ["help"]:
-            # After `--` or an option, `--help` would be a value and the command would run. So those go.
+            # After `--` or an option, `--help` would be a value and the command would run. So drop them.
             options, remaining = (
                 [],
                 [*takewhile(lambda word: not word.startswith("-"), remaining[1:]), "--help"],

@@ -1,4 +1,5 @@
-"""Answers guesses: the commands and options that users of etcdctl, Consul or redis-cli try, and raftkv lacks.
+"""Handles *guesses*: the commands and options that users of etcdctl, Consul or redis-cli try, and raftkv
+lacks.
 
 A guess runs our command only if that takes the same arguments and has the same meaning. Any other guess is
 answered with the command to use, since running something merely similar could delete or overwrite data.

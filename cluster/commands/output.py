@@ -95,7 +95,8 @@ def print_done(output: str, sentence: str = "", /, **fields: object) -> None:
 
 
 def hint(text: str) -> None:
-    """Tells a person what to do next, or what they may have meant. A script's log is spared."""
+    """Tells a person what to do next, or what they may have meant. Prints nothing unless stderr is a
+    terminal."""
     if sys.stderr.isatty():
         click.echo(escaped(f"raftkv: {text}", keep="\n"), err=True)
 

@@ -20,7 +20,7 @@ from cluster.commands.output import size
 from raftkv.client import Item, NotFound, SyncClient, ValueFile
 
 REDRAW_SECONDS = 0.2
-PLAIN_PROGRESS_SECONDS = 5.0  # between two lines in a log
+PLAIN_PROGRESS_SECONDS = 5.0  # The interval between progress lines if stderr is not a terminal.
 
 BLOCK_BYTES: Final = 1 << 20  # A value that is no longer than this gets no bar.
 

@@ -140,7 +140,7 @@ class ClusterDirectory:
     def remove_tokens(self, plan: DeploymentPlan) -> None:
         """Removes the administrator's token from the folders that release 0.2.0 put it into.
 
-        The cluster must have formed, since its founders need the token until then.
+        The cluster must have formed, since its initial members need the token until then.
         """
         for folder in self.folders(plan).values():
             text = _edit_settings(folder, host_files.without_token)
@@ -199,7 +199,7 @@ class ClusterDirectory:
 
 
 def _write_defaults(plan: DeploymentPlan, name: str, folder: Path) -> None:
-    write_private(folder / SETTINGS_FILE, host_files.for_founder(plan, name).encode())
+    write_private(folder / SETTINGS_FILE, host_files.for_initial_member(plan, name).encode())
     write_private(folder / "raftkv.service", host_files.unit().encode())
 
 

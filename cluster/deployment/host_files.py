@@ -19,13 +19,14 @@ from cluster.deployment.plan import DeploymentPlan
 from raftkv.model import Member
 
 TOKEN_HASH_FILE = "bootstrap-token-hash"
-TOKEN_FILE = "bootstrap-token"  # in its place, release 0.2.0 gave each founding host the token itself
+# Release 0.2.0 gave each initial member the token itself, instead of its hash.
+TOKEN_FILE = "bootstrap-token"
 
 SCRIPTS = ("on-host.sh", "install.sh")
 PLACEMENT = ("zone", "leader_priority")  # the settings that describe one host
 
 
-def for_founder(plan: DeploymentPlan, name: str) -> str:
+def for_initial_member(plan: DeploymentPlan, name: str) -> str:
     """Returns the settings of a member that forms the cluster, as opposed to one that joins it later."""
     url = plan.snapshots
     store = "" if url is None else f"\nsnapshots = {json.dumps(url, ensure_ascii=False)}\n"

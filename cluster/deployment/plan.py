@@ -20,7 +20,7 @@ class DeploymentPlan(msgspec.Struct, frozen=True):
     """What the cluster should look like. The field names are the keys of `cluster.json`."""
 
     hosts: dict[str, str]  # each member's host, by name; no two members share one
-    port: int  # of the API, on every host
+    port: int  # The API port, which is the same on every host.
     snapshots: str | None = None  # the backup store's URL, or None for a cluster without backups
     aliases: tuple[str, ...] = ()  # further names in every node's certificate
 

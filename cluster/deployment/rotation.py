@@ -31,7 +31,8 @@ Statuses = Mapping[str, Mapping[str, Any]]  # each member's `/v1/status`, by nam
 
 
 class RotationStopped(Exception):
-    """The rotation can't go on yet. It is not a failure of the cluster: all members still share a secret."""
+    """The rotation can't continue yet. It is not a failure of the cluster: all members still share a
+    secret."""
 
 
 @dataclass(frozen=True, slots=True)

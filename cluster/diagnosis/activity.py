@@ -103,7 +103,7 @@ class Sampler:
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client = client
         self._timeout_s = timeout_s
-        self._before: dict[str, Readings] = {}  # by URL, for the nodes that responded last time
+        self._before: dict[str, Readings] = {}  # The previous metrics of each node that responded, by URL.
         self.history = History()
 
     async def sample(self) -> ClusterSample:

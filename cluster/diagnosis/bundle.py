@@ -32,7 +32,7 @@ from raftkv.config.setting import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.system.text_files import read_text
 
-LOG_BYTES_MAX = 4 << 20  # from the end of each log
+LOG_BYTES_MAX = 4 << 20  # Only the end of a longer log is included.
 PACKAGES = (
     "raftkv",
     "pysyncobj",

@@ -24,7 +24,7 @@ CAPACITY_ALARMS = ("no_room", "disk_low", "quota_near")
 
 ROUND_TRIP_S_MAX = 0.1  # A write through a follower takes two round trips, which clients notice from here on.
 LOOP_LAG_S_P99_MAX = 0.1
-RESERVED_DESCRIPTORS = 320  # not available for clients: `FILES_RESERVED` in raftkv/http/listeners.py
+RESERVED_DESCRIPTORS = 320  # Clients can't use these. See `FILES_RESERVED` in raftkv/http/listeners.py.
 SHARE_MAX = 0.85  # Using more of the memory or the open files causes a warning.
 NO_BACKUPS = Check("backup", "ok", "off")
 
@@ -65,7 +65,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
 
 
 def values_check(nodes: Sequence[Node]) -> Check:
-    """For a cluster with values in its store, which every member must be able to read."""
+    """Checks that every member can read the offloaded values, and that they are mirrored."""
     stores = {node.name: (node.status.get("archive") or {}).get("store", "no store") for node in nodes}
     if len(set(stores.values())) > 1:
         listed = ", ".join(f"{name} has {store}" for name, store in stores.items())
@@ -280,17 +280,17 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
 
 
 def capacity_check(node: Node) -> Check:
-    """Reports the node's own alarms about quota, disk and memory."""
+    """Reports the node's own alarms about quota, disk and memory. The API calls free space "room"."""
     raised = {
         alarm["name"]: alarm["detail"] for alarm in node.status["alarms"] if alarm["name"] in CAPACITY_ALARMS
     }
     if raised:
         return Check("room", "fail" if "no_room" in raised else "warn", "; ".join(raised.values()))
-    room = node.status["room"]
-    detail = f"{gib(room['disk_free_bytes'] or 0)} of disk free"
-    if room["quota_bytes"]:
+    space = node.status["room"]
+    detail = f"{gib(space['disk_free_bytes'] or 0)} of disk free"
+    if space["quota_bytes"]:
         used = byte_size(node.status["bytes"], unit="")
-        detail = phrase(detail, ", ", used, " of ", byte_size(room["quota_bytes"]), " used")
+        detail = phrase(detail, ", ", used, " of ", byte_size(space["quota_bytes"]), " used")
     return Check("room", "ok", detail)
 
 

@@ -2,8 +2,8 @@
 
 A reader turns a file into `Record`s, and a writer turns `Entry`s into a file that reads back the same.
 Readers keep values as they were written (`no`, `1.10` and `007` stay text), and never choose silently between
-two meanings: they reject the file, or warn with a `Doubt`. NDJSON is streamed; the other formats are parsed
-in memory.
+two meanings: they reject the file, or warn with an `Ambiguity`. NDJSON is streamed; the other formats are
+parsed in memory.
 
     records.py       what all readers and writers share
     source.py        opens a file, a pipe or a directory

@@ -19,14 +19,14 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.formats.records import FILE_BYTES_MAX, Entry, FormatError, Record, Unread, Warn, put
+from cluster.formats.records import FILE_BYTES_MAX, Entry, FormatError, IncompleteInput, Record, Warn, put
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.system.text_files import read_text
 
 MANIFEST = ".raftkv-export.json"
-NAME_BYTES_MAX = 200  # Leaves room for a suffix below the usual limit of 255.
-PATH_BYTES_MAX = 600  # Leaves room for the directory's own path below macOS's limit of 1,024.
+NAME_BYTES_MAX = 200  # Leaves space for a suffix below the usual limit of 255.
+PATH_BYTES_MAX = 600  # Leaves space for the directory's own path below macOS's limit of 1,024.
 DEPTH_MAX = 32  # The rest of a deeper key becomes part of its file's name.
 
 _METADATA = {".git", ".hg", ".svn", ".ds_store", MANIFEST}
@@ -86,7 +86,7 @@ def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) ->
         elif path.is_file():
             yield path
         else:
-            warn(Unread(f"skipped {name!r}, which is not a regular file"))
+            warn(IncompleteInput(f"skipped {name!r}, which is not a regular file"))
 
 
 def _is_metadata(name: str) -> bool:

@@ -1,7 +1,7 @@
 """Reads a file that must be parsed as a whole, which is any format but NDJSON.
 
 The user's `--format` decides how it is read, or else the file's name. Without either, the first line suggests
-some formats, and the text is parsed in each of them. If those readings differ, the user has to choose.
+some formats, and the text is parsed in each of them. If the results differ, the user has to choose.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from cluster.formats import (
     toml_file,
     yaml_file,
 )
-from cluster.formats.records import Doubt, FormatError, Record, Warn, unique
+from cluster.formats.records import Ambiguity, FormatError, Record, Warn, unique
 from cluster.formats.streams import check_size
 from raftkv.system.text_files import NotText, normalize_newlines
 
@@ -63,10 +63,10 @@ def read_document(
     if format:
         records = unique(_parse(text, format, choices, warn))
     else:
-        reading = _guess_reading(text, first_line.decode(), choices, warn)
-        format, records = reading.format, reading.records
+        parsed = _detect_format(text, first_line.decode(), choices, warn)
+        format, records = parsed.format, parsed.records
         if suggested == "ini" and format in ("env", "toml") and _DIFFERS_IN_INI.search(text):
-            warn(Doubt(f"{_NO_INI}; it is valid as {format}, which --format {format} confirms"))
+            warn(Ambiguity(f"{_NO_INI}; it is valid as {format}, which --format {format} confirms"))
     if choices.document is not None and format not in ("yaml", "properties"):
         raise FormatError("--document is only for YAML and .properties files")
     for record in records:
@@ -123,7 +123,7 @@ def _parse(text: str, format: str, choices: Choices, warn: Warn) -> Iterator[Rec
     return json_file.read(normalize_newlines(text), warn, choices.format)
 
 
-class _Reading(NamedTuple):
+class _Interpretation(NamedTuple):
     """What a text means in one format."""
 
     format: str
@@ -131,22 +131,22 @@ class _Reading(NamedTuple):
     warnings: list[str]
 
     @property
-    def is_doubtful(self) -> bool:
-        return any(isinstance(warning, Doubt) for warning in self.warnings)
+    def is_ambiguous(self) -> bool:
+        return any(isinstance(warning, Ambiguity) for warning in self.warnings)
 
-    def agrees_with(self, other: _Reading) -> bool:
+    def agrees_with(self, other: _Interpretation) -> bool:
         return [record.content for record in self.records] == [record.content for record in other.records]
 
 
-def _guess_reading(text: str, first_line: str, choices: Choices, warn: Warn) -> _Reading:
+def _detect_format(text: str, first_line: str, choices: Choices, warn: Warn) -> _Interpretation:
     """Parses the text in each format that it may be in. Raises FormatError if none fits."""
     candidates = _candidates(text, first_line)
-    readings: dict[str, _Reading] = {}
+    by_format: dict[str, _Interpretation] = {}
     errors: list[FormatError] = []
     for format in candidates:
         warnings: list[str] = []
         try:
-            readings[format] = _Reading(
+            by_format[format] = _Interpretation(
                 format, unique(_parse(text, format, choices, warnings.append)), warnings
             )
         except FormatError as error:
@@ -155,8 +155,8 @@ def _guess_reading(text: str, first_line: str, choices: Choices, warn: Warn) -> 
         if candidates == ["toml"]:  # It begins with a [section], so it is probably an INI file.
             raise FormatError(f"{errors[0]}; {_NO_INI}")
         raise errors[0]
-    java = readings.pop("properties", None)  # Any text is valid in this format, so that is no evidence.
-    if not readings:
+    java = by_format.pop("properties", None)  # Any text is valid in this format, so that is no evidence.
+    if not by_format:
         causes = "".join(f"; {error}" for error in errors)
         advice = (
             "if it is a Java properties file, pass --format properties"
@@ -164,26 +164,28 @@ def _guess_reading(text: str, first_line: str, choices: Choices, warn: Warn) -> 
             else "specify the format with --format"
         )
         raise FormatError(f"its format is not recognized{causes}; {advice}")
-    return _choose_reading(readings, java, warn)
+    return _choose_interpretation(by_format, java, warn)
 
 
-def _choose_reading(readings: dict[str, _Reading], java: _Reading | None, warn: Warn) -> _Reading:
-    """Returns the best reading, and issues its warnings. `java` is the reading as .properties, if any.
+def _choose_interpretation(
+    by_format: dict[str, _Interpretation], java: _Interpretation | None, warn: Warn
+) -> _Interpretation:
+    """Returns the best interpretation, and issues its warnings. `java` is the one as .properties, if any.
 
-    Readings without a `Doubt` are preferred. If the best ones disagree, this raises FormatError. If only
+    Those without an `Ambiguity` are preferred. If the best ones disagree, this raises FormatError. If only
     Java's differs from them, that is a warning.
     """
-    best = {format: reading for format, reading in readings.items() if not reading.is_doubtful} or readings
-    format, reading = next(iter(best.items()))
+    best = {format: parsed for format, parsed in by_format.items() if not parsed.is_ambiguous} or by_format
+    format, parsed = next(iter(best.items()))
     options = " or ".join(f"--format {each}" for each in ([*best, "properties"] if java else best))
     ambiguity = f"it is valid in several formats, with different results; pass {options}"
-    if not all(map(reading.agrees_with, best.values())):
+    if not all(map(parsed.agrees_with, best.values())):
         raise FormatError(ambiguity)
-    if java and not reading.agrees_with(java):
-        warn(Doubt(f"{ambiguity}. The default is {format}"))
-    for warning in reading.warnings:
+    if java and not parsed.agrees_with(java):
+        warn(Ambiguity(f"{ambiguity}. The default is {format}"))
+    for warning in parsed.warnings:
         warn(warning)
-    return reading
+    return parsed
 
 
 def _candidates(text: str, first_line: str) -> list[str]:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from dotenv.parser import parse_stream
 
-from cluster.formats.records import Doubt, Entry, FormatError, Record, Warn, as_text, put
+from cluster.formats.records import Ambiguity, Entry, FormatError, Record, Warn, as_text, put
 from raftkv.system.text_files import normalize_newlines
 
 HEADER = "# Environment variables exported from raftkv."
@@ -98,7 +98,7 @@ def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
     """
     if written.startswith("`"):
         warn(
-            Doubt(
+            Ambiguity(
                 f"{subject} begins with a backtick; pass --dialect node if that is a quote, or --dialect "
                 "dotenv if it is part of the value, which is the default"
             )
@@ -118,7 +118,7 @@ def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:
     # An unknown or a rare escape suggests that the author did not mean the others as escapes either.
     unknown, rare = escapes - _ESCAPES.keys(), escapes & set("abfv")
     if unknown or rare or _WINDOWS_PATH.match(quoted[1]):
-        warn(Doubt(f"{advice}, which is the default"))
+        warn(Ambiguity(f"{advice}, which is the default"))
 
 
 def _value(parsed: str, written: str) -> str:
@@ -169,7 +169,7 @@ def write(entries: Sequence[Entry]) -> str:
     """Raises FormatError for a binary or unsafe value, or if two keys would get the same name."""
     has_subscript = any(re.search(rb"[$`]", entry.value.partition(b"[")[2]) for entry in entries)
     lines = [HEADER + "\n"]
-    keys: dict[str, str] = {}  # by the name of their variable
+    keys: dict[str, str] = {}  # Maps each variable name to its key.
     for entry in entries:
         name, value = _variable_name(entry.key), as_text(entry.value)
         if value is None or "\0" in value:

@@ -14,7 +14,15 @@ from collections.abc import Iterator, Sequence
 
 from cluster.formats import ndjson, other_stores
 from cluster.formats.nested import flatten, nest
-from cluster.formats.records import Doubt, Entry, FormatError, Record, Unread, Warn, decode_base64
+from cluster.formats.records import (
+    Ambiguity,
+    Entry,
+    FormatError,
+    IncompleteInput,
+    Record,
+    Warn,
+    decode_base64,
+)
 from cluster.formats.value_types import BINARY, Tree, Unquoted, compact_json
 from raftkv.system.text_files import strip_json_comments
 
@@ -47,7 +55,7 @@ def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record
         items += document if isinstance(document, list) else [document]
     if requested is None and other_stores.may_be_consul_records(items):
         warn(
-            Doubt(
+            Ambiguity(
                 "all values look like base64, as in a file for Consul; pass --format consul to decode them, "
                 "or --format json to store them as they are. The default is json"
             )
@@ -103,7 +111,7 @@ def _etcd_records(responses: list[Tree], warn: Warn, *, accept_incomplete: bool)
         if problem := other_stores.missing_from_etcd_response(response):
             if not accept_incomplete:
                 raise FormatError(f"{problem}; to import it anyway, pass --format etcd")
-            warn(Unread(problem))
+            warn(IncompleteInput(problem))
         kvs = response.get("kvs")
         yield from kvs if isinstance(kvs, list) else ()
 

@@ -11,7 +11,16 @@ from collections.abc import Iterator, Sequence
 
 import javaproperties
 
-from cluster.formats.records import Entry, FormatError, Record, Unread, Warn, as_text, put, select_documents
+from cluster.formats.records import (
+    Entry,
+    FormatError,
+    IncompleteInput,
+    Record,
+    Warn,
+    as_text,
+    put,
+    select_documents,
+)
 from raftkv.client.encoding import key_bytes
 
 _DOCUMENT_STARTS = ("#---", "!---")
@@ -26,7 +35,7 @@ def read(text: str, warn: Warn, document: str | None) -> Iterator[Record]:
             if isinstance(element, javaproperties.KeyValue):
                 documents[-1].append(put(f"line {line}", element.key, element.value))
                 if element.source.startswith("<<<<<<< "):
-                    warn(Unread(f"line {line} is the marker of an unresolved merge conflict"))
+                    warn(IncompleteInput(f"line {line} is the marker of an unresolved merge conflict"))
                 if re.fullmatch(r'"[^"]*"', element.value):
                     warn(f"line {line}: as in Java, the quotes are part of the value of {element.key}")
             elif element.source.rstrip() in _DOCUMENT_STARTS:

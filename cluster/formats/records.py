@@ -29,13 +29,13 @@ class Damaged(FormatError):
     """A file is truncated, or doesn't match its checksum."""
 
 
-class Doubt(str):
+class Ambiguity(str):
     """A warning that the file's author may have meant something else. `--strict` makes it an error."""
 
     __slots__ = ()
 
 
-class Unread(str):
+class IncompleteInput(str):
     """A warning that a part of the input is missing or unusable. `--prune` makes it an error."""
 
     __slots__ = ()
@@ -50,9 +50,9 @@ class Unverified(str):
 class Record(NamedTuple):
     """One write of an import."""
 
-    location: str  # for messages, such as "line 3"
+    location: str  # The position to show in messages, such as "line 3".
     operation: dict[str, Any]  # a line of `POST /v1/batch`
-    lease: str | None = None  # that the key had where it was exported, in hexadecimal
+    lease: str | None = None  # The key's lease ID in the source cluster, in hexadecimal.
     file: Path | None = None  # holds the value if that is too long for a line
     store: str | None = None  # "Consul" or "etcd", if the record is theirs
     # The file names no content type. The one in `operation` only records the value's type (`value_types.py`).
@@ -146,7 +146,7 @@ def select_documents(documents: Sequence[_Document], wanted: str | None, warn: W
     """
     if wanted is None and len(documents) > 1:
         warn(
-            Doubt(
+            Ambiguity(
                 f"it has {len(documents)} documents; pass --document N to import one of them, or --document "
                 "all to merge them, which is the default"
             )

@@ -26,7 +26,7 @@ _STANDARD = "tag:yaml.org,2002:"
 _UNQUOTED_TAGS = {_STANDARD + name for name in ("int", "float", "bool", "null", "timestamp")}
 _TAGS = {None, "!", *_UNQUOTED_TAGS, *(_STANDARD + name for name in ("str", "binary", "map", "seq"))}
 _NULL = ("", "~", "null", "Null", "NULL")
-_NEVER_WRAP = 1 << 30  # as the width of a line
+_NEVER_WRAP = 1 << 30  # No line reaches this width.
 _AS_PLAIN_SCALAR = (True, False)  # PyYAML's `implicit`: infer the tag as for plain text, not as for quoted
 _RESOLVER: Any = yaml.resolver.Resolver()
 
@@ -68,7 +68,7 @@ class _Builder:
     def __init__(self, text: str) -> None:
         self._events = yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))
         self._anchors: dict[str, tuple[Tree, int]] = {}  # The node and its size, within one document.
-        self._size = 0  # Of all nodes so far, with aliases expanded.
+        self._size = 0  # The total size of all nodes so far, with aliases expanded.
         self._alias_size = 0  # The part of `_size` that aliases have added.
 
     def documents(self) -> Iterator[Tree]:

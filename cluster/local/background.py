@@ -57,7 +57,7 @@ def _run_child() -> NoReturn:
         start_new_session=True,
     )
     for number in STOP_SIGNALS:
-        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+        if signal.getsignal(number) != signal.SIG_IGN:  # nohup, for example, ignores SIGHUP.
             signal.signal(number, lambda received, _: child.send_signal(received))
     os.close(writer)
     code = 0 if os.read(reader, 1) else child.wait()

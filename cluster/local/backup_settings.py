@@ -146,5 +146,5 @@ def trial_ceph_dir(data_dir: Path) -> Path | None:
     return directory if (directory / "created").exists() else None
 
 
-if __name__ == "__main__":  # for scripts/up
+if __name__ == "__main__":  # scripts/up runs this module.
     print(trial_ceph_dir(Path(sys.argv[1])) or "")

@@ -84,7 +84,7 @@ def is_locked(data_dir: Path) -> bool:
     return False
 
 
-class Shape(NamedTuple):
+class ClusterSettings(NamedTuple):
     """The cluster settings that a data directory saves between runs."""
 
     nodes: int
@@ -96,36 +96,36 @@ class Shape(NamedTuple):
         return Layout(data_dir, nodes=self.nodes, base_port=self.base_port, tls=self.tls)
 
 
-DEFAULT_SHAPE = Shape(nodes=3, base_port=8400, tls=False, auth=False)
+DEFAULT_SETTINGS = ClusterSettings(nodes=3, base_port=8400, tls=False, auth=False)
 
 
-def settle_shape(
+def resolve_settings(
     data_dir: Path,
     *,
     nodes: int | None,
     base_port: int | None,
     tls: bool | None = None,
     auth: bool | None = None,
-) -> Shape:
+) -> ClusterSettings:
     """Saves and returns the settings to run with. An argument is None if the user did not give its flag.
 
     Until the directory has members, the arguments override the saved settings, and are saved in turn. After
     that, the members have recorded their addresses, so an argument that differs raises UsageError.
     """
     record = data_dir / "up.json"
-    saved = _read_shape(record) or DEFAULT_SHAPE
+    saved = _read_settings(record) or DEFAULT_SETTINGS
     if not has_members(data_dir):
-        shape = Shape(
+        settings = ClusterSettings(
             nodes or saved.nodes,
             base_port or saved.base_port,
             saved.tls if tls is None else tls,
             saved.auth if auth is None else auth,
         )
-        if ports_of(shape.base_port, shape.nodes)[-1] > 65535:
-            raise click.UsageError(f"--base-port {shape.base_port} is too high for {shape.nodes} nodes")
-        _save(record, shape._asdict())
-        return shape
-    chooses_auth = auth is not None and is_auth_open(data_dir) and not nodes_in(data_dir)
+        if ports_of(settings.base_port, settings.nodes)[-1] > 65535:
+            raise click.UsageError(f"--base-port {settings.base_port} is too high for {settings.nodes} nodes")
+        _save(record, settings._asdict())
+        return settings
+    chooses_auth = auth is not None and is_auth_undecided(data_dir) and not nodes_in(data_dir)
     if chooses_auth:
         saved = saved._replace(auth=bool(auth))
     comparisons = (
@@ -154,20 +154,20 @@ def _save(path: Path, document: dict[str, object]) -> None:
     replace_private(path, f"{json.dumps(document)}\n".encode())
 
 
-def leave_auth_open(data_dir: Path) -> None:
+def leave_auth_undecided(data_dir: Path) -> None:
     """Lets a later `raftkv up` choose `--auth`, because a backup doesn't say whether tokens were required."""
-    shape = _read_shape(data_dir / "up.json")
-    if shape is not None and not shape.auth:
-        _save(data_dir / "up.json", shape._asdict() | {"auth": None})
+    settings = _read_settings(data_dir / "up.json")
+    if settings is not None and not settings.auth:
+        _save(data_dir / "up.json", settings._asdict() | {"auth": None})
 
 
-def is_auth_open(data_dir: Path) -> bool:
+def is_auth_undecided(data_dir: Path) -> bool:
     record = data_dir / "up.json"
-    return _read_shape(record) is not None and json.loads(record.read_text()).get("auth", False) is None
+    return _read_settings(record) is not None and json.loads(record.read_text()).get("auth", False) is None
 
 
-def warn_if_auth_is_open(data_dir: Path) -> None:
-    if is_auth_open(data_dir):
+def warn_if_auth_is_undecided(data_dir: Path) -> None:
+    if is_auth_undecided(data_dir):
         click.echo(
             "raftkv: warning: the backup has tokens, but this cluster serves every key without a token. To "
             f"require them, copy the original's administrator token to {data_dir / 'admin-token'}, and start "
@@ -181,11 +181,13 @@ def has_members(data_dir: Path) -> bool:
     return any(data_dir.glob("*/identity.json"))
 
 
-def _read_shape(record: Path) -> Shape | None:
+def _read_settings(record: Path) -> ClusterSettings | None:
     try:
         known = json.loads(record.read_text())
         nodes, base_port = int(known["nodes"]), int(known["base_port"])
-        return Shape(nodes, base_port, bool(known.get("tls", False)), bool(known.get("auth", False)))
+        return ClusterSettings(
+            nodes, base_port, bool(known.get("tls", False)), bool(known.get("auth", False))
+        )
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError) as error:
@@ -195,8 +197,8 @@ def _read_shape(record: Path) -> Shape | None:
         ) from error
 
 
-def refuse_taken_ports(data_dir: Path, shape: Shape) -> None:
-    ports = ports_of(shape.base_port, shape.nodes)
+def check_ports_are_free(data_dir: Path, settings: ClusterSettings) -> None:
+    ports = ports_of(settings.base_port, settings.nodes)
     port = next((port for port in ports if not port_is_free("127.0.0.1", port)), None)
     if port is None:
         return

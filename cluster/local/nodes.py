@@ -33,7 +33,8 @@ from raftkv.client.credentials import CredentialSource, tls_context
 from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
-STOP_TIMEOUT_SECONDS = 30.0  # until SIGKILL; a node exits within 10 s of SIGTERM unless the machine is busy
+# The grace period before SIGKILL. A node exits within 10 s of SIGTERM unless the machine is busy.
+STOP_TIMEOUT_SECONDS = 30.0
 READY_TIMEOUT_SECONDS = 120.0  # guards against hangs; startup takes a second or two
 LOG_TAIL_BYTES = 64 << 10
 
@@ -41,7 +42,7 @@ _PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 _libc = ctypes.CDLL(None, use_errno=True)
 
 STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, not down
-NO_RESPONSE = 0  # in place of an HTTP status
+NO_RESPONSE = 0
 
 
 class NodeFailed(Exception):
@@ -56,8 +57,8 @@ class LocalCluster(Layout):
     - `command_prefix` is prepended to a node's command line, and must exec it (`ip netns exec …`).
     - `extra_args` and `env` go to every `raftkv serve`.
     - `auth` makes the nodes require tokens.
-    - `founders` is the number of nodes that bootstrap the cluster, by default all. The others join once they
-      are started and added.
+    - `founders` is the number of initial members, which bootstrap the cluster, by default all. The others
+      join once they are started and added.
     """
 
     def __init__(
@@ -77,14 +78,15 @@ class LocalCluster(Layout):
         super().__init__(data_dir, nodes=nodes, base_port=base_port, hosts=hosts, tls=tls)
         self.auth = auth
         self.founders = self.names[:founders]
-        # The nodes that start with --join. A founder that has lost its disk belongs here too.
+        # The nodes that start with --join. An initial member that has lost its disk belongs here too.
         self.joining = set(self.names) - set(self.founders)
         self._command_prefix = dict(command_prefix or {})
         self._extra_args = tuple(extra_args)
         self._credentials = Credentials(self)
         # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide.
         self._launcher = Launcher({**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})})
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}  # the latest of each node, alive or not
+        # Each node's latest process, which may have exited.
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._log_starts: dict[str, int] = {}  # where the output of those processes begins
         self._paused: set[str] = set()  # the nodes that got SIGSTOP, and no SIGCONT since
 
@@ -129,7 +131,8 @@ class LocalCluster(Layout):
             return []
 
     def command(self, name: str) -> list[str]:
-        """Returns the node's command line. A node that joins is told only of the founders and itself."""
+        """Returns the node's command line. A node that joins is told only of the initial members and
+        itself."""
         words = [
             *self._command_prefix.get(name, ()),
             *(sys.executable, "-P", "-m", "raftkv", "serve"),  # -P: no module from the current directory
@@ -167,7 +170,7 @@ class LocalCluster(Layout):
         self._paused.discard(name)
 
     def start_all(self) -> None:
-        """Starts the founders that don't run. The other nodes must be added as members first."""
+        """Starts the initial members that are not running. The other nodes must be added as members first."""
         for name in self.founders:
             if not self.alive(name):
                 self.start(name)
@@ -256,8 +259,8 @@ class LocalCluster(Layout):
     def wait_ready(
         self, names: Iterable[str] | None = None, timeout_s: float = READY_TIMEOUT_SECONDS
     ) -> None:
-        """Waits until /readyz returns 200 on each of `names`, by default the founders. Raises NodeFailed with
-        the end of the log if one dies or takes too long."""
+        """Waits until /readyz returns 200 on each of `names`, by default the initial members. Raises
+        NodeFailed with the end of the log if one dies or takes too long."""
         deadline = time.monotonic() + timeout_s
         for name in self.founders if names is None else tuple(names):
             while not self.ready(name):
@@ -382,7 +385,7 @@ def _die_with_parent(parent: int) -> Callable[[], None] | None:
 
 
 class Reply(NamedTuple):
-    status: int  # or NO_RESPONSE
+    status: int  # The HTTP status, or NO_RESPONSE.
     body: bytes
 
 

@@ -33,8 +33,9 @@ from cluster.local.nodes import NO_RESPONSE, READY_TIMEOUT_SECONDS, LocalCluster
 from cluster.local.notices import BackupNotices
 
 POLL_SECONDS = 0.5
-START_POLL_SECONDS = 0.1  # while the caller of --detach waits
-RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
+START_POLL_SECONDS = 0.1  # Polling is faster while the caller of --detach waits.
+# Each consecutive crash uses the next delay, and the last one repeats.
+RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)
 RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
 STEADY_SECONDS = 60.0
 BACKUP_START_SECONDS = 15.0  # how long a shutdown waits for the first backup
@@ -53,8 +54,8 @@ class _Phase(Enum):
 @dataclass
 class _NodeState:
     phase: _Phase = _Phase.STARTED
-    started_at: float = 0.0  # of its latest process, on the monotonic clock
-    deaths: int = 0  # in a row
+    started_at: float = 0.0  # When its latest process started, on the monotonic clock.
+    crashes: int = 0  # This counts consecutive crashes.
     restart_at: float = 0.0
 
 
@@ -138,7 +139,7 @@ class Supervisor:
     def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:
         for node in self._nodes.values():
             if node.phase is _Phase.GIVEN_UP:
-                node.phase, node.deaths = _Phase.BACKING_OFF, 0
+                node.phase, node.crashes = _Phase.BACKING_OFF, 0
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if number == signal.SIGINT:  # only SIGINT counts: `timeout` sends others twice
@@ -167,16 +168,16 @@ class Supervisor:
         """Reports how a node died, and decides whether and when to restart it."""
         code = self._cluster.exit_code(name)
         assert code is not None
-        node.deaths = 1 if now - node.started_at > STEADY_SECONDS else node.deaths + 1
-        self._announcer.on_death()
+        node.crashes = 1 if now - node.started_at > STEADY_SECONDS else node.crashes + 1
+        self._announcer.on_exit()
         if code > 0:  # A signal gives a negative code.
             node.phase = _Phase.GIVEN_UP
             report(f"{name} FAILED (exit code {code}) and is not restarted. Its log ends:")
-        elif node.deaths > RESTARTS_MAX:
+        elif node.crashes > RESTARTS_MAX:
             node.phase = _Phase.GIVEN_UP
-            report(f"{name} DIED {node.deaths} times in a row ({cause_of(code)}): giving up. Its log ends:")
+            report(f"{name} DIED {node.crashes} times in a row ({cause_of(code)}): giving up. Its log ends:")
         else:
-            delay = RESTART_DELAYS_SECONDS[min(node.deaths, len(RESTART_DELAYS_SECONDS)) - 1]
+            delay = RESTART_DELAYS_SECONDS[min(node.crashes, len(RESTART_DELAYS_SECONDS)) - 1]
             node.phase, node.restart_at = _Phase.BACKING_OFF, now + delay
             if self._brief and code in (0, -signal.SIGKILL):  # The cause is outside, and not in its log.
                 report(f"{name} was {cause_of(code) if code else 'stopped'}, and restarts in {delay:g} s")
@@ -244,22 +245,23 @@ class Announcer:
         self._detached = detached
         self._values_in_store = values_in_store
         self._notices = BackupNotices(cluster.data_dir)
-        self._leader_pid = cluster.data_dir / "leader.pid"  # for the printed example of a failover
-        self._started_at: dict[str, float] = {}  # of each node's latest process, on the monotonic clock
+        self._leader_pid = cluster.data_dir / "leader.pid"  # The printed failover example reads this file.
+        # When each node's latest process started, on the monotonic clock.
+        self._started_at: dict[str, float] = {}
         # What the user was last told.
         self._leader: str | None = None
         self._term = 0
         self.is_ready = False  # holds until a node dies, or there is no leader
         self.has_been_ready = False
         self._unready_since = time.monotonic()
-        self._waits_for: dict[str, str] = {}  # by the name of a node that is not ready
+        self._waits_for: dict[str, str] = {}  # The last reported reason why each node is not ready.
         self._other_tokens = f"this cluster has other tokens: put yours into {cluster.token_path}"
-        self.is_token_rejected = False  # by every node, so that waiting won't help
+        self.is_token_rejected = False  # This is set if every node rejects it, so that waiting won't help.
 
     def on_start(self, name: str) -> None:
         self._started_at[name] = time.monotonic()
 
-    def on_death(self) -> None:
+    def on_exit(self) -> None:
         self.is_ready = False
 
     def close(self) -> None:

@@ -1,8 +1,8 @@
 """Mirrors etcd's keys into raftkv until the clients have switched over.
 
-`align` compares raftkv with etcd at one revision, and writes the differences. It does both the initial copy
+`sync` compares raftkv with etcd at one revision, and writes the differences. It does both the initial copy
 and the final check before the switch. `follow` applies etcd's changes as they arrive. If it misses any,
-`align` runs again, so correctness doesn't depend on a stable connection.
+`sync` runs again, so correctness doesn't depend on a stable connection.
 
 A lease keeps its id, so its holder can renew it on raftkv after the switch. Until then it is renewed here for
 as long as etcd has it. If it expires on raftkv all the same, as in an outage, its keys are copied again.
@@ -26,14 +26,14 @@ from raftkv.system.phrases import counted, phrase
 
 RENEWALS_PER_TTL: Final = 4
 LEASE_POLL_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
-PAUSE_SECONDS: Final = 1.0  # before reconnecting to etcd
+PAUSE_SECONDS: Final = 1.0  # The delay before reconnecting to etcd.
 PROBE_SECONDS: Final = 2.0  # how often a silent watch's member is checked
 CONCURRENT_RENEWALS: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class Aligned:
-    """The result of `align`: all `keys` match etcd at `revision`, and `changed` were written or deleted."""
+class SyncResult:
+    """The result of `sync`: all `keys` match etcd at `revision`, and `changed` were written or deleted."""
 
     revision: int
     keys: int
@@ -56,44 +56,44 @@ class Copy:
         self._end = end
         self._report = report
         self._leases = _Leases(etcd, client)
-        self._repaired_losses = 0  # `_leases.losses` when `align` last began to compare
+        self._repaired_losses = 0  # `_leases.losses` when `sync` last began to compare
         self._stopping = asyncio.Event()
 
     def stop(self) -> None:
         """Stops `follow` once it has written the changes it has read."""
         self._stopping.set()
 
-    async def run(self, *, once: bool) -> Aligned:
+    async def run(self, *, once: bool) -> SyncResult:
         """Copies etcd and, unless `once`, follows it until `stop`. Raises EtcdFailed and ClientError."""
-        aligned: Aligned = await _race(self._copy(once=once), self._leases.keep_alive())
-        return aligned
+        synced: SyncResult = await _race(self._copy(once=once), self._leases.keep_alive())
+        return synced
 
-    async def _copy(self, *, once: bool) -> Aligned:
-        aligned = await self.align()
+    async def _copy(self, *, once: bool) -> SyncResult:
+        synced = await self.sync()
         if once:
-            return aligned
-        keys = counted(aligned.keys, "key is", "keys are")
-        self._report(phrase(keys, f" copied, as of etcd's revision {aligned.revision}"))
-        await self.follow(aligned.revision)
-        return await self.align()
+            return synced
+        keys = counted(synced.keys, "key is", "keys are")
+        self._report(phrase(keys, f" copied, as of etcd's revision {synced.revision}"))
+        await self.follow(synced.revision)
+        return await self.sync()
 
-    async def align(self) -> Aligned:
+    async def sync(self) -> SyncResult:
         """Makes raftkv match etcd's current revision. Starts over after a compaction or lost keys."""
         while True:  # each attempt has less to write, so it is faster
             self._repaired_losses = self._leases.losses
             try:
-                aligned = await self._align_once()
+                synced = await self._sync_once()
             except Compacted:
                 self._report("etcd has compacted the revision that was compared: comparing all keys again")
                 continue
             await self._leases.renew_all()  # This reveals any lease that has expired meanwhile.
             if not self._has_lost_keys:
-                return aligned
+                return synced
             self._report("a lease has expired on raftkv, but not on etcd: comparing all keys again")
 
-    async def _align_once(self) -> Aligned:
+    async def _sync_once(self) -> SyncResult:
         revision = await self._etcd.revision(self._start, self._end)
-        keys, changed = 0, await self._make_room(revision)
+        keys, changed = 0, await self._free_space(revision)
         async for page in self._etcd.pages(self._start, self._end, revision):
             # Keys that an earlier run has copied need their leases renewed too.
             await self._leases.copy(page.pairs)
@@ -101,11 +101,11 @@ class Copy:
             await self._write(different)
             keys += len(page.pairs)
             changed += len(different)
-        return Aligned(revision, keys, changed)
+        return SyncResult(revision, keys, changed)
 
-    async def _make_room(self, revision: int) -> int:
-        """Under a limit, makes the writes that free room first, and returns their number. Raises ClientError,
-        with nothing written, if the copy would not fit even then."""
+    async def _free_space(self, revision: int) -> int:
+        """Under a limit, makes the writes that free space first, and returns their number. Raises
+        ClientError, with nothing written, if the copy would not fit even then."""
         headroom = await Headroom.read(self._client)
         if not headroom.is_limited:
             return 0
@@ -152,10 +152,10 @@ class Copy:
                 self._etcd.next_endpoint()
             await _race(self._stopping.wait(), asyncio.sleep(PAUSE_SECONDS))
             if not self._stopping.is_set():
-                revision = (await self.align()).revision
+                revision = (await self.sync()).revision
 
     async def _follow_once(self, revision: int) -> None:
-        """Applies the changes of one watch. Returns on `stop`, or once the copy needs an `align`."""
+        """Applies the changes of one watch. Returns on `stop`, or once the copy needs a `sync`."""
         endpoint = self._etcd.endpoint
         async with aclosing(self._etcd.changes(self._start, self._end, revision)) as changes:
             while True:
@@ -195,7 +195,7 @@ class Copy:
 
     @property
     def _has_lost_keys(self) -> bool:
-        """etcd's watch won't mention keys that expired only on raftkv, so only `align` restores them."""
+        """etcd's watch won't mention keys that expired only on raftkv, so only `sync` restores them."""
         return self._leases.losses > self._repaired_losses
 
 
@@ -205,7 +205,7 @@ class _Leases:
     def __init__(self, etcd: Etcd, client: Client) -> None:
         self._etcd = etcd
         self._client = client
-        self._ttls_s: dict[int, int] = {}  # of the leases that raftkv has, by id
+        self._ttls_s: dict[int, int] = {}  # Maps the ID of each copied lease to its TTL.
         self.losses = 0  # how often a lease was found to have expired on raftkv, but not on etcd
 
     async def copy(self, pairs: Iterable[Pair]) -> set[int]:

@@ -22,16 +22,16 @@ from raftkv.net.tls.contexts import system_context
 PAGE_KEYS_FIRST: Final = 100
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES: Final = 4 << 20  # a target for a page's values; etcd limits only the number of keys
-PAUSE_SECONDS: Final = 0.5  # after all endpoints have failed
+PAUSE_SECONDS: Final = 0.5  # The delay after all endpoints have failed.
 ATTEMPT_SECONDS_MIN: Final = 0.1  # an attempt just before the deadline still needs a positive timeout
 MESSAGE_BYTES_MAX: Final = 256 << 20  # a watch sends all changes of a transaction in one line
-ERROR_BYTES_MAX: Final = 1000  # of a response that is quoted to the user
+ERROR_BYTES_MAX: Final = 1000  # An error message quotes at most this much of a response.
 GATEWAY_ADVICE: Final = (
     "The copy uses etcd's JSON gateway, which does not work with these certificates: migrate with a "
     "snapshot instead, as docs/moving-from-etcd.md describes"
 )
 NO_LEASE: Final = 0
-_LEASE_IDS: Final = 1 << 64  # their number; lease ids are signed in etcd, and unsigned in raftkv
+_LEASE_IDS: Final = 1 << 64  # Lease IDs are 64-bit integers, signed in etcd and unsigned in raftkv.
 
 Json = dict[str, Any]
 
@@ -146,7 +146,7 @@ class Etcd:
         request = {"create_request": {**_range(start, end), "start_revision": str(after + 1)}}
         async with self._send("/v3/watch", request, timeout_s=None) as response:
             if response.status != 200:
-                raise await self._refusal(response)
+                raise await self._error_of(response)
             async for line in _lines(response):
                 message = msgspec.json.decode(line)
                 if "error" in message:
@@ -185,21 +185,21 @@ class Etcd:
         async with self._send(path, request, timeout_s=attempt_s) as response:
             if response.status == 200:
                 return msgspec.json.decode(await response.read(), type=Json)
-            if response.status == 401 and token:  # etcd's tokens end after 5 minutes, or with a restart.
+            if response.status == 401 and token:  # etcd's tokens expire after 5 minutes, or with a restart.
                 if self._token == token:  # Another call may have signed in already.
                     self._token = None
                 raise aiohttp.ClientError("the token has expired")
             # A TLS error between the gateway and its own member would only happen again.
             if response.status >= 500 and b"remote error: tls" not in await response.read():
                 raise aiohttp.ClientError(f"status {response.status}")
-            raise await self._refusal(response)
+            raise await self._error_of(response)
 
     async def _sign_in(self, user: str, timeout_s: float) -> None:
         name, _, password = user.partition(":")
         credentials = {"name": name, "password": password}
         async with self._send("/v3/auth/authenticate", credentials, timeout_s=timeout_s) as response:
             if response.status != 200:
-                raise await self._refusal(response)
+                raise await self._error_of(response)
             self._token = (await response.json())["token"]
 
     def _send(
@@ -211,7 +211,7 @@ class Etcd:
             self._endpoint + path, data=msgspec.json.encode(request), headers=headers, timeout=timeout
         )
 
-    async def _refusal(self, response: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
+    async def _error_of(self, response: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
         """Returns the error to raise for a response that a retry would not change."""
         text = (await response.read())[:ERROR_BYTES_MAX].decode(errors="replace").strip()
         if "required revision has been compacted" in text:

@@ -37,7 +37,7 @@ STREAMS_MAX: Final = "4294967295"
 QUOTA_BYTES: Final = 2 << 30
 ELECTION_TIMEOUT_MS: Final = "1000"
 
-_USE_DEFAULT: Final = "0"  # as the value of a number
+_USE_DEFAULT: Final = "0"  # In a numeric setting of etcd, 0 selects the default.
 
 # Settings whose value means the same under another name.
 _RENAMED: Final = {
@@ -373,7 +373,7 @@ def _translate_election_timeout(draft: Draft) -> None:
         )
     elif not is_tuned:
         return
-    # etcd draws each timeout from between this one and twice as much.
+    # etcd randomizes each timeout between this value and twice this value.
     draft.settings |= {"election_timeout_ms_min": timeout_ms, "election_timeout_ms_max": 2 * timeout_ms}
 
 

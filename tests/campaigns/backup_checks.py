@@ -29,7 +29,7 @@ from cluster.backups import restore
 from cluster.backups.comparison import items_of
 from cluster.backups.values import Destination
 from cluster.cli import cli
-from cluster.commands.backups.store_options import parse_moment
+from cluster.commands.backups.store_options import parse_restore_point
 from raftkv.backup.expiry.pruning import prune, release_values
 from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout import stored_log
@@ -293,7 +293,9 @@ class Operator:
             if self.past.is_sound(Target()):
                 moments |= set(_TIME.findall(changes.stderr))
         for moment in sorted(filter(None, moments)):
-            assert self.past.is_sound(parse_moment(None, None, moment)), f"{moment} is printed, but refused"
+            assert self.past.is_sound(parse_restore_point(None, None, moment)), (
+                f"{moment} is printed, but refused"
+            )
             self.counts["moment"] += 1
 
     @staticmethod

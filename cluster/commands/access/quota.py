@@ -119,7 +119,7 @@ def set_(
     after = before
     with suppress(ClientError):  # The quota is set, so the command has succeeded.
         after = _quota_of(owner, client)
-    for warning in _surprises(limits, before, after):
+    for warning in _quota_warnings(limits, before, after):
         report(phrase("raftkv: warning: ", warning), err=True)
 
 
@@ -129,7 +129,7 @@ def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]
     return next((each for each in quotas["prefixes"] + quotas["tokens"] if owner.items() <= each.items()), {})
 
 
-def _surprises(
+def _quota_warnings(
     limits: Mapping[str, int | None], before: Mapping[str, Any], after: Mapping[str, Any]
 ) -> Iterator[str]:
     for what, limit in limits.items():

@@ -263,11 +263,11 @@ def revoke(token_id: str, yes: bool, output: str, client: SyncClient) -> None:
 
 @token.command(name="hand-over", epilog="Example: raftkv token hand-over alice bob")
 @click.argument("creator")
-@click.argument("heir", metavar="NEW_ADMINISTRATOR")
+@click.argument("successor", metavar="NEW_ADMINISTRATOR")
 @click.option("--dry-run", is_flag=True, help="Show how each token would change, without changing it.")
 @output_option
 @with_client
-def hand_over(creator: str, heir: str, dry_run: bool, output: str, client: SyncClient) -> None:
+def hand_over(creator: str, successor: str, dry_run: bool, output: str, client: SyncClient) -> None:
     """Transfer the tokens created by CREATOR to another administrator. The tokens then remain valid after
     CREATOR expires or is revoked.
 
@@ -278,7 +278,7 @@ def hand_over(creator: str, heir: str, dry_run: bool, output: str, client: SyncC
     without prompting. Use --dry-run to preview it.
     """
     tokens = client.tokens()
-    send = partial(client.hand_over_tokens, id_of(creator, tokens), id_of(heir, tokens))
+    send = partial(client.hand_over_tokens, id_of(creator, tokens), id_of(successor, tokens))
     try:
         plan = send(dry_run=True)
     except BadRequest as error:
@@ -290,16 +290,16 @@ def hand_over(creator: str, heir: str, dry_run: bool, output: str, client: SyncC
         )
         plan = {"tokens": []}
     for move in plan["tokens"]:
-        click.echo(_describe_move(move, heir), err=True)
+        click.echo(_describe_move(move, successor), err=True)
     if dry_run:
         click.echo("raftkv: this is a dry run, so nothing has changed", err=True)
     done = plan if dry_run else send()
     print_done(output, revision=done["revision"], tokens=done["count"], to=done["to"])
 
 
-def _describe_move(move: Mapping[str, Any], heir: str) -> str:
+def _describe_move(move: Mapping[str, Any], successor: str) -> str:
     effects = [
-        f"will be revoked with {heir}"
+        f"will be revoked with {successor}"
         if move["ends_with"]
         else "will no longer be revoked with any other token",
         f"expires {move['expires']}" if move["expires"] else "never expires",

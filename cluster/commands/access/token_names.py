@@ -31,8 +31,11 @@ def label(token_id: str, tokens: Sequence[Token]) -> str:
 
 
 def dependents_of(token_id: str, tokens: Sequence[Token]) -> list[str]:
-    """Returns the ids of the tokens that end with this one, directly or not. Nodes tell from 0.6.0 on."""
+    """Returns the ids of the tokens that are revoked with this one, directly or transitively. The API field
+    `ends_with` names a token's parent, and nodes before 0.6.0 omit it."""
     found = [token_id]
-    for maker in found:  # The list grows during the loop.
-        found += [each["id"] for each in tokens if each.get("ends_with") == maker and each["id"] != token_id]
+    for creator in found:  # The list grows during the loop.
+        found += [
+            each["id"] for each in tokens if each.get("ends_with") == creator and each["id"] != token_id
+        ]
     return found[1:]

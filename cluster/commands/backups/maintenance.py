@@ -1,4 +1,4 @@
-"""The commands of `raftkv backup` that look after the store: its pins, keys, identity and clusters.
+"""The commands of `raftkv backup` that maintain the backup store: its pins, keys, identity and clusters.
 
 With --from, none needs a node. `rekey` and `remove-cluster` must not miss an object, but a degraded Ceph
 silently omits some from its listings. So both add the names in a cluster's catalogue, and those of the values
@@ -40,7 +40,7 @@ from raftkv.values.objects import Objects
 ENDED_MS = 3_600_000  # A cluster that has sent a backup within this time is assumed to be running.
 ID_DIGITS_MIN = 8
 
-_FULL_ID = re.compile(r"[0-9a-f]{32}")  # of a store or of a cluster
+_FULL_ID = re.compile(r"[0-9a-f]{32}")  # Store IDs and cluster IDs have the same format.
 
 
 @click.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
@@ -175,7 +175,7 @@ def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
     clusters, names = clusters_in(store), _listed_and_catalogued_names(store)
     for cluster in clusters:
         try:
-            # Loading the state is expensive, so it takes a sign that the cluster has values.
+            # Loading the state is expensive, so it is skipped unless the cluster may have offloaded values.
             if has_scrubbed_values(store, cluster) or _listed_values(store, cluster, names):
                 names |= _value_object_names(History(store, cluster))
         except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
@@ -218,7 +218,7 @@ def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> 
         history = History(store, _cluster_to_remove(store, id_prefix))
         cluster, snapshots = history.cluster, history.catalogue.snapshots
         newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
-        _refuse_if_in_use(history, newest_ms, store.now_ms(), yes=yes)
+        _check_not_in_use(history, newest_ms, store.now_ms(), yes=yes)
         names = store.bucket.names("")
         values = _listed_values(store, cluster, names)
         try:
@@ -245,7 +245,7 @@ def _cluster_to_remove(store: BackupStore, id_prefix: str) -> str:
     return choose_cluster(store, id_prefix)
 
 
-def _refuse_if_in_use(history: History, newest_ms: int, now_ms: int, *, yes: bool) -> None:
+def _check_not_in_use(history: History, newest_ms: int, now_ms: int, *, yes: bool) -> None:
     """Raises BadRequest if a backup is pinned, or if the cluster may still be running."""
     cluster, snapshots = history.cluster, history.catalogue.snapshots
     pinned = [snapshot.snapshot for snapshot in snapshots if snapshot.pinned]

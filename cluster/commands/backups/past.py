@@ -26,7 +26,7 @@ from cluster.commands.backups.store_options import (
     cluster_store_option,
     is_newest,
     opened_store,
-    parse_moment,
+    parse_restore_point,
     target_options,
 )
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
@@ -104,10 +104,19 @@ Examples:
 )
 @keys_options
 @click.option(
-    "--from", "begin", required=True, callback=parse_moment, metavar="TIME", help="Earlier restore point."
+    "--from",
+    "begin",
+    required=True,
+    callback=parse_restore_point,
+    metavar="TIME",
+    help="Earlier restore point.",
 )
 @click.option(
-    "--to", "end", callback=parse_moment, metavar="TIME", help="Later restore point. [default: the latest]"
+    "--to",
+    "end",
+    callback=parse_restore_point,
+    metavar="TIME",
+    help="Later restore point. [default: the latest]",
 )
 @partial(cluster_store_option, flags=("--store",))
 @cluster_option

@@ -25,7 +25,7 @@ from cluster.commands.backups.store_options import (
     backup_key_file,
     disk_keys,
     encrypt_option,
-    exit_on_refusal,
+    exit_on_raftkv_error,
     short_revisions_option,
     skip_lost_option,
     store_option,
@@ -36,11 +36,11 @@ from cluster.commands.wording import report
 from cluster.local.backup_settings import BackupSettings, save_backups
 from cluster.local.data_directory import (
     NODES_MAX,
-    leave_auth_open,
+    leave_auth_undecided,
     locked,
     own_store,
-    settle_shape,
-    warn_if_auth_is_open,
+    resolve_settings,
+    warn_if_auth_is_undecided,
 )
 from raftkv.backup.restore.recovery import Target
 from raftkv.config.load import Config, load
@@ -71,7 +71,7 @@ def config_option(
             return
         from raftkv.server.wiring import store_environment
 
-        with exit_on_refusal():
+        with exit_on_raftkv_error():
             config = load({}, os.environ, config_file=path)
         os.environ.update(store_environment(config))
         defaults = {
@@ -214,7 +214,7 @@ def restore(
             explain_copy(Original(recovered.cluster, recovered.source_members), all_members)
         return recovered.machine
 
-    with exit_on_refusal():
+    with exit_on_raftkv_error():
         if members:
             directories = _directories(data_dir, members, only)
             machine = restore_into(directories, members)
@@ -222,15 +222,15 @@ def restore(
             click.echo("Start the members with the same --member list and a secret file as before.")
         else:
             with locked(data_dir):
-                layout = settle_shape(data_dir, nodes=nodes, base_port=base_port).layout(data_dir)
+                layout = resolve_settings(data_dir, nodes=nodes, base_port=base_port).layout(data_dir)
                 machine = restore_into(layout.node_dirs(), layout.members())
                 uses_store = snapshots or has_values(machine)
                 save_backups(
                     data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None
                 )
                 if needs_auth_flag(machine):
-                    leave_auth_open(data_dir)
-                    warn_if_auth_is_open(data_dir)
+                    leave_auth_undecided(data_dir)
+                    warn_if_auth_is_undecided(data_dir)
             # `raftkv up` finds the store in its own directory without being told.
             store_argument = _snapshots_argument(machine, values) if snapshots else ""
             click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{store_argument}")

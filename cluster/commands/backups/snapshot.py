@@ -21,13 +21,13 @@ from msgspec.structs import replace
 from cluster.backups.drill import drill
 from cluster.backups.freshness import NODE_S
 from cluster.backups.progress import ProgressBar
-from cluster.backups.values import refers_to_values
+from cluster.backups.values import snapshot_has_values
 from cluster.commands.arguments import Number
 from cluster.commands.backups.snapshot_sources import Snapshots, with_snapshots
 from cluster.commands.backups.store_options import (
     backup_keys,
     cluster_store_option,
-    exit_on_refusal,
+    exit_on_raftkv_error,
     opened_store,
     target_options,
 )
@@ -194,7 +194,7 @@ def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: s
         try:
             reader, manifest = snapshots.reader(name)
             # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download
-            # would become the newest state in DIRECTORY, without its values or the news of revoked tokens.
+            # would become the newest state in DIRECTORY, without its values or the record of revoked tokens.
             problem = _download_values(snapshots, reader, manifest, store)
             staleness = snapshots.staleness(manifest) if staleness is None else staleness
             has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
@@ -219,7 +219,7 @@ def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: s
 
 def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
     """Copies the values that the snapshot refers to. Returns a description of the lost ones, or ""."""
-    if not refers_to_values(reader, manifest):
+    if not snapshot_has_values(reader, manifest):
         return ""
     with snapshots.store() as source, ProgressBar(click.echo) as bar:
         store.identify(manifest.cluster, recorded=None)
@@ -303,7 +303,7 @@ def drill_command(url: str, target: Target, nodes: int) -> None:
     Exits with code 0 if the states match, and with a nonzero code otherwise. Any corruption is recorded in
     the backup store so that the leader can repair it. All temporary data is removed afterward.
     """
-    with exit_on_refusal(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
+    with exit_on_raftkv_error(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
         try:
             checks = drill(url, target, nodes, Path(directory), keys=backup_keys(), report=report)
         except NodeFailed as error:

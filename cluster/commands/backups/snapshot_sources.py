@@ -43,7 +43,9 @@ from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
 from raftkv.snapshot.store import Reader
 
-ROOM_WAIT_S: Final = 60  # Ceph lifts the block on a full pool only after its OSDs have reported their usage.
+# How long to wait for free space. Ceph accepts writes to a full pool again only after its OSDs have reported
+# their usage.
+ROOM_WAIT_S: Final = 60
 
 
 class Pruned(NamedTuple):
@@ -80,7 +82,7 @@ class Snapshots(Protocol):
         snapshot, so that a restore doesn't bring back a token that was revoked in between."""
 
     def prune(self, keep: int) -> Pruned:
-        """Deletes the snapshots that are older than the newest `keep` sound ones."""
+        """Deletes the snapshots that are older than the newest `keep` intact ones."""
 
 
 class _NodeSnapshots:
@@ -114,10 +116,10 @@ class _NodeSnapshots:
         return opened_store(store_of(self._client.status()))
 
     def note_damage(self, name: str) -> None:
-        """The node has done that."""
+        """Does nothing, because the node has already recorded the damage."""
 
     def staleness(self, manifest: Manifest) -> str:
-        """Only a leader publishes to a store. Without one, a cut-off node's last state is in doubt."""
+        """Only a leader publishes to a store. Without one, a partitioned node's snapshot may be stale."""
         with suppress(ClientError):
             node = self._client.status(self._client.node, timeout_s=NODE_S)
             if not (node["ready"] or node.get("archive")) and node["applied_index"] == manifest.index:
@@ -267,13 +269,13 @@ class _StoreSnapshots:
         except StoreUnavailable as error:
             if not (is_full(error) and self._store.has_unrecorded(self._snapshots.cluster)):
                 raise
-            self._record_once_there_is_room()
+            self._record_when_space_is_free()
             left = {each.snapshot for each in self._snapshots.catalogue().snapshots}
             return Pruned([each.snapshot for each in before if each.snapshot not in left], unfinished=0)
         return Pruned(list(pruned.snapshots), len(pruned.unfinished))
 
     def _oldest_kept(self, keep: int) -> str | None:
-        """Returns the oldest of the newest `keep` sound snapshots, after checking it with its values."""
+        """Returns the oldest of the newest `keep` intact snapshots, after checking it with its values."""
         failed: set[str] = set()
         while True:
             catalogue = self._snapshots.catalogue()
@@ -287,7 +289,7 @@ class _StoreSnapshots:
                 click.echo(f"not counted: {error}", err=True)
                 failed.add(kept[0])
 
-    def _record_once_there_is_room(self) -> None:
+    def _record_when_space_is_free(self) -> None:
         """The objects are deleted, but the catalogue still lists them. Raises if the store stays full."""
         click.echo(f"waiting for {self._store.url} to notice the free space", err=True)
         for _ in range(ROOM_WAIT_S):

@@ -1,7 +1,7 @@
 """Options and error handling for the commands that open a backup store directly, without a node.
 
-`store_option` and `cluster_option` say where to read, and `target_options` which moment. `opened_store` then
-yields the store, and turns its errors into exit codes.
+`store_option` and `cluster_option` say where to read, and `target_options` which restore point.
+`opened_store` then yields the store, and turns its errors into exit codes.
 
 The options for encryption are not passed to the command. Their callbacks leave the values in click's
 `ctx.meta`, where `backup_keys` and `disk_keys` find them, so that no command has to hand them on.
@@ -272,11 +272,11 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def is_newest(target: Target) -> bool:
-    """Whether the user has named no moment, which selects the newest state."""
+    """Whether the user has specified no restore point, which selects the newest state."""
     return target == Target(cluster=target.cluster)
 
 
-def parse_moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Target:
+def parse_restore_point(ctx: click.Context, option: click.Parameter, value: str | None) -> Target:
     """Parses a time, `revision:N` or `index:N`. Without a value, selects the newest state."""
     if value is None:
         return Target()
@@ -303,7 +303,7 @@ def _parse_time_ms(ctx: click.Context, option: click.Parameter, value: str | Non
         unix_s = None
     try:
         at = datetime.fromisoformat(value) if unix_s is None else datetime.fromtimestamp(unix_s, UTC)
-    except (ValueError, OverflowError, OSError):  # including milliseconds, which give a five-digit year
+    except (ValueError, OverflowError, OSError):  # Unix milliseconds fail too: their year has five digits.
         raise click.BadParameter(
             f"{value!r} is neither ISO 8601, as in 2026-01-02T03:04:05Z, nor Unix seconds"
         ) from None
@@ -322,12 +322,12 @@ def opened_snapshots(url: str, cluster: str) -> Iterator[PublishedSnapshots]:
 @contextmanager
 def opened_store(url: str) -> Iterator[BackupStore]:
     """Yields the store, opened with the command's keys. Exits if that or the block raises a RaftkvError."""
-    with exit_on_refusal(), open_store(url, backup_keys()) as store:
+    with exit_on_raftkv_error(), open_store(url, backup_keys()) as store:
         yield store
 
 
 @contextmanager
-def exit_on_refusal() -> Iterator[None]:
+def exit_on_raftkv_error() -> Iterator[None]:
     """On a RaftkvError, prints it and exits with the matching code."""
     try:
         yield

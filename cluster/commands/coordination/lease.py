@@ -1,4 +1,4 @@
-"""`raftkv lease …`: grants, renews and ends leases."""
+"""`raftkv lease …`: grants, renews and revokes leases."""
 
 from __future__ import annotations
 

@@ -202,14 +202,14 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient)
     jobs = client.queue(name)
     chosen = ids or [job.id for job in jobs.jobs("dead")]
     if len(chosen) > 1:
-        _check_room(client, name, set(chosen))
+        _check_capacity(client, name, set(chosen))
     for job_id in chosen:
         jobs.retry(job_id)
     click.echo(f"retried {len(chosen)}")
 
 
-def _check_room(client: SyncClient, name: str, ids: set[int]) -> None:
-    """Raises OverQuota unless all these dead letters fit. Only a quota of `NAME/jobs/` can refuse them."""
+def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:
+    """Raises OverQuota unless all these dead letters fit. Only a quota of `NAME/jobs/` can reject them."""
     try:
         headroom = Headroom(client.quotas())
     except BadRequest:  # The nodes know no quotas.

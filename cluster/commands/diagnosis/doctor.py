@@ -34,7 +34,7 @@ from raftkv.system.phrases import byte_size, phrase
 
 NODE_SECONDS = 5.0  # the timeout for each node
 SAMPLE_SECONDS = 2.0  # the sampling interval for current latencies
-FULL_SHARE = 0.9  # Bytes rarely reach their quota, because the write that would exceed it is refused.
+FULL_SHARE = 0.9  # Bytes rarely reach their quota, because the write that would exceed it is rejected.
 
 
 @click.command(
@@ -121,7 +121,7 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
 
 
 async def _check_quotas(urls: list[str]) -> list[Check]:
-    """A full quota is only a warning, since the cluster is well."""
+    """A full quota is only a warning, since the cluster is healthy."""
     try:
         async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
             limits = list(limits_in(await client.quotas()))

@@ -20,7 +20,7 @@ from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
 from raftkv.journal.inspect import FrameReport, Inspection, RecordReport, SegmentReport, inspect
 
-_Fields = dict[str, int | str | None]  # of one record, by name
+_RecordFields = dict[str, int | str | None]
 
 _DIRECTORY = click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
 
@@ -151,7 +151,7 @@ def _segment_line(segment: SegmentReport) -> str:
 
 def _describe_records(records: tuple[RecordReport, ...]) -> Iterator[str]:
     """Yields one line per record, merging consecutive entries of the same term."""
-    run: list[_Fields] = []
+    run: list[_RecordFields] = []
     for record in records:
         fields = dict(record.fields)
         if run and (record.kind != "entry" or fields["term"] != run[0]["term"]):
@@ -165,6 +165,6 @@ def _describe_records(records: tuple[RecordReport, ...]) -> Iterator[str]:
         yield _describe_run(run)
 
 
-def _describe_run(run: list[_Fields]) -> str:
+def _describe_run(run: list[_RecordFields]) -> str:
     size = sum(int(fields["bytes"] or 0) for fields in run)
     return f"entries {run[0]['index']}..{run[-1]['index']} term={run[0]['term']} bytes={size}"

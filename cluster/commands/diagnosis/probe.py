@@ -16,7 +16,7 @@ from raftkv.errors import ConfigError
 from raftkv.net.addresses import Address, parse_address
 from raftkv.net.tls.contexts import load_pair
 
-BODY_BYTES_MAX = 4096  # of the response, which is only printed
+BODY_BYTES_MAX = 4096  # The response is only printed, so the rest is not read.
 _LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 

@@ -24,7 +24,9 @@ from raftkv.model import LEADER_PRIORITY
 _FIELDS = ("name", "role", "leader", "term", "commit_index", "applied_index", "revision", "keys", "bytes")
 _COLUMNS = ("endpoint", "name", "role", "leader", "term", "commit", "applied", "revision", "keys", "bytes")
 _VALUE_COLUMNS = ("in memory", "in store", "hit rate", "garbage")
-_FURTHER = "more: raftkv doctor (causes and fixes), top (load), member list, backup status, cluster health"
+_RELATED_COMMANDS = (
+    "more: raftkv doctor (causes and fixes), top (load), member list, backup status, cluster health"
+)
 
 
 @click.command(
@@ -73,9 +75,9 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     if round_trips := _round_trips(nodes):
         click.echo(f"round trip from the leader: {round_trips}", err=True)
     if sys.stderr.isatty():
-        click.echo(textwrap.fill(_FURTHER, shutil.get_terminal_size().columns), err=True)
+        click.echo(textwrap.fill(_RELATED_COMMANDS, shutil.get_terminal_size().columns), err=True)
     elif health.problems:
-        click.echo(_FURTHER, err=True)
+        click.echo(_RELATED_COMMANDS, err=True)
 
 
 def _print_nodes(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
@@ -128,7 +130,7 @@ def _builds(nodes: Sequence[Node]) -> str:
 
 
 def _values(node: Node) -> dict[str, Any] | None:
-    """Returns the node's status of values in the store, if the cluster uses them."""
+    """Returns the node's tiered storage status, if that is enabled."""
     return node.status.get("values") if node.responded else None
 
 

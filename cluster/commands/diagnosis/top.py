@@ -31,7 +31,7 @@ from cluster.diagnosis.activity import ClusterSample, History, NodeSample, Sampl
 from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import Client
 
-COLUMNS_WIDE = 90  # a narrower terminal has no room for wide gaps
+COLUMNS_WIDE = 90  # a narrower terminal has no space for wide gaps
 _BARS = " ▁▂▃▄▅▆▇█"
 
 # From these values on, a figure is highlighted.

@@ -60,7 +60,7 @@ def edit(key: str, client: SyncClient) -> None:
             print_done("table", revision=done.revision, created=done.created)
         else:
             click.echo("nothing was changed", err=True)
-    except BaseException:  # including a failed editor and Ctrl-C
+    except BaseException:  # This includes a failed editor and Ctrl-C.
         if draft.read_bytes() == old:
             draft.unlink()
         else:

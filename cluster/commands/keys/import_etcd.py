@@ -17,7 +17,7 @@ from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import exit_on_error
 from cluster.commands.output import print_json
 from cluster.commands.wording import report
-from cluster.migration.copy import Aligned, Copy
+from cluster.migration.copy import Copy, SyncResult
 from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, parse_endpoints, tls_context
 from raftkv.errors import ConfigError
@@ -41,7 +41,7 @@ def copy(
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--from-etcd") from None
 
-    async def connect_and_copy() -> Aligned:
+    async def connect_and_copy() -> SyncResult:
         etcd = Etcd(addresses, tls=tls, user=os.environ.get("ETCDCTL_USER"), timeout_s=timeout_s)
         try:
             async with Client(endpoints, timeout_s=timeout_s, **client_settings()) as client:
@@ -51,17 +51,17 @@ def copy(
 
     with exit_on_error():
         try:
-            aligned = asyncio.run(connect_and_copy())
+            synced = asyncio.run(connect_and_copy())
         except EtcdFailed as error:
             click.echo(f"raftkv: {error}. Copied keys are kept; you can run this again", err=True)
             sys.exit(EXIT_UNAVAILABLE)
     if as_json:
-        print_json({"keys": aligned.keys, "etcd_revision": aligned.revision})
+        print_json({"keys": synced.keys, "etcd_revision": synced.revision})
     else:
-        click.echo(f"raftkv has the same keys as etcd had at its revision {aligned.revision}: {aligned.keys}")
+        click.echo(f"raftkv has the same keys as etcd had at its revision {synced.revision}: {synced.keys}")
 
 
-async def _copy(etcd: Etcd, client: Client, prefix: str, *, once: bool, yes: bool) -> Aligned:
+async def _copy(etcd: Etcd, client: Client, prefix: str, *, once: bool, yes: bool) -> SyncResult:
     async for item in client.list(prefix, limit=1, keys_only=True):
         _confirm_replace(item.key, yes=yes)
     start = os.fsencode(prefix)

@@ -35,11 +35,11 @@ from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
 from cluster.commands.wording import report, worded
 from cluster.formats.records import (
+    Ambiguity,
     Damaged,
-    Doubt,
     FormatError,
+    IncompleteInput,
     Record,
-    Unread,
     Unverified,
     Warn,
 )
@@ -61,12 +61,13 @@ from raftkv.system.phrases import counted, phrase
 if TYPE_CHECKING:
     from cluster.formats.source import Source
 
-# No cluster accepts a longer value without a store. If such a file is rejected, even a partial import ends.
+# No cluster accepts a longer value without tiered storage. If such a file is rejected, even a partial import
+# ends.
 INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
 TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 
-_Line = dict[str, Any]  # of `POST /v1/batch`
+_BatchLine = dict[str, Any]
 
 
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
@@ -76,7 +77,7 @@ MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 class ImportOptions:
     prefix: str  # prepended to each key
     partial: bool | None  # None if the user gave neither --partial nor --no-partial
-    strict: bool  # A `Doubt` about the file fails the import.
+    strict: bool  # An `Ambiguity` in the file fails the import.
     as_json: bool
     reports_drift: bool  # A dry run that finds differences has its own exit code.
 
@@ -102,12 +103,13 @@ class FileImport:
         options: ImportOptions,
         on_commit: Callable[[int], None],
     ) -> None:
-        self._name = name  # of the file, for messages
+        self._file_name = name
         self._read = read
         self._connect = connect
         self._options = options
         self._on_commit = on_commit
-        self._content_type_bytes_max: int | None = None  # the cluster's, once a record needs it
+        # The cluster's limit is fetched when a record first needs it.
+        self._content_type_bytes_max: int | None = None
         self._counts = Counts()
         self._progress = Progress("import")
 
@@ -119,11 +121,11 @@ class FileImport:
                 streamed = not source.repeatable
                 asyncio.run(self._write(source))
         except ImportFailed as failure:
-            message = explain_failure(self._name, failure, self._counts, streamed=streamed)
+            message = explain_failure(self._file_name, failure, self._counts, streamed=streamed)
             report(escaped(f"raftkv: {message}"), err=True)
             exit_code = failure.exit_code
         else:
-            exit_code = EXIT_USAGE if self._counts.refused else 0
+            exit_code = EXIT_USAGE if self._counts.rejected else 0
         print_totals(self._counts, time.monotonic() - started_at, as_json=self._options.as_json)
         print_dropped_leases(self._counts)
         return exit_code
@@ -138,7 +140,7 @@ class FileImport:
         else:
             plan.show(as_json=self._options.as_json)
             has_drift = self._options.reports_drift and plan.has_changes
-            exit_code = EXIT_USAGE if self._counts.refused else EXIT_PRECONDITION if has_drift else 0
+            exit_code = EXIT_USAGE if self._counts.rejected else EXIT_PRECONDITION if has_drift else 0
         print_dropped_leases(self._counts)
         return exit_code
 
@@ -149,7 +151,9 @@ class FileImport:
             with self._progress, report_retries():
                 source = self._read(Warnings(self._progress, strict=self._options.strict).warn)
                 if source.description:
-                    self._progress.report(escaped(f"raftkv: reading {self._name} as {source.description}"))
+                    self._progress.report(
+                        escaped(f"raftkv: reading {self._file_name} as {source.description}")
+                    )
                 yield source
         except FormatError as error:
             raise ImportFailed(
@@ -241,7 +245,7 @@ class FileImport:
         if not source.repeatable:
             raise FormatError("--no-partial needs a file, because a pipe of NDJSON can't be read twice")
 
-        async def puts() -> AsyncIterator[tuple[Record, _Line]]:
+        async def puts() -> AsyncIterator[tuple[Record, _BatchLine]]:
             async for record in self._records(source):
                 if record.operation.get("op", "put") == "put" and not is_claim(record.key, record.lease):
                     put = {
@@ -261,8 +265,8 @@ class FileImport:
         # Other records may free the space that one lacks, but only a cluster that reports its space can tell.
         if out_of_space and (await Headroom.read(client)).remaining("", "stored_bytes") == math.inf:
             self._reject_or_fail(*out_of_space[0])
-        if refused := self._counts.refused:
-            raise FormatError(f"the cluster rejects {refused} of its keys; --partial would write the others")
+        if rejected := self._counts.rejected:
+            raise FormatError(f"the cluster rejects {rejected} of its keys; --partial would write the others")
 
     async def _write_atomically(self, client: Client, source: Source) -> bool:
         """Writes the file as one transaction, which neither an outage nor a full quota can leave half done.
@@ -299,7 +303,7 @@ class FileImport:
         return puts
 
     async def _write_as_batch(self, client: Client, source: Source, selects: Callable[[str], bool]) -> None:
-        async def lines() -> AsyncIterator[tuple[Record, _Line]]:
+        async def lines() -> AsyncIterator[tuple[Record, _BatchLine]]:
             async for record in self._without_claims(source, selects):
                 check_interrupt()
                 if record.file is not None:
@@ -307,7 +311,7 @@ class FileImport:
                         client, record, record.file, is_partial=self._options.is_partial(source)
                     )
                 else:
-                    self._counts.unanswered += 1
+                    self._counts.in_flight += 1
                     yield record, record.operation
 
         def on_result(record: Record, result: LineResult) -> None:
@@ -317,7 +321,7 @@ class FileImport:
                     self._on_commit(result.answer["revision"])
             else:
                 self._reject_or_fail(record, result.error)
-            self._counts.unanswered -= 1  # Not for a line that fails the import: that one may be written.
+            self._counts.in_flight -= 1  # Not for a line that fails the import: that one may be written.
             self._progress.show(result.number)
 
         with deferring_interrupt():
@@ -343,8 +347,8 @@ class FileImport:
         message = f"{record.location}: {describe(error)}"
         if not isinstance(error, BadRequest | PreconditionFailed):
             raise ImportFailed(message, exit_code_of(error))
-        self._counts.refused += 1
-        if self._counts.refused <= MESSAGES_MAX:
+        self._counts.rejected += 1
+        if self._counts.rejected <= MESSAGES_MAX:
             self._progress.report(escaped(message))
 
     async def _without_claims(
@@ -385,19 +389,19 @@ def _has_written(response: Mapping[str, Any]) -> bool:
 
 async def _send_batch(
     client: Client,
-    lines: AsyncIterator[tuple[Record, _Line]],
+    lines: AsyncIterator[tuple[Record, _BatchLine]],
     on_result: Callable[[Record, LineResult], None],
 ) -> None:
     """Sends the lines, and pairs each result with the record that its line was made from."""
-    unanswered: dict[int, Record] = {}  # by the number of the line
+    in_flight: dict[int, Record] = {}  # The keys are line numbers.
     numbers = count(1)
 
-    async def numbered() -> AsyncIterator[_Line]:
+    async def numbered() -> AsyncIterator[_BatchLine]:
         async for record, line in lines:
-            unanswered[next(numbers)] = record
+            in_flight[next(numbers)] = record
             yield line
 
-    await client.batch(numbered(), lambda result: on_result(unanswered.pop(result.number), result))
+    await client.batch(numbered(), lambda result: on_result(in_flight.pop(result.number), result))
 
 
 async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
@@ -419,7 +423,7 @@ async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record
 
 
 class ImportFailed(Exception):
-    """The import can't go on. One rejected record of a partial import is no such failure."""
+    """The import can't continue. One rejected record of a partial import is no such failure."""
 
     def __init__(self, reason: str, exit_code: int) -> None:
         super().__init__(reason)
@@ -431,8 +435,8 @@ class Counts:
     """What has become of the records so far."""
 
     written: int = 0  # The cluster has acknowledged them.
-    refused: int = 0
-    unanswered: int = 0  # Lines of a batch that were sent. Each may or may not be written.
+    rejected: int = 0
+    in_flight: int = 0  # Lines of a batch that were sent. Each may or may not be written.
     in_transaction: int = 0  # Puts of a transaction without a known outcome. All or none are written.
     leased: int = 0  # They had a lease, and are imported without it.
     claims: int = 0  # They were skipped, because a lock without a lease would never be released.
@@ -449,9 +453,9 @@ class Warnings:
 
     def warn(self, warning: str) -> None:
         """Raises FormatError for the warnings that `--strict` or `--prune` turns into errors."""
-        if self._prunes and isinstance(warning, Doubt | Unread):
+        if self._prunes and isinstance(warning, Ambiguity | IncompleteInput):
             raise FormatError(f"--prune needs complete and unambiguous input: {warning}")
-        if self._strict and isinstance(warning, Doubt):
+        if self._strict and isinstance(warning, Ambiguity):
             raise FormatError(warning)
         if isinstance(warning, Unverified) and not self._strict:
             return
@@ -462,9 +466,9 @@ class Warnings:
 
 def print_totals(counts: Counts, seconds: float, *, as_json: bool) -> None:
     if as_json:
-        print_json({"written": counts.written, "refused": counts.refused, "seconds": round(seconds, 3)})
+        print_json({"written": counts.written, "refused": counts.rejected, "seconds": round(seconds, 3)})
     else:
-        suffix = f", {counts.refused} refused" if counts.refused else ""
+        suffix = f", {counts.rejected} refused" if counts.rejected else ""
         click.echo(f"{counts.written} written{suffix} in {seconds:.1f} s ({counts.written / seconds:.0f}/s)")
 
 
@@ -485,7 +489,7 @@ def explain_failure(name: str, failure: ImportFailed, counts: Counts, *, streame
         return f"the import failed: {failure}. Either all keys were written or none; importing again is safe"
     lines = worded(counted(counts.written, "line was", "lines were"), err=True)
     half_done = f"the import failed after {lines} written: {failure}"
-    if counts.unanswered:
+    if counts.in_flight:
         return f"{half_done}. Later lines may have been written; importing the same puts again is safe"
     upload_may_be_written = failure.exit_code == EXIT_UNKNOWN
     if streamed or counts.written or upload_may_be_written:

@@ -116,8 +116,8 @@ class _Prune:
             written=outcome.written - outcome.deleted,
             deleted=outcome.deleted,
             unchanged=unchanged,
-            left_alone=outcome.left_alone + plan.leased,
-            refused=outcome.refused,
+            left_alone=outcome.skipped + plan.leased,
+            refused=outcome.rejected,
             atomic=outcome.is_atomic,
             seconds=round(time.monotonic() - started_at, 3),
         )
@@ -153,7 +153,7 @@ class _Prune:
     def _plan(self) -> tuple[RevertPlan, list[Difference], int]:
         """Returns the plan, the differences that it writes, and the number of unchanged keys."""
         current = asyncio.run(self._compare())
-        plan = RevertPlan(is_unit=True, validates=True)
+        plan = RevertPlan(prefers_atomic=True, validates=True)
         found = list(differences(current, (self._items[key] for key in sorted(self._items))))
         changes = [difference for difference in found if plan.consider(difference)]
         self._check_names(changes)

@@ -66,7 +66,8 @@ from raftkv.levels import WITH_EXPORTED_EXPIRY
 from raftkv.system.phrases import counted, phrase
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
-EXPIRY_READS_MAX = 8  # of a key that is rewritten between the read and the lookup of its lease
+# A key may be rewritten between the read and the lookup of its lease, so both are retried.
+EXPIRY_READS_MAX = 8
 
 
 @click.group(
@@ -795,11 +796,11 @@ Examples:
 @with_client
 def tree(prefix: str, depth: int | None, client: SyncClient) -> None:
     """Display keys as a tree, using / as the separator."""
-    for line in drawn((item.key for item in client.list(prefix, keys_only=True)), depth):
+    for line in tree_lines((item.key for item in client.list(prefix, keys_only=True)), depth):
         print_text(line)
 
 
-def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
+def tree_lines(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
     """Yields a line for each folder and key. The keys must be sorted, and are streamed."""
 
     def split(key: str) -> tuple[list[str], bool]:

@@ -71,8 +71,8 @@ class Revert:
         with suggesting_undo(self.endpoints, self.selections) as on_commit:
             outcome = Outcome(on_commit)
             self.apply(plan, values, outcome)
-            left_alone = outcome.left_alone + len(plan.skipped)
-            print_done(self.output, written=outcome.written, left_alone=left_alone, refused=outcome.refused)
+            left_alone = outcome.skipped + len(plan.skipped)
+            print_done(self.output, written=outcome.written, left_alone=left_alone, refused=outcome.rejected)
         if outcome.exit_code:
             sys.exit(outcome.exit_code)
 

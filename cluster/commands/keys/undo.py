@@ -52,7 +52,7 @@ async def plan_undo(
     only_missing: bool,
 ) -> RevertPlan:
     """Calls `save` with each item that may have to be restored. Raises ClientError."""
-    plan, written = RevertPlan(is_unit=True), dict[str, _WrittenKey]()
+    plan, written = RevertPlan(prefers_atomic=True), dict[str, _WrittenKey]()
     async with connect() as client:
         for keys in selections:
             written |= await _written_keys(client, keys, revisions, save)

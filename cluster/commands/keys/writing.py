@@ -3,9 +3,9 @@
 Each write is conditional on the revision that the plan saw, so a concurrent write is never overwritten.
 Nothing is written if the result would exceed a quota.
 
-A plan that `is_unit` is one transaction if it fits. Otherwise its deletions come last, and only if no put was
-rejected, so that a failure never leaves a renamed value without a key. If a quota requires the deletions to
-come first, the puts have at least been validated.
+A plan that `prefers_atomic` is one transaction if it fits. Otherwise its deletions come last, and only if no
+put was rejected, so that a failure never leaves a renamed value without a key. If a quota requires the
+deletions to come first, the puts have at least been validated.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ class Outcome:
     on_commit: Callable[[int], None] = lambda revision: None
     written: int = 0  # This includes the deletions.
     deleted: int = 0
-    left_alone: int = 0  # They changed after the plan was made.
-    refused: int = 0  # The cluster rejected them, or the backup store has lost their values.
+    skipped: int = 0  # They changed after the plan was made.
+    rejected: int = 0  # The cluster rejected them, or the backup store has lost their values.
     is_atomic: bool = True
     progress: Progress = field(default_factory=lambda: Progress("revert", "keys"))
 
     @property
     def exit_code(self) -> int:
-        return EXIT_PRECONDITION if self.left_alone else EXIT_USAGE if self.refused else 0
+        return EXIT_PRECONDITION if self.skipped else EXIT_USAGE if self.rejected else 0
 
     def record(self, write: Write, result: int | _Error) -> None:
         """Records the revision or the error of one write. Raises an error that concerns other keys too."""
@@ -83,20 +83,20 @@ class Outcome:
             case PreconditionFailed():
                 self.record_conflict(write)
             case NotFound():
-                self.left_alone += 1
-                self._report(write, self.left_alone, "left alone: its TTL or lease no longer exists")
+                self.skipped += 1
+                self._report(write, self.skipped, "left alone: its TTL or lease no longer exists")
             case BadRequest():
-                self.refused += 1
-                self._report(write, self.refused, describe(result))
+                self.rejected += 1
+                self._report(write, self.rejected, describe(result))
             case ValueLost():
-                self.refused += 1
-                self._report(write, self.refused, f"its value is lost in this store: {result}")
+                self.rejected += 1
+                self._report(write, self.rejected, f"its value is lost in this store: {result}")
             case _:
                 raise result
 
     def record_conflict(self, write: Write) -> None:
-        self.left_alone += 1
-        self._report(write, self.left_alone, "left alone: it was written meanwhile")
+        self.skipped += 1
+        self._report(write, self.skipped, "left alone: it was written meanwhile")
 
     def _report(self, write: Write, count: int, text: str) -> None:
         if count <= REPORTED_KEYS_MAX:
@@ -118,7 +118,7 @@ async def is_valid(connect: Callable[[], Client], plan: RevertPlan, values: Valu
     outcome = Outcome()
     async with connect() as client:
         await _validate(client, plan, values, outcome, ignored_code=Forbidden.code)
-    return not outcome.refused
+    return not outcome.rejected
 
 
 async def write_plan(
@@ -133,17 +133,21 @@ async def write_plan(
             phases = await _choose_phases(client, plan, values)
             if plan.validates:
                 await _validate(client, plan, values, outcome)
-                if outcome.refused:
+                if outcome.rejected:
                     outcome.progress.report("nothing was written")
                     return
             outcome.is_atomic = False
-            if plan.is_unit:
+            if plan.prefers_atomic:
                 outcome.progress.report(
                     "raftkv: the changes don't fit into one transaction, so they are not atomic"
                 )
             try:
                 for writes in phases:
-                    if plan.is_unit and outcome.refused and all(write.is_deletion for write in writes):
+                    if (
+                        plan.prefers_atomic
+                        and outcome.rejected
+                        and all(write.is_deletion for write in writes)
+                    ):
                         outcome.progress.report("raftkv: deletions were skipped, because a key was rejected")
                     else:
                         await _write_phase(client, writes, values, outcome)
@@ -178,7 +182,7 @@ async def put_file(client: Client, key: str, file: BinaryIO, if_revision: int | 
 
 async def _fits_transaction(client: Client, plan: RevertPlan, values: Values) -> bool:
     """Each write needs a comparison and an operation. Only the cluster checks the exact size in bytes."""
-    if not plan.is_unit:
+    if not plan.prefers_atomic:
         return False
     limits = await read_limits(client)
     if 2 * len(plan.writes) > limits["transaction_operations_max"]:
@@ -207,17 +211,19 @@ async def _write_transaction(client: Client, plan: RevertPlan, values: Values, o
     for write in plan.writes:
         if not (await client.txn([has_revision(key_text(write.key), write.revision)])).succeeded:
             outcome.record_conflict(write)
-    outcome.left_alone = len(plan.writes)
+    outcome.skipped = len(plan.writes)
     outcome.progress.report("raftkv: nothing was written, because of a concurrent write. Run this again")
     return True
 
 
 async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> list[list[Write]]:
     """Returns the safest order of the writes that fits into the quotas. Raises ClientError if none does."""
-    orders = [plan.phases_deleting_last()] if plan.is_unit else []
+    orders = [plan.phases_deleting_last()] if plan.prefers_atomic else []
     # Only its upload shows whether the cluster accepts a large value that it has never stored.
     items = (values.get(write.key) for write in plan.writes)
-    if not (plan.is_unit and any(item and _is_large(item) and not item.mod_revision for item in items)):
+    if not (
+        plan.prefers_atomic and any(item and _is_large(item) and not item.mod_revision for item in items)
+    ):
         orders.append(plan.phases())
     for phases in orders:
         headroom = await Headroom.read(client)

@@ -95,7 +95,7 @@ def next_step(members: Reported, desired: Sequence[Member]) -> Step | None:
             return Adding(member)
     if not surplus:
         return None
-    # A standby never gets a vote by itself. But if only standbys remain, no voter may go.
+    # A standby is never promoted automatically. But if only standbys remain, no voter may be removed.
     voting = [member for member in staying if not _is_standby(member)] or staying
     learners = tuple(member["name"] for member in voting if member["role"] == "learner")
     if learners:
@@ -266,7 +266,7 @@ class Reconciliation:
     """Executes `next_step` until the members match, and retries for at most `within_s`.
 
     `timeout_s` applies to each request. `may_skip` says, given the members that a node last reported, whether
-    the deployment can go on without the change.
+    the deployment can continue without the change.
     """
 
     def __init__(
@@ -304,7 +304,7 @@ class Reconciliation:
                 time.sleep(POLL_INTERVAL_SECONDS)
 
     def _give_up_at(self) -> float:
-        """Returns when the retries end. That is sooner if the deployment can go on without the change."""
+        """Returns when the retries end. That is sooner if the deployment can continue without the change."""
         if self._may_skip(self.reported):
             return self._started_at + min(NO_RESPONSE_SECONDS_MAX, self._within_s)
         return self._started_at + self._within_s

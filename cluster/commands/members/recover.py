@@ -30,7 +30,7 @@ from cluster.commands.backups.store_options import (
     backup_key_option,
     disk_keys,
     encrypt_option,
-    exit_on_refusal,
+    exit_on_raftkv_error,
     short_revisions_option,
     skip_lost_option,
 )
@@ -200,7 +200,7 @@ def recover(
             "--in-place needs one --member, a --data-dir that is also a --from, and no --copy"
         )
     strict = strict or accept_loss is not None
-    with exit_on_refusal(), locked(data_dir) if in_place else nullcontext():
+    with exit_on_raftkv_error(), locked(data_dir) if in_place else nullcontext():
         if not in_place:
             for directory in directories.values():
                 require_empty(directory)
@@ -377,7 +377,7 @@ def _copy_values(
     source_url: str,
     is_copy: bool,
 ) -> None:
-    """Gives the new `cluster` its own copy of the values that the disk only refers to."""
+    """Gives the new `cluster` its own copy of the offloaded values."""
     if not values.url:
         raise BadRequest("this cluster has offloaded values: specify its backup store with --snapshots URL")
     with (

@@ -8,7 +8,7 @@ import click
 
 from cluster.local.data_directory import (
     DEFAULT_DATA_DIR,
-    DEFAULT_SHAPE,
+    DEFAULT_SETTINGS,
     command_for,
     data_dir_on_port,
     is_locked,
@@ -52,7 +52,7 @@ def down(data_dir: Path) -> None:
         click.echo(f"Stopped the cluster. Its data stays in {data_dir}.")
         return
     click.echo(f"No cluster is running in {data_dir}.")
-    if other := data_dir_on_port(DEFAULT_SHAPE.base_port):
+    if other := data_dir_on_port(DEFAULT_SETTINGS.base_port):
         click.echo(f"Another one is running. To stop that, run: {command_for('down', other)}", err=True)
 
 

@@ -57,14 +57,14 @@ class SettingOption(click.Option):
     variable or TOML line gets the same error."""
 
     def __init__(self, setting: Setting) -> None:
-        form: dict[str, Any] = {"multiple": setting.repeated, "metavar": setting.kind.metavar}
+        attributes: dict[str, Any] = {"multiple": setting.repeated, "metavar": setting.kind.metavar}
         if setting.switch:
-            form = {"is_flag": True, "flag_value": "true", "default": None}
+            attributes = {"is_flag": True, "flag_value": "true", "default": None}
         super().__init__(
             [setting.flag],
             help=f"{setting.help} [{_help_notes(setting)}]",
             hidden=setting in DEPRECATED,
-            **form,
+            **attributes,
         )
         self.group = setting.group
 

@@ -24,15 +24,15 @@ from cluster.local.backup_settings import choose_backups, save_backups, warn_of_
 from cluster.local.data_directory import (
     DEFAULT_DATA_DIR,
     NODES_MAX,
+    check_ports_are_free,
     command_for,
     has_members,
     has_offloaded_values,
-    leave_auth_open,
+    leave_auth_undecided,
     locked,
     own_store,
-    refuse_taken_ports,
-    settle_shape,
-    warn_if_auth_is_open,
+    resolve_settings,
+    warn_if_auth_is_undecided,
 )
 from cluster.local.layout import Layout
 from cluster.local.nodes import READY_TIMEOUT_SECONDS
@@ -178,15 +178,15 @@ def up(
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
     if detach and restore_from is None and has_members(data_dir) and supervisors_in(data_dir):
-        shape = settle_shape(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
-        with LocalCluster(data_dir, **shape._asdict()) as running:
+        settings = resolve_settings(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
+        with LocalCluster(data_dir, **settings._asdict()) as running:
             wanted = [*_store_options(snapshots, backup_key_file, values_in_store), serve_arguments]
             _wait_for_running(running, wanted, no_snapshots=no_snapshots and not values_in_store)
         return
     caller = continue_in_background() if detach else None
     with locked(data_dir):
-        shape = settle_shape(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
-        refuse_taken_ports(data_dir, shape)
+        settings = resolve_settings(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
+        check_ports_are_free(data_dir, settings)
         passed_on = {word.split("=")[0] for word in serve_arguments}
         backups = choose_backups(
             data_dir,
@@ -211,25 +211,25 @@ def up(
         if not has_members(data_dir):
             save()
         if restore_from is not None:
-            layout = shape.layout(data_dir)
+            layout = settings.layout(data_dir)
             has_tokens = _restore(
                 layout, restore_from, old_cluster=cluster, key_file=backup_key_file, store=store, is_copy=copy
             )
             if has_tokens and auth is None:
-                leave_auth_open(data_dir)
-        warn_if_auth_is_open(data_dir)
+                leave_auth_undecided(data_dir)
+        warn_if_auth_is_undecided(data_dir)
         options = _store_options(store if backups else None, backup_key_file, values_in_store)
         with LocalCluster(
             data_dir,
-            nodes=shape.nodes,
-            base_port=shape.base_port,
+            nodes=settings.nodes,
+            base_port=settings.base_port,
             extra_args=[*chain(*options), *serve_arguments],
             # The user's values of the first two variables may name another cluster's stores.
             env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": "", **(backups.variables if backups else {})},
-            tls=shape.tls,
-            auth=shape.auth,
+            tls=settings.tls,
+            auth=settings.auth,
         ) as local:
-            if shape.tls:
+            if settings.tls:
                 _renew_certificates(local.tls_dir)
             _warn_of_other_cluster(local)
             brief = detach or sys.stdout.isatty()
@@ -325,12 +325,12 @@ def _restore(
     # Imported here, because most runs restore nothing.
     from cluster.backups.restore import NewCluster, needs_auth_flag, restore_from
     from cluster.backups.values import Destination
-    from cluster.commands.backups.store_options import exit_on_refusal
+    from cluster.commands.backups.store_options import exit_on_raftkv_error
     from raftkv.backup.restore.recovery import Target
     from raftkv.config.secrets import read_backup_keys
     from raftkv.encryption import DiskKeys
 
-    with exit_on_refusal():
+    with exit_on_raftkv_error():
         keys, _ = read_backup_keys(key_file, os.environ)  # the nodes log the warnings
         new = NewCluster(
             members=layout.members(),

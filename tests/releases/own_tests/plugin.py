@@ -46,6 +46,8 @@ RENAMED: dict[str, str] = {
     "Taken": "TakeResult",
     "FOUNDED_INDEX": "BOOTSTRAP_INDEX",
     "CUT_OFF": "ATTEMPT_TIMED_OUT",
+    "Doubt": "Ambiguity",
+    "drawn": "tree_lines",
 }
 
 settings.register_profile(

@@ -688,7 +688,7 @@ class StoreOperator(User):
         then = Since(since.log, sum(each.number <= machine.revision for each in since.log))
         possible = (key for key in KEYS if not world.oracle.is_given_up(machine.lookup(key.encode())))
         differing = [key for key in possible if then.values(key)[0] not in since.values(key)]
-        if len(differing) > outcome.left_alone:
+        if len(differing) > outcome.skipped:
             raise Violation("revert", f"{differing} were not reverted to entry {promise.index}")
         world.counts["reverted key"] += outcome.written
         return True

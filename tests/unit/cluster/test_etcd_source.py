@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from cluster.migration.copy import Aligned, Copy
+from cluster.migration.copy import Copy, SyncResult
 from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, Item
 
@@ -56,10 +56,10 @@ async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
     async with TestServer(app) as server:
         etcd = Etcd([str(server.make_url("")).rstrip("/")], tls=None, user=None, timeout_s=5)
         try:
-            copied = await Copy(etcd, cast(Client, FakeClient()), b"", None, messages.append).align()
+            copied = await Copy(etcd, cast(Client, FakeClient()), b"", None, messages.append).sync()
         finally:
             await etcd.close()
-    assert copied == Aligned(9, 1, 1)
+    assert copied == SyncResult(9, 1, 1)
     assert FakeClient.written == [{"op": "put", "key": "a", "value": b"1"}]
     assert len(messages) == 1
 

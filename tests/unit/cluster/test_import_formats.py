@@ -23,7 +23,7 @@ from cluster.formats import (
     streams,
     yaml_file,
 )
-from cluster.formats.records import Damaged, Doubt, Entry, FormatError
+from cluster.formats.records import Ambiguity, Damaged, Entry, FormatError
 from raftkv.client.encoding import bytes_of, key_text
 from tests.unit.system.test_text_files import saved
 
@@ -177,7 +177,7 @@ def test_a_consul_file_without_flags_is_not_taken_for_text_in_silence(values, is
     for requested in (None, "json"):
         records = json_file.read(text, warnings.append, requested)
         assert {record.key: record.operation["value"] for record in records} == stored
-    assert [isinstance(each, Doubt) and "--format consul" in each for each in warnings] == [
+    assert [isinstance(each, Ambiguity) and "--format consul" in each for each in warnings] == [
         True
     ] * is_doubtful
 
@@ -255,7 +255,7 @@ def test_a_malformed_or_ambiguous_file_is_rejected_with_its_cause(name, data, me
 def test_a_doubtful_file_is_read_with_a_warning(name, text, expected, advice):
     warnings = []
     assert read(text, name, warn=warnings.append) == expected
-    (doubt,) = (warning for warning in warnings if isinstance(warning, Doubt))
+    (doubt,) = (warning for warning in warnings if isinstance(warning, Ambiguity))
     assert advice in doubt
 
 

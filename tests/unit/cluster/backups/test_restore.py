@@ -237,7 +237,7 @@ def test_up_makes_a_copy_only_beside_the_originals_ports(backup: Backup, monkeyp
     original = (Member("old", "127.0.0.1:2001", "http://127.0.0.1:2000"),)
     recovered = replace(backup.source.recover(), source_members=original)
     monkeypatch.setattr(restore, "recover", lambda *_: recovered)
-    monkeypatch.setattr(up, "refuse_taken_ports", lambda *_: None)
+    monkeypatch.setattr(up, "check_ports_are_free", lambda *_: None)
     monkeypatch.setattr(up, "LocalCluster", lambda *_, **__: sys.exit(0))
 
     def run(*flags: str):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.commands.keys.kv import drawn
+from cluster.commands.keys.kv import tree_lines
 from cluster.commands.output import escaped, preview
 from tests.unit.cluster.commands.test_cli import node, run_against, terminal
 from tests.unit.fake_node import Reply, Word, problem, written
@@ -104,8 +104,8 @@ def test_diff_exit_code_reports_a_difference() -> None:
 
 def test_a_tree_has_a_line_for_each_folder_and_key() -> None:
     keys = ["a/b", "a/b-c", "a/b/c", "a/b/d/e", "a/f", "g"]
-    assert list(drawn(keys)) == ["a/", "  b", "  b-c", "  b/", "    c", "    d/", "      e", "  f", "g"]
-    assert list(drawn(keys, 2)) == ["a/", "  b", "  b-c", "  b/  2 keys", "  f", "g"]
+    assert list(tree_lines(keys)) == ["a/", "  b", "  b-c", "  b/", "    c", "    d/", "      e", "  f", "g"]
+    assert list(tree_lines(keys, 2)) == ["a/", "  b", "  b-c", "  b/  2 keys", "  f", "g"]
 
 
 # --- terminals ---------------------------------------------------------------------------------------------
