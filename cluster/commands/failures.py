@@ -9,7 +9,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
@@ -36,6 +36,7 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
+from raftkv.client.responses import DEADLINE_DETAIL
 
 _EXIT_CODES: dict[type[ClientError], int] = {
     BadRequest: EXIT_USAGE,
@@ -49,8 +50,9 @@ _EXIT_CODES: dict[type[ClientError], int] = {
     Compacted: EXIT_NOT_FOUND,
 }
 
-# Advice for a failure, by a substring of its message. The first match wins.
-_ADVICE = (
+# These causes have no error code of their own, so they are recognized by a substring of the message. The
+# first match wins.
+_ADVICE_BY_TEXT = (
     (
         "certificate has expired",
         "give the node a new certificate (--tls-cert and --tls-key): the files are reloaded automatically",
@@ -69,22 +71,20 @@ _ADVICE = (
         "if the nodes use TLS, specify https:// addresses and --ca-file. Also check that this is the API "
         "port",
     ),
-    (
-        "no response before the deadline",
-        "increase --timeout to wait longer; the operation may still be running",
-    ),
-    ("unauthenticated", "specify a valid token file with --token-file or RAFTKV_TOKEN_FILE"),
+    (DEADLINE_DETAIL, "increase --timeout to wait longer; the operation may still be running"),
     (
         "NO QUORUM",
         "start or reconnect the unreachable members; if their disks are lost, see raftkv cluster recover "
         "--help",
     ),
-    (
-        "unreachable",
-        "is this the right address? Select the nodes with --endpoints, RAFTKV_ENDPOINTS or `raftkv "
-        "context`, or start a local cluster with `raftkv up`",
-    ),
 )
+_ADVICE_BY_CODE = {
+    "unauthenticated": "specify a valid token file with --token-file or RAFTKV_TOKEN_FILE",
+    "unreachable": (
+        "is this the right address? Select the nodes with --endpoints, RAFTKV_ENDPOINTS or `raftkv "
+        "context`, or start a local cluster with `raftkv up`"
+    ),
+}
 # Where to look for what was not found, by the error's code.
 _HINTS = {
     "key_not_found": "`raftkv kv list PREFIX` lists the keys that begin with PREFIX",
@@ -154,7 +154,7 @@ class _RetryReporter(logging.Handler):
         click.echo(escaped(f"raftkv: still trying: {reason}"), err=True)
         if not self._has_advised:
             self._has_advised = True
-            advise(reason)
+            advise(reason, [str(record.args[0])])
 
 
 def fail(error: ClientError) -> NoReturn:
@@ -164,15 +164,16 @@ def fail(error: ClientError) -> NoReturn:
     elif isinstance(error, LockHeld) and (holder := error.problem.fields.get("holder")):
         hint(f"it is held by {preview(str(holder).encode())}. `raftkv locks` also shows the waiters")
     else:
-        advise(str(error))
+        advise(str(error), [error.problem.code])
     sys.exit(exit_code_of(error))
 
 
-def advise(reason: str) -> None:
-    """Prints advice on stderr if the failure has a known cause."""
-    advice = next((advice for symptom, advice in _ADVICE if symptom in reason), None)
-    if advice is not None:
-        click.echo(f"raftkv: {advice}", err=True)
+def advise(reason: str, codes: Collection[str] = ()) -> None:
+    """Prints advice on stderr if the failure has a known cause. `codes` are the error codes in `reason`."""
+    matches = [advice for symptom, advice in _ADVICE_BY_TEXT if symptom in reason]
+    matches += [advice for code, advice in _ADVICE_BY_CODE.items() if code in codes]
+    if matches:
+        click.echo(f"raftkv: {matches[0]}", err=True)
 
 
 def exit_code_of(error: ClientError) -> int:

@@ -38,6 +38,7 @@ class Node:
     earlier: Readings | None = None  # its metrics from a survey a few seconds before, if there was one
     is_in_other_cluster: bool = False  # It belongs to another cluster than the one that the survey is about.
     is_internal: bool = False  # Its `error` only shows that this machine is outside of the cluster's network.
+    error_code: str = ""
 
     @property
     def cluster(self) -> str:
@@ -166,7 +167,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
             text = await client.metrics(node.url, timeout_s=timeout_s)
             node.readings = Readings(text, time.monotonic())
     except ClientError as error:
-        node.error = str(error)
+        node.error, node.error_code = str(error), error.problem.code
         node.access_denied = error.problem.code in ("unauthenticated", "forbidden")
         return node
     if ready:

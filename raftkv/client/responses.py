@@ -26,6 +26,7 @@ from raftkv.errors import Outcome, reduce_error
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
 
+DEADLINE_DETAIL: Final = "no response before the deadline"
 NO_STATUS: Final = 0  # the `status` of a problem that the client has detected itself
 
 _SETTLED_POSITION: Final = 5  # The index of `settled` in the legacy argument order of `Problem`.
@@ -244,7 +245,7 @@ def not_a_raftkv(detail: str) -> NotARaftkv:
 
 
 def deadline_exceeded() -> Unavailable:
-    return Unavailable(transient("deadline", "no response before the deadline"))
+    return Unavailable(transient("deadline", DEADLINE_DETAIL))
 
 
 @dataclass(slots=True)  # It is never changed, but a frozen one is much slower to create.

@@ -117,7 +117,7 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
         if reachable := [node.url for node in nodes if node.responded]:
             yield from asyncio.run(_check_quotas(reachable))
         elif sys.stderr.isatty():
-            advise("\n".join(node.error for node in nodes))
+            advise("\n".join(node.error for node in nodes), [node.error_code for node in nodes])
 
 
 async def _check_quotas(urls: list[str]) -> list[Check]:

@@ -1,8 +1,12 @@
-"""What a command says while its client retries."""
+"""What a command says while its client retries, and after a request fails."""
 
 import logging
 
+import pytest
+
 from cluster.commands import failures
+from raftkv.client import ClientError
+from raftkv.client.responses import transient
 
 
 def test_only_a_retry_is_reported_as_one(monkeypatch, capsys) -> None:
@@ -13,3 +17,15 @@ def test_only_a_retry_is_reported_as_one(monkeypatch, capsys) -> None:
         log.debug("retry code=%s reason=%s", "overloaded", "busy")
     reports = [line for line in capsys.readouterr().err.splitlines() if "still trying" in line]
     assert reports == ["raftkv: still trying: overloaded: busy"]
+
+
+@pytest.mark.parametrize(
+    ("code", "advice"), [("unreachable", "--endpoints"), ("unauthenticated", "--token-file")]
+)
+def test_advice_follows_the_error_code_and_not_a_key_in_the_message(code, advice, capsys) -> None:
+    with pytest.raises(SystemExit):
+        failures.fail(ClientError(transient(code, "")))
+    assert advice in capsys.readouterr().err
+    with pytest.raises(SystemExit):
+        failures.fail(ClientError(transient("forbidden", f"cannot read 'hosts/{code}'")))
+    assert advice not in capsys.readouterr().err
