@@ -180,11 +180,11 @@ def test_a_restarted_command_gets_the_terminal_back_from_a_killed_shell(holder: 
     assert (holder.process.wait(HANG_S), holder.read("typed")) == (0, "yes\n")
 
 
-def test_a_job_that_finishes_after_a_signal_is_complete(holder: Holder) -> None:
+def test_an_interrupted_job_is_kept_even_if_its_script_exits_with_0(holder: Holder) -> None:
     holder.start("queue work", "trap 'wc -c > size; exit 0' TERM; touch finish; sh child.sh")
     holder.signal(signal.SIGTERM)
     assert holder.process.wait(HANG_S) == 128 + signal.SIGTERM
-    assert (int(holder.read("size")), list(holder.client.queue("name").jobs())) == (200_000, [])
+    assert (int(holder.read("size")), len(list(holder.client.queue("name").jobs()))) == (200_000, 1)
 
 
 @pytest.mark.parametrize("command", ["lock", WORK])

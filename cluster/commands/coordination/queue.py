@@ -110,7 +110,7 @@ def work(
 
     If the job is lost, COMMAND is stopped in the same way as with `raftkv lock`. A signal is forwarded to
     COMMAND, which then has 5 seconds to exit before it is stopped and the worker exits. An interrupted
-    attempt counts toward --attempts, but causes no retry delay.
+    attempt never completes the job. It counts toward --attempts, but causes no retry delay.
     """
     if not command:
         raise click.UsageError("specify a COMMAND after --")
@@ -163,9 +163,10 @@ def _run(supervisor: Supervisor, job: Job) -> None:
         code = supervisor.run(lambda: job.held, variables, job.value)
     except CommandNotStarted as error:
         raise JobNotStarted(error.message) from None
+    # A script with a trap can exit with 0 although the signal has killed its work.
+    _exit_if_signaled(supervisor)  # Inside the block, this returns the job without a backoff.
     if code == 0:
         return
-    _exit_if_signaled(supervisor)  # Inside the block, this returns the job without a backoff.
     if code is None:
         raise CommandFailed(f"the job was lost: {job.cause}")
     raise CommandFailed(f"exit code {code}" if code > 0 else f"killed by signal {-code}")
