@@ -36,7 +36,6 @@ What they are built from:
 - **Log time** is the only time here: a monotonic count of milliseconds, carried in each entry.
 - `apply` never raises. "Not a number" or "the condition is false" are results, and the same on every node.
 
-**Threads.** A machine, with all its parts, belongs to one thread at a time, so nothing here has a lock. A
-node's current machine belongs to the event loop. Another thread may `load` a new one, work on a `copy`, or
-`discard` a replaced one.
+**Threads.** A machine belongs to one thread at a time, so nothing here has a lock. A node's current machine
+belongs to the event loop. Another thread may `load` a new one, work on a `copy`, or `discard` a replaced one.
 """
