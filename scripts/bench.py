@@ -15,6 +15,7 @@ These checks publish nothing, and fail beyond a limit:
 
     scripts/bench.py --release          the CPU time of small requests, against the latest release
     scripts/bench.py --large-delete     how long other clients wait while 5 million keys are deleted
+    scripts/bench.py --queues           work queues beside NATS, and with idle workers or delayed jobs
     scripts/bench.py --flat-cost        cost and memory as the data grows
     scripts/bench.py --values-in-store GIB   this many GiB of values in a real Ceph
 
@@ -49,6 +50,7 @@ from loadtest.bench import (
     pages,
     parts,
     programs,
+    queues,
     regression,
     results,
     values_in_store,
@@ -114,6 +116,7 @@ def new_parser() -> argparse.ArgumentParser:
     mode("--release", type=positive, nargs="?", const=regression.KEYS, metavar="KEYS")
     mode("--large-delete", type=key_count, nargs="?", const=LARGE_DELETE_KEYS, metavar="KEYS")
     mode("--flat-cost", nargs="*", choices=flat_cost.PARTS, metavar="PART", help=", ".join(flat_cost.PARTS))
+    mode("--queues", action="store_true", help="work queues from Python")
     mode("--values-in-store", type=float, metavar="GIB")
     option = parser.add_argument
     option(
@@ -272,6 +275,9 @@ def main() -> int:
         return flat_cost.run(options.directory, options.flat_cost or flat_cost.PARTS, quick=options.quick)
     if options.values_in_store is not None:
         return values_in_store.run(options.directory, options.values_in_store)
+    if options.queues:
+        nats = Nats() if "nats" in options.systems else None
+        return queues.run(options.directory, options.rounds, Raftkv(cases.GRPC, programs.compiled()), nats)
     if options.release:
         return regression.run(options.release, options.rounds, options.directory)
     if options.large_delete:

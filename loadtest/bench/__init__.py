@@ -21,6 +21,7 @@ These checks publish nothing, and fail beyond a limit:
 
 regression.py        the CPU time of small requests, against the latest release
 flat_cost.py         the cost of writes and restarts as the data grows, and the limit on memory
+queues.py            work queues beside NATS, and their cost with idle workers or delayed jobs
 values_in_store.py   more values than fit into memory, in a real Ceph
 clients.py           thousands of watches and new connections at the leader
 registrations.py     the recovery of 1,000 registered instances from an outage

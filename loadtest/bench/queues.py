@@ -1,0 +1,173 @@
+"""Work queues from Python, beside a NATS JetStream work queue that also syncs every write.
+
+Each producer and worker has its own client, all in this process. A worker takes one job at a time, and waits
+until its completion is acknowledged. The check fails if idle workers or delayed jobs make a job more
+expensive for the nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from importlib import import_module
+from pathlib import Path
+from statistics import median
+from typing import Any, Final, NamedTuple
+
+from loadtest.bench.cases import VALUE_BYTES
+from loadtest.bench.clusters import Cluster, Nats, Raftkv
+from raftkv.client import Client, Put
+
+JOB: Final = b"j" * VALUE_BYTES
+JOBS: Final = 256  # in one turn
+TIMEOUT_S: Final = 100
+CASES: Final = (
+    ("add", 1),
+    ("add", 16),
+    ("drain", 1),
+    ("drain", 16),
+    ("drain", 64),
+    ("one at a time", 1),
+    ("one at a time", 64),
+)
+IDLE_WORKERS: Final = 1_000
+DELAYED_JOBS: Final = 100_000
+GROWTH_MAX: Final = 1.1
+
+_NAMES: Final = (f"queue{number}" for number in itertools.count())
+
+
+class Calls(NamedTuple):
+    add: Callable[[], Awaitable[object]]
+    process: Callable[[], Awaitable[object]]
+
+
+class Turn(NamedTuple):
+    jobs_per_s: float
+    cpu_ms: float  # per job, in all nodes together
+
+
+def run(directory: Path, rounds: int, ours: Raftkv, nats: Nats | None) -> int:
+    clusters = [ours, *filter(None, [nats])]
+    with ExitStack() as stack:
+        for cluster in clusters:
+            cluster.start(directory)
+            stack.callback(cluster.stop)
+            cluster.leader()
+        for case, clients in CASES:
+            turns = [[asyncio.run(turn(each, case, clients)) for each in clusters] for _ in range(rounds)]
+            rates = [median(each.jobs_per_s for each in side) for side in zip(*turns, strict=True)]
+            peer = (
+                f", NATS {rates[1]:.0f}, ratio {median(a.jobs_per_s / b.jobs_per_s for a, b in turns):.2f}"
+                if nats
+                else ""
+            )
+            print(f"{case}, {clients} clients, jobs per second: raftkv {rates[0]:.0f}{peer}", flush=True)
+        return int(max(asyncio.run(growths(ours, rounds))) > GROWTH_MAX)
+
+
+async def growths(ours: Raftkv, rounds: int) -> list[float]:
+    """Returns how many times as much CPU time a job takes with idle workers, and behind delayed jobs."""
+
+    async def growth(label: str, case: str, clients: int, name: str = "") -> float:
+        pairs = [(await turn(ours, case, 1), await turn(ours, case, clients, name)) for _ in range(rounds)]
+        ratio = median(loaded.cpu_ms / plain.cpu_ms for plain, loaded in pairs)
+        print(
+            f"{label}: {ratio:.2f} times {median(plain.cpu_ms for plain, _ in pairs):.2f} ms of CPU per job",
+            flush=True,
+        )
+        return ratio
+
+    idle = await growth(f"{IDLE_WORKERS:,} idle workers", "one at a time", IDLE_WORKERS)
+    async with Client(f"http://{ours.addresses[ours.leader()]}", timeout_s=TIMEOUT_S) as client:
+        lease = await client.grant_lease(3_600)
+        for first in range(1, DELAYED_JOBS, 50):
+            ids = range(first, first + 50)
+            claims = [Put(f"delayed/taken/{id:012}", "backoff", lease=lease) for id in ids]
+            await client.txn(success=[*claims, *(Put(f"delayed/jobs/{id:012}", JOB) for id in ids)])
+    # The first claim scans the delayed jobs once, and writing them has started snapshots.
+    await turn(ours, "drain", 1, "delayed")
+    while ours.is_taking_snapshot():  # noqa: ASYNC110  # The nodes are other processes.
+        await asyncio.sleep(0.5)
+    return [idle, await growth(f"{DELAYED_JOBS:,} delayed jobs", "drain", 1, "delayed")]
+
+
+async def turn(cluster: Cluster, case: str, clients: int, name: str = "") -> Turn:
+    name, address = name or next(_NAMES), cluster.addresses[cluster.leader()]
+    connect = _nats if isinstance(cluster, Nats) else _raftkv
+    finished: asyncio.Queue[None] = asyncio.Queue()
+
+    async def repeat(call: Callable[[], Awaitable[object]], count: int) -> None:
+        for _ in range(count):
+            await call()
+            finished.put_nowait(None)
+
+    async def one_at_a_time(count: int) -> None:
+        for _ in range(count):
+            await producer.add()
+            await finished.get()
+
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+        producer, *others = [
+            await stack.enter_async_context(connect(address, name, at == 0)) for at in range(clients + 1)
+        ]
+        workers = []
+        if case == "one at a time":
+            workers = [group.create_task(repeat(each.process, JOBS + clients)) for each in others]
+            await one_at_a_time(clients)  # This opens the connections.
+        elif case == "drain":
+            await asyncio.gather(*(producer.add() for _ in range(JOBS)))
+        cpu_before_s, began = sum(cluster.cpu_seconds()), time.monotonic()
+        if workers:
+            await one_at_a_time(JOBS)
+        else:
+            await asyncio.gather(
+                *(repeat(each.add if case == "add" else each.process, JOBS // clients) for each in others)
+            )
+        result = Turn(
+            JOBS / (time.monotonic() - began), 1000 * (sum(cluster.cpu_seconds()) - cpu_before_s) / JOBS
+        )
+        while running := [
+            worker for worker in workers if worker.cancel()
+        ]:  # nats-py can swallow a cancellation.
+            await asyncio.wait(running, timeout=5)
+    return result
+
+
+@asynccontextmanager
+async def _raftkv(address: str, name: str, _is_first: bool) -> AsyncIterator[Calls]:
+    async with Client(f"http://{address}", timeout_s=TIMEOUT_S) as client:
+        queue = client.queue(name, ttl_s=TIMEOUT_S)
+        await client.status()  # Like the client of NATS, it connects before the turn.
+
+        async def process() -> None:
+            async with queue.take() as job:
+                assert job.value == JOB
+
+        yield Calls(lambda: queue.put(JOB), process)
+
+
+@asynccontextmanager
+async def _nats(address: str, name: str, is_first: bool) -> AsyncIterator[Calls]:
+    nats: Any = import_module("nats")
+    async with await nats.connect(f"nats://{address}") as connection:
+        stream = connection.jetstream()
+        async with asyncio.timeout(TIMEOUT_S):
+            while is_first:
+                with suppress(nats.errors.Error):  # JetStream elects its leader after the ports have opened.
+                    await stream.add_stream(name=name, subjects=[name], retention="workqueue", num_replicas=3)
+                    break
+                await asyncio.sleep(0.2)
+        subscription = await stream.pull_subscribe(name, "workers", stream=name)
+
+        async def process() -> None:
+            (message,) = await subscription.fetch(1, timeout=TIMEOUT_S)
+            assert message.data == JOB
+            await message.ack_sync(TIMEOUT_S)
+
+        yield Calls(lambda: stream.publish(name, JOB, timeout=TIMEOUT_S), process)
+        if is_first:
+            await stream.delete_stream(name)
