@@ -128,7 +128,7 @@ def test_hosts(tmp_path, monkeypatch):
         assert "has a quorum" in admin.run("prod/kv3/install.sh --recover", code=2)
 
         pids = admin.pids()
-        operator.run("options=(--to-time 2001-01-01T00:00:00Z)")
+        operator.run("target=(--to-time 2001-01-01T00:00:00Z)")
         assert "2001" in operator.fails(steps(DISKS, "With systemd")[-1].text)
         assert admin.pids() == pids
 
