@@ -17,7 +17,7 @@ _KNOWN: Final = frozenset(
         *(setting.name.upper() for setting in (*SETTINGS, *DEPRECATED)),
         *(name.upper() for name in ("config", *SECRETS)),
         *("ENDPOINTS", "CONTEXT", "TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE"),  # for clients
-        *("LOCK", "LOCK_TOKEN", "RUNNING"),  # set by `raftkv lock` and by the chart
+        *("LOCK", "LOCK_TOKEN", "RUNNING", "RECOVERING"),  # set by `raftkv lock` and by the chart
         *("IMAGE", "CEPH_IMAGE", "PROMETHEUS_IMAGE", "COMPOSE", "DOCKER", "RELEASE"),  # for compose, scripts
         "COMPAT",  # client/compat.py
         "COMPILE",  # for pip
