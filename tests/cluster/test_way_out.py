@@ -30,7 +30,6 @@ SEEDS = range(int(os.environ.get("WAY_OUT_SEEDS", 3)))
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch) -> None:
-    monkeypatch.setattr("raftkv.client.queues.FULL_PAUSE_S", 0.02)
     monkeypatch.setattr(replica, "DISPUTE_S", 0.05)
 
 
