@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import logging
 import math
@@ -9,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from raftkv.client.coordination import CANCELLED_S, Coordination
+from raftkv.client.coordination import Coordination
 from raftkv.client.durations import seconds_text
 from raftkv.client.encoding import Json, fields_of_key, key_of, value_of
 from raftkv.client.reads import Reads
@@ -17,6 +18,7 @@ from raftkv.client.responses import ClientError, PreconditionFailed, integer_of
 from raftkv.client.transactions import Transactions
 from raftkv.client.transport.requests import (
     ATTEMPT_SECONDS_FIRST,
+    TIMEOUT_SECONDS_MAX,
     TIMEOUT_SECONDS_MIN,
     Query,
     Request,
@@ -159,11 +161,16 @@ class QueueRequests:
         body = {"error": claim.previous_error}
         await self._requests.write(json_request("POST", "/v1/queues/release", body, self._query_of(claim)))
 
-    async def cancel(self, lease: str) -> None:
-        """Releases the job that an interrupted `claim` may have claimed. Otherwise that claim expires."""
+    async def cancel(self, lease: str, wait_s: float) -> None:
+        """Releases the job that an interrupted `claim` may have claimed, so that it loses no attempt. After
+        `wait_s`, this continues in the background for as long as the claim can last."""
         request = json_request("POST", "/v1/queues/release", {}, {**self._query, "lease": lease})
-        with suppress(Exception):  # The client may even be closed by now.
-            await self._requests.send_to_leader(request, CANCELLED_S)
+
+        async def send() -> None:
+            with suppress(Exception):  # The client may even be closed by now.
+                await self._requests.send_to_leader(request, min(self._ttl_s, TIMEOUT_SECONDS_MAX))
+
+        await asyncio.wait((asyncio.create_task(send()),), timeout=wait_s)
 
     def _query_of(self, claim: Claim) -> Query:
         return {**self._query, "lease": claim.lease, "token": claim.token}

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from raftkv.client.compat import Compat
-from raftkv.client.coordination import KEEPALIVES_PER_TTL, RETRY_S, Keepalive, release_lease
+from raftkv.client.coordination import CANCELLED_S, KEEPALIVES_PER_TTL, RETRY_S, Keepalive, release_lease
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of, fields_of_key
 from raftkv.client.headroom import Size
@@ -309,7 +309,10 @@ class Queue:
             async with self._silence_timeout(until):
                 claimed = await self._wait_for_job(lease, until)
         except asyncio.CancelledError:
-            await self._protocol.cancel(lease)
+            await self._protocol.cancel(lease, CANCELLED_S)
+            raise
+        except (OutcomeUnknown, Unavailable):
+            await self._protocol.cancel(lease, 0)  # The caller's time has already run out.
             raise
         if claimed is None:
             raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))

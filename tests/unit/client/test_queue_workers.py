@@ -105,6 +105,15 @@ async def test_a_job_that_arrives_after_its_ttl_runs_only_if_its_lease_still_exi
 
 
 @in_virtual_time
+async def test_a_take_that_gives_up_releases_its_claim_without_waiting() -> None:
+    cluster = Cluster(claim=[deadline_exceeded()])
+    cluster.transit_s = [5]
+    with pytest.raises(Unavailable):
+        await work(cluster.queue("q"), timeout_s=0)
+    assert (cluster.calls, now_s()) == ([("claim", 0), ("release", 0)], 0)
+
+
+@in_virtual_time
 async def test_a_lost_claim_is_reported_at_the_next_renewal_and_logged_once(caplog) -> None:
     block = Cluster(keepalive=[GONE, GONE], complete=[LOST]).queue("q", ttl_s=3).take()
     job = await block.__aenter__()
