@@ -21,12 +21,12 @@ from hypothesis import HealthCheck, Phase, settings
 
 from raftkv.system.build import BUILD
 from scripts.wheel_build.environment import CACHE as COMPILED_ENVIRONMENTS
-from tests.authorities import single_ca_bundle
-from tests.ceph import ceph
-from tests.s3 import s3
-from tests.seeds import sample
-from tests.stores import in_ceph, in_radosgw, radosgw, stores
-from tests.waiting import TEST_HANG_S
+from tests.support.authorities import single_ca_bundle
+from tests.support.ceph import ceph
+from tests.support.s3 import s3
+from tests.support.seeds import sample
+from tests.support.stores import in_ceph, in_radosgw, radosgw, stores
+from tests.support.waiting import TEST_HANG_S
 
 __all__ = ["ceph", "in_ceph", "in_radosgw", "radosgw", "s3", "stores"]
 

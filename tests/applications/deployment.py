@@ -23,7 +23,7 @@ from tests.applications.catalog import APPLICATIONS, EMBEDDED_MEMBERS, QUEUES, U
 from tests.deployed.cluster import DeployedCluster, deployed
 from tests.documentation.examples import blocks
 from tests.documentation.walk import PATH, ROOT
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 
 def replace_file(path: Path, text: str, mode: int = 0o600) -> None:

@@ -14,7 +14,7 @@ from cluster.certificate_authority import make_all
 from cluster.local.nodes import get, leader_among
 from tests.applications.catalog import EMBEDDED_MEMBERS, Application
 from tests.applications.deployment import Deployment, replace_file
-from tests.waiting import wait_settled, wait_until
+from tests.support.waiting import wait_settled, wait_until
 
 TTL_S = 10.0  # All examples use this TTL.
 RECOVERY_S = 10.0

@@ -24,7 +24,6 @@ from random import Random
 from statistics import median
 
 from raftkv.config.limits import MIB
-from tests import needs
 from tests.deployed.bursts import KINDS, Bursts
 from tests.deployed.caller import NotServed
 from tests.deployed.cluster import DeployedCluster, deployed
@@ -32,6 +31,7 @@ from tests.deployed.machines import Machines
 from tests.deployed.neighbour import busy_neighbour, repeating
 from tests.deployed.recovery import check_recovery, use_once
 from tests.model.history import Violation
+from tests.support import needs
 
 CROWDING = "crowded_machine"
 CALM_S = 25.0

@@ -26,7 +26,7 @@ import click
 from cluster.local import LocalCluster
 from tests.campaigns.network import Network, both_ways
 from tests.campaigns.postgres import PORT, Databases, databases_on_raftkv, patroni_release, unavailable
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 WRITERS = 4
 COUNTERS = 2

@@ -33,13 +33,13 @@ from cluster.local import LocalCluster, NodeFailed, find_base_port
 from tests.campaigns import network
 from tests.campaigns.network import Link, Network, both_ways
 from tests.campaigns.traffic import Traffic
-from tests.certificates import reissue
 from tests.deployed.cluster import DeployedCluster, Team
 from tests.deployed.neighbour import busy_neighbour
 from tests.deployed.recovery import check_recovery
 from tests.model.checker import check
 from tests.model.history import Violation
-from tests.waiting import wait_settled
+from tests.support.certificates import reissue
+from tests.support.waiting import wait_settled
 
 Kind = Literal[
     "kill", "pause", "stop", "kill_all", "expire", "tls", "isolate", "deaf", "mute", "split", "link", "lossy"

@@ -22,7 +22,7 @@ from tests.model.history import Violation
 from tests.model.queue_clients import LARGE_BYTES, QUEUE, TTL_S, name_of, value_of
 from tests.model.queue_history import Event, check_drained, check_idle
 from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, checkout
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 WAKE_S = 3.0  # This is shorter than a long poll, whose end would hide a missing wakeup.
 

@@ -64,7 +64,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.campaigns.stores import installed_kinds
-from tests.seeds import FIRST_SEED
+from tests.support.seeds import FIRST_SEED
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_MIN, SEEDS_MAX = 4, 400  # in one round

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from tests.s3 import running_s3, s3_is_installed
+from tests.support.s3 import running_s3, s3_is_installed
 
 CEPH_SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "ceph-dev.sh"
 CEPH_BYTES = 32 << 30  # of a sparse file

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.authorities import download_environment
+from tests.support.authorities import download_environment
 
 ROOT = Path(__file__).parents[2]
 WHEELS_ONLY = ("--only-binary=:all:", "--no-binary=pysyncobj")  # as in scripts/generate/lock

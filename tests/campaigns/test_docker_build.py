@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.client import SyncClient
 from tests.cluster.test_container import NAMES, Compose, compose_commands, docker
-from tests.docker import BUILD_SECONDS_MAX, ROOT
+from tests.support.docker import BUILD_SECONDS_MAX, ROOT
 
 __all__ = ["docker"]
 

@@ -27,7 +27,7 @@ from typing import Any, Self
 
 from tests.campaigns.network import SUBNET, Network
 from tests.chart.rendering import NAME, NAMESPACE, Object, container, objects, one, pod_of, secret_bytes
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 PODS_MAX = 5
 # In a new mount namespace, mounts files over /etc, the pod's volume, and a volume shared by all pods. The

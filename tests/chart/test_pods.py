@@ -13,9 +13,9 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns.network import HUB_ADDRESS
-from tests.ceph import running_ceph
 from tests.chart.pods import Namespace
 from tests.chart.rendering import NAME
+from tests.support.ceph import running_ceph
 
 pytestmark = pytest.mark.needs("namespaces")
 

@@ -14,7 +14,7 @@ from raftkv.client import SyncClient
 from raftkv.etcd.methods import WATCH, methods
 from tests.chart.rendering import Object, objects
 from tests.chart.test_examples import VALUES
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 
 def ingresses() -> list[Object]:

@@ -12,7 +12,7 @@ from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from raftkv.errors import READMIT
-from tests.waiting import HANG_S, wait_settled, wait_until
+from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 DATA = {f"kept/{number}": b"value %d" % number for number in range(5)}
 # A busy machine must not cause an election. One that follows kill -9 does not wait for these timeouts.

@@ -20,11 +20,11 @@ from raftkv.errors import READMIT
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.node.restore import restore
-from tests.certificates import reissue
 from tests.cluster.advice import EditableCluster, Operator, operating
-from tests.issuer import running
-from tests.volumes import Volume, cluster_on_volumes
-from tests.waiting import wait_until
+from tests.support.certificates import reissue
+from tests.support.issuer import running
+from tests.support.volumes import Volume, cluster_on_volumes
+from tests.support.waiting import wait_until
 
 advice = pytest.mark.advice
 soak = pytest.mark.soak

@@ -14,8 +14,8 @@ from cluster.private_files import write_private
 from raftkv.errors import READMIT
 from raftkv.node.rollback_detection import load_watermarks
 from tests.cluster.advice import Operator, operating
-from tests.volumes import Volume
-from tests.waiting import wait_until
+from tests.support.volumes import Volume
+from tests.support.waiting import wait_until
 
 advice = pytest.mark.advice
 soak = pytest.mark.soak

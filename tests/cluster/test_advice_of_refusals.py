@@ -13,7 +13,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from cluster.private_files import write_private
 from tests.cluster.advice import Operator, operating
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 advice = pytest.mark.advice
 pytestmark = pytest.mark.soak

@@ -10,8 +10,8 @@ import pytest
 
 from raftkv.client import ClientError, SyncClient
 from tests.cluster.advice import Operator, operating
-from tests.volumes import Volume
-from tests.waiting import wait_until
+from tests.support.volumes import Volume
+from tests.support.waiting import wait_until
 
 advice = pytest.mark.advice
 pytestmark = pytest.mark.soak

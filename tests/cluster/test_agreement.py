@@ -11,7 +11,7 @@ from raftkv.client import SyncClient
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.node.restore import restore
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 CLUSTER = "ad" * 16
 

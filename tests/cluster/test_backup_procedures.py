@@ -18,7 +18,7 @@ from tests.cluster.store_site import SMALL_QUOTA, Site, running, under_writes
 from tests.deployed.cluster import deployed
 from tests.documentation.examples import Example
 from tests.documentation.walk import NODES, PATH, Walk
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 soak = pytest.mark.soak
 

@@ -24,8 +24,8 @@ from cluster.cli import cli
 from cluster.local import find_base_port
 from raftkv.client import ClientError, Get, Put, SyncClient
 from raftkv.embedded import Node
-from tests.needs import find_program
-from tests.waiting import HANG_S, wait_until
+from tests.support.needs import find_program
+from tests.support.waiting import HANG_S, wait_until
 
 NGINX = """
 daemon off; master_process off; pid {folder}/pid; events {{}}

@@ -12,10 +12,10 @@ import pytest
 
 from raftkv.backup.buckets.rados import Location, RadosBucket
 from raftkv.errors import StoreUnavailable
-from tests.ceph import Ceph, running_ceph
 from tests.cluster.manual import follows, quoted
 from tests.cluster.store_site import COLD_BYTES, Site, running, under_writes
-from tests.waiting import wait_until
+from tests.support.ceph import Ceph, running_ceph
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.soak
 

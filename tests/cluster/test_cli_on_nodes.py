@@ -25,7 +25,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.client import BadRequest, NotFound, PreconditionFailed, SyncClient
 from tests.cluster.commands import run_bytes
-from tests.waiting import wait_settled
+from tests.support.waiting import wait_settled
 
 LINES = 20_000
 

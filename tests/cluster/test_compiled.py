@@ -20,7 +20,7 @@ from scripts.wheel_build.environment import compiled_packages
 from tests.campaigns.rolling import Rolling
 from tests.releases.history import ROOT, TODAY, Build, MixedCluster
 from tests.releases.test_mixed_cluster import try_to_elect
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 # These tests start each build themselves.
 pytestmark = [pytest.mark.slow, pytest.mark.interpreted]

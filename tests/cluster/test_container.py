@@ -1,6 +1,6 @@
 """Builds the image, starts the compose file, injects faults and reads the data back.
 
-All tests share one daemon (`tests/docker.py`). Their objects are deleted with it, or by name if the daemon is
+All tests share one daemon (`tests/support/docker.py`). Their objects are deleted with it, or by name if the daemon is
 the machine's own. Sizes and times are printed in every run.
 """
 
@@ -31,9 +31,9 @@ from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from scripts.image_build import python
 from tests.campaigns.traffic import PatientTraffic
-from tests.docker import ROOT, Docker, running_docker
 from tests.documentation.walk import Walk, section
-from tests.waiting import HANG_S
+from tests.support.docker import ROOT, Docker, running_docker
+from tests.support.waiting import HANG_S
 
 SIZE_BYTES_MAX = 190_000_000
 NAMES = ("n1", "n2", "n3")

@@ -14,7 +14,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Change, Client, LockHeld, LockLost, NotFound
 from tests.campaigns.plain_http import Connection
-from tests.waiting import wait_settled
+from tests.support.waiting import wait_settled
 
 TIMEOUT_S = 60.0
 

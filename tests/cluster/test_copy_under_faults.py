@@ -21,8 +21,8 @@ import pytest
 
 from raftkv.client import BadRequest, OverQuota, SyncClient
 from tests.deployed.cluster import DeployedCluster, deployed
-from tests.seeds import seeds
-from tests.waiting import HANG_S, wait_settled
+from tests.support.seeds import seeds
+from tests.support.waiting import HANG_S, wait_settled
 
 KEYS = 600
 WRITES = 60  # of each concurrent writer

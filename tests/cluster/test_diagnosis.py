@@ -20,7 +20,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import NotFound, SyncClient
 from tests.cluster.commands import run_text
-from tests.waiting import HANG_S, wait_settled, wait_until
+from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 
 @pytest.fixture(scope="module")

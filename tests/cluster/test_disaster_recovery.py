@@ -20,9 +20,9 @@ from raftkv.node.in_place import set_aside
 from raftkv.node.salvage import read_salvaged
 from tests.cluster.store_site import running
 from tests.cluster.test_down import DATA, UP, detach, down, port  # noqa: F401 (`port` is a fixture)
+from tests.support.waiting import wait_until
 from tests.unit.backup_samples import CLUSTER, TIME_MS, Source
 from tests.unit.cluster.commands.test_cli import run
-from tests.waiting import wait_until
 
 
 @pytest.mark.parametrize("order", ["together", pytest.param("leader last", marks=pytest.mark.soak)])

@@ -9,7 +9,7 @@ from pathlib import Path
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.cluster.commands import run_text
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 VALUE = b"nobody reads this on a disk"
 

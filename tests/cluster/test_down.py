@@ -21,7 +21,7 @@ from cluster.commands.setup.up import _warn_of_other_cluster
 from cluster.local import LocalCluster, find_base_port, get, port_is_free, ports_of, processes
 from cluster.local.layout import Layout
 from tests.cluster.test_up import Up, alive, pid_of, refused
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 DATA = Path("raftkv-data")
 UP = (sys.executable, "-m", "raftkv", "up")

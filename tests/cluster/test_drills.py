@@ -8,7 +8,7 @@ from typing import Any
 
 from cluster.local import LocalCluster, find_base_port, get
 from raftkv.client import SyncClient
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 INTERVAL_S = 2
 

@@ -21,8 +21,8 @@ from raftkv.client import ClientError, SyncClient
 from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.errors import JournalFailed
 from raftkv.node.data_directory import DataDirectory
+from tests.support.waiting import HANG_S, wait_until
 from tests.unit.server.test_log_writer import fill
-from tests.waiting import HANG_S, wait_until
 
 # A stand-in for `date --set`, which a test must not run: time.time() is off by the number in a file.
 SETTABLE_CLOCK = """

@@ -21,7 +21,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port, get
 from raftkv.client import SyncClient
 from tests.campaigns.flood import resident_bytes
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 ATTACKER = "127.0.0.66"
 CONNECTIONS_MAX = 300

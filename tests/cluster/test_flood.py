@@ -10,7 +10,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns.flood import flooding, resident_bytes
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 IDLE, DRIPPING = 100, 50
 HEADER_SECONDS = 2

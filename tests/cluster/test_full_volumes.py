@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import SyncClient, Unavailable
-from tests.volumes import MIB, ClusterOnVolumes, cluster_on_volumes
-from tests.waiting import wait_until
+from tests.support.volumes import MIB, ClusterOnVolumes, cluster_on_volumes
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("mounts")
 

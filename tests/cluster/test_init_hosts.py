@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from cluster.certificate_authority import Authority
-from tests.ceph import running_ceph
 from tests.documentation import counter, hosts, runbook
 from tests.documentation.examples import Example, Shell, examples, sections
 from tests.releases.history import RELEASES, TODAY, Build, checkout
-from tests.waiting import HANG_S, wait_until
+from tests.support.ceph import running_ceph
+from tests.support.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.needs("namespaces", "systemd-nspawn", "curl")
 

@@ -28,7 +28,7 @@ from tests.model.patient import PatientClient
 from tests.model.protocol import address_of
 from tests.model.store import Append, Get, Put, Range
 from tests.model.workload import KEYS, succeeded
-from tests.needs import has
+from tests.support.needs import has
 
 WORK_SECONDS = 4.0
 CALM_SECONDS = 0.5

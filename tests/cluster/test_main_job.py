@@ -9,7 +9,7 @@ import pytest
 
 from tests.campaigns.backup_restore import wait_archived
 from tests.cluster.advice import STEADY, operating
-from tests.waiting import HANG_S, wait_settled, wait_until
+from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 
 @pytest.fixture(scope="module")

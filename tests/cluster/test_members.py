@@ -25,8 +25,8 @@ from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import AdmissionState
 from raftkv.peers.transport import split_address
 from tests.cluster.advice import operating
+from tests.support.waiting import wait_settled, wait_until
 from tests.unit.raft_port import BarePeer
-from tests.waiting import wait_settled, wait_until
 
 RESPONSES_MIN = 21  # the minimum for a meaningful run
 

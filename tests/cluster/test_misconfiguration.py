@@ -34,8 +34,8 @@ from raftkv.errors import Fatal
 from raftkv.http.app import ApiServer
 from raftkv.server import client_url, preflight
 from raftkv.server.node import NodeServer
-from tests.certificates import Certificates
-from tests.waiting import HANG_S, until
+from tests.support.certificates import Certificates
+from tests.support.waiting import HANG_S, until
 
 NAMES = ("n1", "n2")
 SECRET = "0123456789abcdef" * 2

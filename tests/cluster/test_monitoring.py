@@ -22,8 +22,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Put, SyncClient
 from scripts.generate.reference_docs.metrics import PROCESS_METRICS, metrics
+from tests.support.waiting import HANG_S, wait_until
 from tests.unit.cluster.test_alerts import MONITORING, RULES
-from tests.waiting import HANG_S, wait_until
 
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]

@@ -5,7 +5,7 @@ import pytest
 from raftkv.client import OutcomeUnknown, Unavailable
 from raftkv.node.succession import FILE
 from tests.cluster.advice import operating
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.advice("cluster_replaced", "predecessor_running")

@@ -19,8 +19,8 @@ from jsonschema import Draft202012Validator
 from cluster.local import LocalCluster, find_base_port
 from raftkv.api.router import match
 from raftkv.rest.openapi import document
+from tests.support.waiting import wait_settled
 from tests.unit.loadtest.test_postman import ALL
-from tests.waiting import wait_settled
 
 ROOT = Path(__file__).parents[2]
 

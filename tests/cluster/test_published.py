@@ -18,8 +18,8 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.client import ClientError, SyncClient
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.loader import verify
-from tests.ceph import Ceph
-from tests.waiting import wait_until
+from tests.support.ceph import Ceph
+from tests.support.waiting import wait_until
 
 STORE_TIMEOUT_S = 15.0  # duration of a call to an unresponsive Ceph
 PAUSE_S = 0.003  # the writer's pause after each write

@@ -16,7 +16,7 @@ from tests.contract.concurrent_program import Program
 from tests.deployed.cluster import DeployedCluster, deployed
 from tests.deployed.neighbour import busy_neighbour
 from tests.deployed.proxy import compressing_proxy
-from tests.waiting import wait_settled
+from tests.support.waiting import wait_settled
 
 JOB_BYTES = 900_000
 WORKERS = 4

@@ -15,7 +15,7 @@ import pytest
 
 from tests.deployed.cluster import DeployedCluster, Team, deployed
 from tests.documentation.examples import Example, Shell, examples, output_matches, sections
-from tests.waiting import wait_settled
+from tests.support.waiting import wait_settled
 
 PAGE = (Path(__file__).parents[2] / "docs/recipes.md").read_text()
 SETUP = list(examples(PAGE.partition("\n## ")[0]))

@@ -24,8 +24,8 @@ import pytest
 
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
-from tests.authorities import download_environment
 from tests.documentation.walk import NODES, Walk
+from tests.support.authorities import download_environment
 
 ROOT = Path(__file__).parents[2]
 RELEASED = os.environ.get("RAFTKV_RELEASE")  # where `scripts/release` has built them

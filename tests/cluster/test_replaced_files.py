@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.client import SyncClient
 from tests.releases.history import ROOT, TODAY, Build, MixedCluster
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 METADATA = "raftkv.dist-info/METADATA"
 

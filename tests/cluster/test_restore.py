@@ -25,9 +25,9 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import GrantLease, KeepHistory, LeasedPut
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns import backup_restore, packages
-from tests.ceph import Ceph
 from tests.cluster.commands import run_text
-from tests.s3 import S3Server
+from tests.support.ceph import Ceph
+from tests.support.s3 import S3Server
 from tests.unit.backup_samples import open_snapshots
 from tests.unit.snapshot_samples import publish, random_machine
 

@@ -20,7 +20,7 @@ from schemathesis.core.result import Ok
 from schemathesis.schemas import APIOperation
 
 from cluster.local import LocalCluster, find_base_port
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 EXAMPLES = 5  # per operation
 EXAMPLES_WITH_TOKENS = 3  # Admins get the same responses as without tokens, and others are rejected.

@@ -15,7 +15,7 @@ from raftkv.model import Member
 from raftkv.node.copies import Original, load_original, mark_as_copy
 from tests.deployed.cluster import STEADY, DeployedCluster, deployed
 from tests.documentation.walk import section
-from tests.waiting import wait_settled, wait_until
+from tests.support.waiting import wait_settled, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs/sites.md"
 MAIN_SITE = ("n1", "n2", "n3")

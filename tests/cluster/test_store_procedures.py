@@ -32,8 +32,8 @@ from raftkv.values.objects import Objects
 from tests.cluster.manual import follows
 from tests.cluster.store_site import LARGE_BYTES, SMALL_QUOTA, Site, running, under_writes
 from tests.cluster.test_values_in_store import command
-from tests.volumes import Volume
-from tests.waiting import wait_settled, wait_until
+from tests.support.volumes import Volume
+from tests.support.waiting import wait_settled, wait_until
 
 soak = pytest.mark.soak
 

@@ -15,7 +15,7 @@ import pytest
 from cluster.commands.coordination import process_tree
 from raftkv.client import SyncClient
 from raftkv.testing import raftkv_node, raftkv_settings
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 __all__ = ["raftkv_node", "raftkv_settings"]
 

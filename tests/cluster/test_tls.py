@@ -28,9 +28,9 @@ from raftkv.model import Identity
 from raftkv.peers.admission import AdmissionState
 from raftkv.peers.handshake import Dialer, Established, Rejected, Send
 from raftkv.system.build import VERSION
-from tests.certificates import Certificates, old_tls
 from tests.cluster.commands import run_bytes
-from tests.waiting import HANG_S, wait_settled, wait_until
+from tests.support.certificates import Certificates, old_tls
+from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 RESPONSES_MIN = 21  # the minimum for a meaningful run
 

@@ -22,8 +22,8 @@ from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, Get, SyncClient
 from raftkv.client.responses import ClientError
-from tests.issuer import SUBJECT, Issuer, running
-from tests.waiting import wait_settled, wait_until
+from tests.support.issuer import SUBJECT, Issuer, running
+from tests.support.waiting import wait_settled, wait_until
 
 
 @pytest.fixture(scope="module")

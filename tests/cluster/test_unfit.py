@@ -14,9 +14,9 @@ from cluster.local import LocalCluster, find_base_port
 from cluster.local.nodes import get
 from raftkv.client import ClientError, SyncClient
 from raftkv.raft.core.election_timer import Timing
-from tests.certificates import reissue
 from tests.cluster.advice import operating
-from tests.waiting import wait_until
+from tests.support.certificates import reissue
+from tests.support.waiting import wait_until
 
 
 def test_a_leader_whose_certificate_expires_steps_aside_until_it_is_renewed(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from cluster.cli import cli
 from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
 from cluster.local.supervisor import Announcer, Supervisor, cause_of
 from raftkv.client import SyncClient
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 NAMES = ("n1", "n2", "n3")
 

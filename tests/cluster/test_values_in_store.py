@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LARGE = random.Random(0).randbytes((4 << 20) + 5)
 COLD = {f"cold/{number:02}": random.Random(number).randbytes(20_000) for number in range(60)}

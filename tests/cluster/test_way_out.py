@@ -21,7 +21,7 @@ from raftkv.client import ClientError, Put, QueueEmpty, SyncClient
 from raftkv.client.headroom import is_out_of_space
 from raftkv.objects import Replica, replica
 from tests.deployed.cluster import DeployedCluster, Team, deployed
-from tests.waiting import wait_settled
+from tests.support.waiting import wait_settled
 
 CLUSTER_BYTES = 1 << 20
 SETTINGS = {"quota_bytes": CLUSTER_BYTES, "history_bytes_max": 1 << 20, "transaction_operations_max": 16}

@@ -19,7 +19,7 @@ from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.console.test_views import check_accessibility, find_violations
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import deployed
-from tests.waiting import wait_settled, wait_until
+from tests.support.waiting import wait_settled, wait_until
 
 AWKWARD = 'shop/../<b>it\'s "$(echo x)" `y` !{a,b}[1]&ä\\/'
 # What each view shows once it has loaded.

@@ -10,7 +10,7 @@ from playwright.sync_api import APIResponse, Page, Route, expect
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import LIMITS, OpenPage
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 CONFLICT = "Another client changed this key"
 

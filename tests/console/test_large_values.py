@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from cluster.local import LocalCluster, find_base_port
 from tests.console.browser import choose_from_menu
 from tests.contract.large_values import LARGE
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from cluster.commands.diagnosis import doctor
 from cluster.diagnosis.readings import Readings
 from tests.cluster.advice import Operator, operating
 from tests.console.conftest import OpenPage
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SLOW_DISK = Path(__file__).parents[1] / "cluster" / "slow_disk"
 STATE_IN_JSON = r'"state": ?"(healthy|degraded|down)"'

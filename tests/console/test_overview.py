@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from cluster.local import LocalCluster, find_base_port
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

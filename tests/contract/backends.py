@@ -12,7 +12,7 @@ from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.buckets.rados import Location, RadosBucket
 from raftkv.backup.buckets.s3 import S3Bucket
-from tests.ceph import Ceph
+from tests.support.ceph import Ceph
 
 
 class Backend:

@@ -41,7 +41,7 @@ from raftkv.wire.responses import EVENTS, Response
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, KeptAlive, Reply, request
 from tests.contract.tokens import Grants, SampleToken, install_token, make_token, revoke
-from tests.waiting import until
+from tests.support.waiting import until
 
 LIMITS = Limits()
 TOKENS_ON = Security(auth="tokens")

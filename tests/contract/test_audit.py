@@ -26,7 +26,7 @@ from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.tokens import SampleToken, install_token, make_token
 from tests.etcd.peers import Caller
-from tests.waiting import until
+from tests.support.waiting import until
 
 LINE_FORMAT = re.compile(
     r'\S+Z INFO raftkv.audit data_access who=(\S+) what="(.+?)" writes=(\[.*?\]) reads=(\[.*?\]) '

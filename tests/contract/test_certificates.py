@@ -20,10 +20,10 @@ from raftkv.errors import Unauthenticated
 from raftkv.kv.tokens import Permission, RangeRole, User
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
-from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http
 from tests.contract.tokens import SampleToken, install_token, make_token
+from tests.support.certificates import Certificates
 
 OLD, NEW = b"o" * 32, b"n" * 32
 

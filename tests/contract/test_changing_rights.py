@@ -21,7 +21,7 @@ from raftkv.service.resources import Reading
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, request
 from tests.contract.tokens import install_token, make_token
-from tests.waiting import until
+from tests.support.waiting import until
 
 OWN = (Grant("read", b"a/"), Grant("write", b"a/"))
 SHARED = Grant("read", b"shared/")

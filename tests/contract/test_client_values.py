@@ -13,7 +13,7 @@ from raftkv.client import LineResult, NotFound, SyncClient
 from raftkv.client.responses import Problem, error_of
 from raftkv.wire.problems import TABLE
 from tests.contract.conftest import client_of_new_node
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 
 @pytest.fixture(scope="module")

@@ -40,7 +40,7 @@ from tests.contract.plain import request
 from tests.contract.test_http_watch import watching
 from tests.etcd.peers import Caller
 from tests.sim.bucket import MemoryBucket
-from tests.waiting import until
+from tests.support.waiting import until
 
 CLUSTER = "c" * 32
 KV, MAINTENANCE = "/etcdserverpb.KV", "/etcdserverpb.Maintenance"

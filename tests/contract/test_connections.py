@@ -38,8 +38,8 @@ from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import assert_freed
 from tests.contract.plain import DEADLINE_S, Connection, multi_get_request, request
 from tests.fuzz.http import Wire
-from tests.seeds import sample
-from tests.waiting import until
+from tests.support.seeds import sample
+from tests.support.waiting import until
 
 _VOLATILE = re.compile(rb'(?m)(^Date: |^Request-Id: |"request_id":")[^"\r]*')
 

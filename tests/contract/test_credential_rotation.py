@@ -18,11 +18,11 @@ from raftkv.client import BadRequest, Client, OutcomeUnknown, Unavailable, crede
 from raftkv.client.credentials import CredentialSource
 from raftkv.client.transport import requests
 from raftkv.client.transport.connections import Connections, NoResponse
-from tests.certificates import Certificates
 from tests.contract.test_audit import start, stop_and_read_log
 from tests.contract.tokens import install_token, make_token, revoke
+from tests.support.certificates import Certificates
+from tests.support.waiting import HANG_S
 from tests.unit.fake_node import Drop, FakeNode, Silence, problem, written
-from tests.waiting import HANG_S
 
 
 @pytest.fixture(autouse=True)

@@ -23,7 +23,7 @@ from tests.contract.plain import Http, Reply, request
 from tests.contract.test_audit import TOKENS_ON, start, stop_and_read_log
 from tests.contract.tokens import install_token, make_token
 from tests.etcd.peers import Caller
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tests.contract.large_values import large_node
 from tests.contract.plain import request
 from tests.contract.test_cold_values import running_node
 from tests.contract.test_large_values import LARGE, bucket, put_headers
-from tests.waiting import until
+from tests.support.waiting import until
 
 __all__ = ["bucket"]
 

@@ -16,7 +16,7 @@ from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
 from tests.contract.plain import KeptAlive
 from tests.contract.tokens import install_token, make_token
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.kv.rebuilding import reloaded
 
 PREFIXES = ("", "a/", "a/x/", "b/")

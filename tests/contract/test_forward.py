@@ -27,8 +27,8 @@ from raftkv.system.clock import now_s
 from raftkv.wire.pause_detector import reset
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
+from tests.support.waiting import until
 from tests.unit.fake_node import CONTINUE, Drop, FakeNode, Raw, Reply, Request, Silence, problem, written
-from tests.waiting import until
 
 LOST = Drop()
 REPLAYED = written(7, **{"Raftkv-Replayed": "true"})

@@ -12,8 +12,8 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.net.tls.credentials import Security
-from tests.certificates import Certificates
 from tests.contract.conftest import start_node
+from tests.support.certificates import Certificates
 
 H2SPEC = "github.com/summerwind/h2spec/cmd/h2spec@latest"
 

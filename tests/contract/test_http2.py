@@ -23,13 +23,13 @@ from raftkv.wire.http2 import frames
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.http2.streams import Stream
 from raftkv.wire.problems import PROBLEM
-from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import assert_freed
 from tests.contract.http2 import Client, Headers, Http2, grpc_headers, to_http2
 from tests.contract.plain import DEADLINE_S
 from tests.contract.test_connections import BROKEN, SAME, both, until
 from tests.contract.test_http import *  # noqa: F403
+from tests.support.certificates import Certificates
 
 __all__ = ["both"]
 

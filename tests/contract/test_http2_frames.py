@@ -23,7 +23,7 @@ from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.http2.streams import Stream
 from tests.contract.local import LocalConsensus
 from tests.fuzz.http import Wire
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 
 class Harness:

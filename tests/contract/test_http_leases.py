@@ -21,7 +21,7 @@ from raftkv.raft.protocol import PROTOCOL
 from raftkv.service import lock_queue, locks
 from tests.contract.conftest import Node
 from tests.contract.plain import DEADLINE_S, Http, Reply
-from tests.waiting import until
+from tests.support.waiting import until
 
 JSON = {"Content-Type": "application/json"}
 

@@ -32,7 +32,7 @@ from raftkv.rest.keyspace.batch import BatchRunner
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Reply, request
-from tests.waiting import until
+from tests.support.waiting import until
 
 DEFAULT = Limits()
 

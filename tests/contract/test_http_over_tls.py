@@ -25,11 +25,11 @@ from raftkv.net.tls.credentials import Credentials, Security
 from raftkv.net.tls.files import ApiFiles
 from raftkv.net.tls.port import SecurePort
 from raftkv.system.watched_files import Watcher
-from tests.certificates import Certificates, old_tls
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Http, multi_get_request, request
 from tests.contract.test_http import *  # noqa: F403
-from tests.waiting import until
+from tests.support.certificates import Certificates, old_tls
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

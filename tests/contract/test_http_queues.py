@@ -17,7 +17,7 @@ from raftkv.service.capacity import Quota
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node
 from tests.contract.plain import Reply
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def add(node: Node, value: bytes = b"job") -> Reply:

@@ -21,8 +21,8 @@ from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Connection, Http, request
+from tests.support.waiting import until
 from tests.unit.test_budget import BUSY
-from tests.waiting import until
 
 LINES = {"Accept": "application/x-ndjson"}
 

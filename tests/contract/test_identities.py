@@ -37,7 +37,7 @@ from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Reply
 from tests.contract.tokens import SampleToken, install_token, make_token
-from tests.issuer import AUDIENCE, SUBJECT, Issuer, running
+from tests.support.issuer import AUDIENCE, SUBJECT, Issuer, running
 
 TOKENS_ON = Security(auth="tokens")
 

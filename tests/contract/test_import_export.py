@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from cluster.formats import EXPORT_FORMATS
 from raftkv.client import BadRequest
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.cluster.commands.test_cli import run
 from tests.unit.cluster.test_import_formats import DATA
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.client import Append, Compare, Delete, Get, LineResult, Put, SyncClient
 from raftkv.client.encoding import key_bytes
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 FRAGMENTS = (
     b"a",

@@ -41,14 +41,14 @@ from raftkv.system.clock import deadline_in
 from raftkv.wire.grpc import framed
 from raftkv.wire.http2.streams import Stream
 from raftkv.wire.pause_detector import reset
-from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import nothing_outlives
 from tests.contract.http2 import Client, grpc_headers, to_http2
 from tests.contract.plain import request
+from tests.support.certificates import Certificates
+from tests.support.waiting import until
 from tests.unit import raft_port
 from tests.unit.raft_port import run
-from tests.waiting import until
 
 KINDS = (
     Http1Connection,

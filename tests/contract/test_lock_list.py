@@ -10,7 +10,7 @@ from raftkv.kv import table
 from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put
 from raftkv.service import lock_list
 from tests.contract.conftest import Node
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 
 def run(node: Node, *commands: Command) -> None:

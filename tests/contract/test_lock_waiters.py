@@ -44,8 +44,8 @@ from raftkv.service.locks import Claim, LockRequest, ResumePolicy, claim_for
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
+from tests.support.waiting import until
 from tests.unit.service.test_service import make_service
-from tests.waiting import until
 
 
 @pytest.fixture(params=[WITH_LOCK_CLAIMS, PROTOCOL], ids=["older", "today"])

@@ -21,7 +21,7 @@ from raftkv.service.writes import long_lived
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply
 from tests.contract.tokens import install_token, make_token
-from tests.waiting import until
+from tests.support.waiting import until
 
 DAY_MS = 86_400_000
 BYTES_MAX = 20_000

@@ -26,7 +26,7 @@ from raftkv.values.objects import Objects
 from raftkv.values.store import ValueStore
 from tests.contract.local import LocalConsensus
 from tests.sim.program.store import Store
-from tests.waiting import until
+from tests.support.waiting import until
 
 QUOTA = 100_000
 VALUES = {b"k%03d" % number: random.Random(number).randbytes(2000) for number in range(200)}

@@ -23,8 +23,8 @@ from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.tokens import install_token, make_token, revoke
 from tests.etcd.peers import Caller
+from tests.support.waiting import until
 from tests.unit.fake_node import FakeNode, written
-from tests.waiting import until
 
 WRITES = {
     "put": ("PUT", "/v1/kv/a", b"v"),

@@ -25,7 +25,7 @@ from tests.contract.plain import Http
 from tests.contract.test_audit import start, stop_and_read_log
 from tests.contract.test_narrow_tokens import client_with
 from tests.contract.tokens import install_token, make_token
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 GET = {"method": "GET", "target": "/v1/kv/a"}
 PUT = {"method": "PUT", "target": "/v1/kv/a"}

@@ -28,9 +28,9 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import check, load_machine, verify
-from tests.ceph import Ceph
 from tests.contract.backends import Backend, DirectoryBackend, RadosBackend, S3Backend
-from tests.seeds import sample
+from tests.support.ceph import Ceph
+from tests.support.seeds import sample
 from tests.unit.backup_samples import manifests, open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, dump, publish, random_machine
 

@@ -10,7 +10,7 @@ import pytest
 from raftkv.config.limits import Limits
 from tests.contract.conftest import start_node
 from tests.contract.plain import request
-from tests.waiting import until
+from tests.support.waiting import until
 
 JSON = {"Content-Type": "application/json"}
 

@@ -24,8 +24,8 @@ from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, request
 from tests.contract.tokens import install_token, make_token, revoke
-from tests.seeds import sample
-from tests.waiting import HANG_S, until
+from tests.support.seeds import sample
+from tests.support.waiting import HANG_S, until
 
 LIMIT = 8
 

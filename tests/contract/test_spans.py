@@ -26,9 +26,9 @@ from raftkv.api.telemetry.spans import OtlpSpans
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
 from raftkv.net.tls.contexts import system_context
-from tests.certificates import Certificates, authority_without_key_usage
 from tests.contract.conftest import EXTERNAL_URL, Node, start_node
-from tests.waiting import wait_until
+from tests.support.certificates import Certificates, authority_without_key_usage
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(EXTERNAL_URL is not None, reason="needs an in-process node")
 

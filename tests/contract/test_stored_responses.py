@@ -13,7 +13,7 @@ from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply
 from tests.contract.test_long_lived_keys import with_new_token
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 VALUE = b"v" * 20_000
 BYTES_MAX = 10 * len(VALUE)

@@ -21,7 +21,7 @@ from raftkv.snapshot.store import write_snapshot
 from tests.contract.conftest import start_node
 from tests.contract.tokens import install_token, make_token
 from tests.sim.disk import MemoryDisk
-from tests.waiting import until
+from tests.support.waiting import until
 
 HOUR_S = 3_600
 

@@ -16,7 +16,7 @@ import grpc
 from raftkv.etcd import messages_pb2 as etcd
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import DeployedCluster
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 KINDS = ("short_connections", "large_reads", "lists", "expiring_tokens", "writes", "vanishing_clients")
 ROWS = 300

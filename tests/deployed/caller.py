@@ -10,7 +10,7 @@ from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from typing import Any
 
 from cluster.local import LocalCluster
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 Body = bytes | dict[str, Any] | None
 

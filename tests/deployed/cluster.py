@@ -25,7 +25,7 @@ from raftkv.client import SyncClient
 from raftkv.config.limits import MIB
 from tests.cluster.commands import run_text
 from tests.deployed.caller import Caller
-from tests.waiting import wait_settled
+from tests.support.waiting import wait_settled
 
 # None of these is the default, so that code which assumes a default fails.
 LIMITS = {

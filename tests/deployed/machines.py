@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.local import LocalCluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 TOTAL_KIB = 4 << 20
 PLENTY_KIB = 3 << 20

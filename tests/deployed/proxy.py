@@ -10,8 +10,8 @@ from pathlib import Path
 
 from cluster.local import LocalCluster, find_base_port
 from cluster.local.nodes import get
-from tests.needs import find_program
-from tests.waiting import wait_until
+from tests.support.needs import find_program
+from tests.support.waiting import wait_until
 
 CONFIGURATION = """
 daemon off; master_process off; pid {folder}/pid; events {{}}

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from tests.campaigns.network import HUB_ADDRESS, Network
 from tests.releases.history import ROOT, TODAY, Build
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 DOMAIN = "example.com"
 HUB = "hub"  # The administrator's network namespace. A host of this name shares it, and so its loopback.

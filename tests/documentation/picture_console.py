@@ -23,7 +23,7 @@ from raftkv.client import SyncClient
 from tests.console.browser import chromium, sign_in, visit
 from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import STEADY, DeployedCluster
-from tests.waiting import wait_settled
+from tests.support.waiting import wait_settled
 
 OUTPUT = Path(__file__).resolve().parents[2] / "docs" / "images"
 WIDTH = 1280

@@ -28,9 +28,9 @@ from pathlib import Path
 
 from cluster.local import find_base_port, port_is_free, ports_of
 from cluster.local.processes import nodes_in, stop, supervisors_in
-from tests import needs
 from tests.documentation.examples import DEFAULT_SHELL, Example, Failed, Shell, examples, sections
-from tests.waiting import wait_until
+from tests.support import needs
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 BASE_PORT = 8400  # as used in the pages

@@ -38,7 +38,7 @@ from raftkv.client.responses import deadline_exceeded
 from raftkv.client.transport.requests import Requests
 from raftkv.client.wrappers import SyncBlock, Synchronous
 from raftkv.embedded import Node
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 MINUTE = timedelta(minutes=1)
 

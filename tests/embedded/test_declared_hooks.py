@@ -16,7 +16,7 @@ from raftkv.client import Client
 from raftkv.objects import ReplCounter, Replica, ReplList, SyncObjConsumer, hook, replica, replicated
 from raftkv.objects.log import HEADER, Entry
 from raftkv.objects.older import nesting
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 HOOKS = {"mail": False, "index": False, "push": True, "count": True}  # the value is `each_process`
 

@@ -19,7 +19,7 @@ from pysyncobj.batteries import ReplCounter, ReplDict, ReplList, ReplQueue
 from raftkv.client import Client, Delete, Put
 from raftkv.objects import Replica, ReplicaError, replica
 from raftkv.objects.log import Entry, Log
-from tests.waiting import until
+from tests.support.waiting import until
 
 FIRST_SEGMENT = "app/log/000000000001"
 

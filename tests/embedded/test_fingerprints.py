@@ -14,7 +14,7 @@ from hypothesis import given, settings
 
 from raftkv.objects.state.fingerprints import fingerprint
 from tests.embedded.test_codec import PLAIN
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 PROGRAM = """
 from raftkv.objects.state.fingerprints import fingerprint

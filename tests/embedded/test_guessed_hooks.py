@@ -19,7 +19,7 @@ from raftkv.objects.log import Entry, Log, Rule
 from raftkv.objects.older.rules import Release
 from raftkv.objects.state.codec import Codec
 from tests.embedded.memory_store import MemoryStore
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.filterwarnings("ignore::raftkv.objects.HookWarning")
 

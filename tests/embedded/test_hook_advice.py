@@ -13,7 +13,7 @@ import pytest
 
 import raftkv.objects
 from raftkv.objects import HookWarning, Replica, ReplList, SyncObjConsumer, hook, replicated
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 
 class Room(SyncObjConsumer):

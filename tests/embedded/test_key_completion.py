@@ -6,7 +6,7 @@ from click.shell_completion import ShellComplete
 from cluster.cli import cli
 from cluster.commands.keys import key_completion
 from raftkv.embedded import Node
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 KEYS = (
     *(

@@ -18,7 +18,7 @@ from raftkv.client import BadRequest, Client, Compare, Get, QueueEmpty
 from raftkv.objects import Replica, replica
 from tests.deployed.cluster import LIMITS
 from tests.deployed.plugin import TeamRun
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 pytestmark = pytest.mark.parametrize(
     "team_run", [TeamRun(["team/"], proxy).as_parameter() for proxy in (False, True)]

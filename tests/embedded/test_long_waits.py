@@ -13,7 +13,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client, Unavailable, coordination
 from raftkv.client.transport import requests, sessions
-from tests.waiting import HANG_S, until
+from tests.support.waiting import HANG_S, until
 
 
 @contextmanager

@@ -13,8 +13,8 @@ from raftkv.access.secret import new_token
 from raftkv.client import BadRequest, Client, Delete, Put, Unavailable
 from raftkv.embedded import Node
 from tests.embedded.addresses import single_node
+from tests.support.waiting import until
 from tests.unit.fake_node import FakeNode, Reply
-from tests.waiting import until
 
 pytestmark = pytest.mark.team("app/", proxy=True)
 

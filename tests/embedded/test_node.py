@@ -20,9 +20,9 @@ from raftkv.client import BadRequest, Client, ClientError, SyncClient, Unavailab
 from raftkv.embedded import ConfigError, Fatal, Node
 from raftkv.errors import IdentityRefused, JournalDamaged, JournalLocked
 from raftkv.journal import disk
-from tests.certificates import Certificates
 from tests.embedded.addresses import members, single_node
-from tests.waiting import HANG_S, wait_until
+from tests.support.certificates import Certificates
+from tests.support.waiting import HANG_S, wait_until
 
 
 def python(program: str, *arguments: object) -> str:

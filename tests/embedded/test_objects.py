@@ -27,7 +27,7 @@ from raftkv.client import Client, OutcomeUnknown, Problem, Unavailable
 from raftkv.client.transport.requests import Request
 from raftkv.objects import CallFailed, Replica, ReplicaError, replica
 from raftkv.objects.log import Log
-from tests.waiting import HANG_S, until
+from tests.support.waiting import HANG_S, until
 
 pytestmark = pytest.mark.team("app/")
 

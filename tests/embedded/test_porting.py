@@ -12,7 +12,7 @@ from pysyncobj import FAIL_REASON, SyncObjConsumer, replicated
 
 from raftkv.client import SyncClient
 from raftkv.objects import Replica
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 
 @contextmanager

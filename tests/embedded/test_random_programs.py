@@ -21,8 +21,8 @@ from raftkv.client import Client
 from raftkv.objects import CallFailed, Replica, ReplicaError, replica
 from raftkv.objects.log import Log
 from tests.embedded.memory_store import MemoryStore
-from tests.seeds import seeds
-from tests.waiting import until
+from tests.support.seeds import seeds
+from tests.support.waiting import until
 
 STEPS = 16
 NAMES = ("late", "early", "slots")

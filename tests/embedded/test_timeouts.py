@@ -20,7 +20,7 @@ from raftkv.client import Client, OutcomeUnknown, SyncClient, Unavailable, loop_
 from raftkv.client.transport import requests
 from raftkv.objects import CallFailed, Replica, replica
 from raftkv.objects.log import Log
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 
 @contextmanager

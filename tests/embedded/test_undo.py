@@ -15,9 +15,9 @@ from cluster.commands.keys import interrupts
 from raftkv.embedded import Node
 from tests.cluster.commands import run_text
 from tests.embedded.test_revert import compact, suggestion
-from tests.seeds import seeds
+from tests.support.seeds import seeds
+from tests.support.waiting import TEST_HANG_S
 from tests.unit.cluster.commands.test_wording import on_terminal
-from tests.waiting import TEST_HANG_S
 
 KEYS = [f"{folder}/{name}" for folder in "ab" for name in ("0", "1", "2", "3", "4/x", "it's\n", "\udcff")]
 LARGE = b"x" * 5000

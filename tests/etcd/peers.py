@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from cluster.local import PORTS_PER_NODE, find_base_port
 from raftkv.etcd.messages_pb2 import WatchRequest
 from raftkv.etcd.methods import AUTH, methods
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 ETCD = shutil.which("etcd")
 AUTH_METHODS = {method.name: method for method in methods() if method.service == AUTH}

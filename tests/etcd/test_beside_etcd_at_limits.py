@@ -15,7 +15,7 @@ from raftkv.etcd.methods import WATCH
 from tests.etcd.peers import Caller, etcd_cluster
 from tests.etcd.programs import newest
 from tests.etcd.test_beside_etcd import PATHS, Requests, comparable, line
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 pytestmark = pytest.mark.soak
 

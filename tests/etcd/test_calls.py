@@ -23,7 +23,7 @@ from raftkv.levels import (
 )
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
-from tests.waiting import until
+from tests.support.waiting import until
 
 LEASE: Final = "/etcdserverpb.Lease"
 TXN: Final = "/etcdserverpb.KV/Txn"

@@ -17,11 +17,11 @@ from raftkv.etcd.methods import methods
 from raftkv.kv.tokens import AuthState, User
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
-from tests.certificates import Certificates
 from tests.contract.conftest import start_node
 from tests.contract.plain import Http
 from tests.etcd.peers import Caller
-from tests.waiting import HANG_S
+from tests.support.certificates import Certificates
+from tests.support.waiting import HANG_S
 
 DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
 METHODS = {method.name: method for method in methods()}

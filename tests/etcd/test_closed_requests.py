@@ -9,7 +9,7 @@ from raftkv.rest.keyspace import watch
 from raftkv.service import locks
 from tests.contract.plain import request
 from tests.etcd.test_ledger import caller, held, is_accepted, limits, node, team, watch_stream
-from tests.waiting import until
+from tests.support.waiting import until
 
 __all__ = ["caller", "limits", "node"]
 pytestmark = pytest.mark.interpreted

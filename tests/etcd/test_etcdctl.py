@@ -11,7 +11,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from tests.etcd.peers import etcd_cluster
 from tests.etcd.programs import newest
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("go")]
 

@@ -23,7 +23,7 @@ from raftkv.wire.grpc import PREFIX, framed, split_messages
 from tests.contract.conftest import Node, start_node
 from tests.contract.http2 import Client, grpc_headers
 from tests.etcd.peers import Caller
-from tests.waiting import until
+from tests.support.waiting import until
 
 CHUNK = bytes(40_000)
 

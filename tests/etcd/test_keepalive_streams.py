@@ -17,8 +17,8 @@ from raftkv.system.clock import deadline_in
 from raftkv.wire import grpc
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
-from tests.seeds import sample
-from tests.waiting import until
+from tests.support.seeds import sample
+from tests.support.waiting import until
 
 TTLS_S = {1: 100, 2: 200, -3: 300}
 

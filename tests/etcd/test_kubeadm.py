@@ -18,7 +18,7 @@ from tests.campaigns import network
 from tests.etcd.programs import newest
 from tests.kubernetes import program
 from tests.kubernetes.control_plane import ControlPlane
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("kubernetes", "kubeadm", "curl", "namespaces", "go")]
 

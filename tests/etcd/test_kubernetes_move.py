@@ -13,7 +13,7 @@ from tests.etcd.peers import real_etcd
 from tests.etcd.programs import newest
 from tests.kubernetes import program
 from tests.kubernetes.control_plane import ControlPlane
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 pytestmark = [
     pytest.mark.soak,

@@ -27,8 +27,8 @@ from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.tokens import SampleToken, install_token, make_token
 from tests.etcd.peers import Caller
+from tests.support.waiting import until
 from tests.unit.test_budget import FakeHolder
-from tests.waiting import until
 
 ADDRESS = "127.0.0.1"
 ONE_KEY = [(b"a", b"a\0")]

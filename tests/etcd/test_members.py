@@ -22,7 +22,7 @@ from raftkv.node.status import leadership_of
 from raftkv.raft.membership import Add, Demote, MembershipPlan, Promote, Redirect, Remove, Reserve, Substitute
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller
-from tests.waiting import HANG_S, wait_settled
+from tests.support.waiting import HANG_S, wait_settled
 
 FREE = "127.0.0.1:9"  # an address that no member has
 FREE_URL = f"http://{FREE}"

@@ -17,8 +17,8 @@ from click.testing import CliRunner
 from cluster.cli import cli
 from cluster.local import PORTS_PER_NODE, LocalCluster, find_base_port
 from tests.etcd.peers import real_etcd
-from tests.needs import find_program
-from tests.waiting import wait_until
+from tests.support.needs import find_program
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("etcd", "etcdctl", "coredns", "traefik")]
 

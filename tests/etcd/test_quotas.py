@@ -23,7 +23,7 @@ from tests.contract.conftest import Node, start_node
 from tests.contract.tokens import SampleToken, install_token, make_token
 from tests.etcd.peers import Caller
 from tests.etcd.test_ledger import is_accepted, team, watch_stream
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from tests.etcd.peers import ETCD, real_etcd
 from tests.etcd.programs import newest
 from tests.etcd.raw_requests import Raw, RawRequests
 from tests.etcd.test_beside_etcd import PATHS, comparable, normalized
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 pytestmark = [
     pytest.mark.needs("etcd"),

@@ -23,7 +23,7 @@ from raftkv.service.reads import scans
 from tests.contract.conftest import start_node
 from tests.etcd.peers import Caller, real_etcd
 from tests.etcd.test_beside_etcd import PATHS, line, normalized
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 RECORDING = Path(__file__).parents[1] / "golden" / "etcd_responses.txt"
 A_TO_E = {"key": b"a", "range_end": b"e"}

@@ -26,7 +26,7 @@ from raftkv.kv.operations import Delete, GrantLease, LeasedPut, Put
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
-from tests.waiting import HANG_S, until
+from tests.support.waiting import HANG_S, until
 
 CREATE = etcd.WatchRequest(create_request={"key": b"a"})
 STOPPED = (Code.UNAVAILABLE, "etcdserver: server stopped")

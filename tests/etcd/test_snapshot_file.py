@@ -35,7 +35,7 @@ from raftkv.server.main import serve
 from raftkv.system.etcd_directory import reject_unrestored
 from raftkv.values.resolver import Resolver
 from tests.etcd.peers import Caller, real_etcd
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")

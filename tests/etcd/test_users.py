@@ -36,8 +36,8 @@ from raftkv.system.clock import deadline_in
 from tests.contract.conftest import start_node
 from tests.contract.tokens import install_token, make_token
 from tests.etcd.peers import Caller
-from tests.seeds import seeds
-from tests.waiting import HANG_S
+from tests.support.seeds import seeds
+from tests.support.waiting import HANG_S
 
 INVALID_TOKEN = (Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
 DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")

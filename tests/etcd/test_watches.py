@@ -30,9 +30,9 @@ from raftkv.kv.operations import Adopt, Compact, DeletePrefix, GetRange, Put, Tr
 from raftkv.service import watches
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
+from tests.support.waiting import until
 from tests.unit.service.test_watches import Loop, Reader, prefix, start_watches
 from tests.unit.test_budget import FakeHolder
-from tests.waiting import until
 
 PROGRESS = etcd.WatchRequest(progress_request={})
 

@@ -37,7 +37,7 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
-from tests.ceph import Ceph
+from tests.support.ceph import Ceph
 from tests.unit.backup_samples import manifests, open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 

@@ -21,8 +21,8 @@ from raftkv.journal.wal import Wal
 from raftkv.journal.writer import Writer
 from raftkv.node.startup import sync
 from tests.fault.journal_workload import NOTHING_YET, SEGMENT_BYTES, State, open_wal, run, state_of
-from tests.seeds import sample, seeds
 from tests.sim.disk import Crash, MemoryDisk, sync_at_once
+from tests.support.seeds import sample, seeds
 
 
 @dataclass

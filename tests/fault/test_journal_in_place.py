@@ -16,10 +16,10 @@ from raftkv.journal.wal import Wal
 from raftkv.journal.writer import Writer
 from raftkv.node.startup import sync
 from tests.fault.journal_workload import KEYS, SEGMENT_BYTES, stage_random_record, state_of
-from tests.seeds import sample
 from tests.sim.disk import Crash, MemoryDisk
 from tests.sim.invariants import Durable, Invariants
 from tests.sim.node import ObservedWal
+from tests.support.seeds import sample
 
 ENCRYPTED = DiskKeys(KEYS, encrypts=True)
 

@@ -12,8 +12,8 @@ from raftkv.backup.buckets.rados import RadosBucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import Target, recover
 from raftkv.client import SyncClient
-from tests.ceph import Ceph
 from tests.cluster.test_values_in_store import check_crash_and_restore
+from tests.support.ceph import Ceph
 
 
 def log_archive(cluster: LocalCluster) -> dict[str, Any]:

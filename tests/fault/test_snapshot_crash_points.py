@@ -21,8 +21,8 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, manifest_name
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
-from tests.seeds import sample
 from tests.sim.disk import Crash, MemoryDisk
+from tests.support.seeds import sample
 from tests.unit.snapshot_samples import dump, publish, random_machine
 
 PLAIN, ENCRYPTED = (DiskKeys((b"k" * 32,), encrypts) for encrypts in (False, True))

@@ -9,7 +9,7 @@ import pytest
 from tests.fuzz.mutation import inputs
 from tests.fuzz.targets import TARGETS, Target
 from tests.fuzz.watch import Watch
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 INPUTS = sample(2_000)  # multiplied by a target's share; scripts/soak tries many more
 

@@ -59,7 +59,7 @@ from tests.contract.test_cold_values import CLUSTER, Store
 from tests.contract.tokens import SampleToken, make_token
 from tests.isolation.calls import NODES, RPCS, VALUE_BYTES_MAX, Call
 from tests.isolation.teams import LARGE_BYTES, OFFLOADED_BYTES, TTL_MS, Team, initial_writes
-from tests.waiting import HANG_S, until
+from tests.support.waiting import HANG_S, until
 
 
 class Response(NamedTuple):

@@ -11,7 +11,7 @@ from raftkv.kv.prefixes import prefix_end
 from tests.isolation.calls import ADMINISTRATIVE, SERVED, WITHOUT_ARGUMENTS, Generator
 from tests.isolation.oracle import ForbiddenWrite, Leak, WrongAudit, run
 from tests.isolation.teams import TEAMS
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 WITH_ARGUMENTS = sorted(SERVED.keys() - ADMINISTRATIVE - WITHOUT_ARGUMENTS)
 

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from tests.campaigns.network import HUB_ADDRESS, SUBNET
-from tests.docker import ROOT, running_docker
 from tests.kubernetes import SEARCH_PATH, missing, program
+from tests.support.docker import ROOT, running_docker
 
 NETWORK_PLUGINS = Path("/usr/lib/cni")
 MISSING = missing("kubelet", "kube-proxy", "kubectl", "coredns", "containerd", "ctr", "runc", "unshare")

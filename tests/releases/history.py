@@ -18,7 +18,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import compat
 from raftkv.raft.protocol import PROTOCOL
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".cache" / "releases"

@@ -27,7 +27,7 @@ from urllib.parse import quote
 import bcrypt
 
 from tests.releases.history import Build, MixedCluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 DAY_S = 86_400
 SIGN_IN = "POST /v3/auth/authenticate"

@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.client import SyncClient
 from tests.releases.history import Build, MixedCluster
 from tests.releases.stored_data import archive_cluster, wait_until_shipped, write_backup_key
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 QUOTA_BYTES = 64 << 10
 COLD_VALUES = 16  # in each round; together they exceed three quarters of the quota, so they must move

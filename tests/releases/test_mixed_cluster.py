@@ -16,10 +16,10 @@ from cluster.cli import cli
 from raftkv.client import ClientError, SyncClient
 from raftkv.snapshot.codec import FORMAT_WITH_SHARED_RECORDS, decode_manifest
 from tests.campaigns.rolling import Rolling
-from tests.ceph import Ceph
 from tests.cluster.advice import Operator
 from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, Release, checkout, older_in_soak
-from tests.waiting import wait_until
+from tests.support.ceph import Ceph
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("git history")
 

@@ -13,7 +13,7 @@ from tests.releases.history import RELEASES, TODAY, MixedCluster, Release, check
 from tests.releases.stored_values import settings, start_and_write_values
 from tests.releases.test_stored_data import extract, raftkv
 from tests.releases.test_stored_values import assert_has_every_value, wait_mirrored
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 WITH_MOVES = RELEASES[3:]  # Earlier ones switched at once, and copied nothing.
 

@@ -18,7 +18,7 @@ import pytest
 from raftkv.embedded import Node
 from tests.releases.history import RELEASES, TODAY, Build, checkout
 from tests.releases.object_programs import Program, generate, with_declared_hooks
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.needs("git history")
 

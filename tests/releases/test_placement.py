@@ -5,7 +5,7 @@ import pytest
 from raftkv.levels import WITH_PLACEMENT
 from tests.cluster.commands import run_text
 from tests.releases.history import RELEASES, TODAY, MixedCluster, checkout
-from tests.waiting import wait_settled, wait_until
+from tests.support.waiting import wait_settled, wait_until
 
 pytestmark = pytest.mark.needs("git history")
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.client import SyncClient
 from tests.releases.history import RELEASES, TODAY, MixedCluster, Release, checkout
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 COMMENTED = f"# the cluster secret, keep private\n{'0123456789abcdef' * 4}\n"
 

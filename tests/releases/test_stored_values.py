@@ -11,7 +11,7 @@ from raftkv.client import SyncClient
 from tests.releases.history import RELEASES, TODAY, MixedCluster, checkout
 from tests.releases.stored_values import VALUES, settings
 from tests.releases.test_stored_data import archive_id, extract, raftkv
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ARCHIVES = [release.golden / f"{kind}-values.tar.xz" for release in RELEASES for kind in release.value_kinds]
 

@@ -16,7 +16,7 @@ from raftkv.client import SyncClient
 from tests.releases.comparison import assert_compatible
 from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, checkout
 from tests.releases.workload import commands, etcd, library, metrics, rest, situations, sweeps
-from tests.waiting import HANG_S, wait_settled
+from tests.support.waiting import HANG_S, wait_settled
 
 pytestmark = pytest.mark.needs("git history")
 

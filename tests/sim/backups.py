@@ -39,7 +39,6 @@ from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
 from raftkv.model import BOOTSTRAP_INDEX, StoreList
 from raftkv.raft.snapshots.retention import CompactionLimits
-from tests.hooks import set_hooks
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import Crash
 from tests.sim.invariants import Violation
@@ -55,6 +54,7 @@ from tests.sim.node import (
 )
 from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
+from tests.support.hooks import set_hooks
 
 CLUSTER = "5" * 32
 NEIGHBOUR = "6" * 32

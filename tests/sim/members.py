@@ -38,7 +38,6 @@ from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
 from raftkv.raft.snapshots.retention import LogPoint
 from raftkv.snapshot.codec import Manifest
-from tests.hooks import set_hooks
 from tests.sim.client import Rejected, Request, Respond
 from tests.sim.disk import MemoryDisk
 from tests.sim.invariants import Entry, Violation
@@ -55,6 +54,7 @@ from tests.sim.node import (
 )
 from tests.sim.scheduler import Owner
 from tests.sim.world import Process, Result, World
+from tests.support.hooks import set_hooks
 
 MAINTENANCE_S = 0.2
 DURATION_S = 10.0  # A change takes a few round trips, and a new node also fetches the state.

@@ -6,9 +6,9 @@ import pytest
 
 from raftkv.kv.machine import Machine
 from raftkv.kv.quotas import Account, QuotaTable
-from tests.seeds import seeds
 from tests.sim.mutants import Edit, Mutant, planted, read_sources
 from tests.sim.quotas import run_quotas
+from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.interpreted  # It patches the engine.
 

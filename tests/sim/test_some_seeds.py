@@ -6,8 +6,8 @@ that its annotation excludes.
 
 import pytest
 
-from tests.seeds import sample
 from tests.sim.test_simulation import simulate
+from tests.support.seeds import sample
 
 SEEDS = {
     "--nodes 3": 10,

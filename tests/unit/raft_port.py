@@ -24,7 +24,7 @@ from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.peers.tunnel import Segment
 from raftkv.raft.messages import Message
 from raftkv.system.build import VERSION
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 SECRET = b"a secret of the cluster, 32 bytes"
 

@@ -15,7 +15,7 @@ from tests.chart.pods import Namespace, Pod
 from tests.chart.rendering import NAME, objects, one, pod_of
 from tests.cluster.test_init_hosts import FOUNDERS
 from tests.documentation.runbook import steps
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 ACCEPT_ANY_LOSS = f"--accept-loss={10**15}"
 POD_START_SPREAD_S = 10  # Pods that are deleted together return within this time of each other.

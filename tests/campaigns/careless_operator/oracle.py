@@ -20,7 +20,7 @@ from raftkv.backup.restore.recovery import Target, recover
 from raftkv.errors import RaftkvError
 from tests.campaigns.careless_operator.plan import NODES
 from tests.model.history import Violation
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SPLIT_S_MAX = 60  # Nodes dial each other every second, but a busy machine may be much slower.
 

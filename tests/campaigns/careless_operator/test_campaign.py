@@ -10,7 +10,7 @@ from tests.campaigns.careless_operator.plan import plan
 from tests.cluster.test_init_hosts import FOUNDERS, workstation
 from tests.model.history import Violation
 from tests.releases.history import ROOT
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("namespaces")]
 

@@ -27,7 +27,7 @@ from loadtest.bench.programs import go_tool
 from raftkv.client import SyncClient
 from tests.campaigns.planned_work.haproxy import NOTICES_WITHIN_S, Haproxy, haproxy_for
 from tests.campaigns.planned_work.http_load import HttpLoad
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 HERE = Path(__file__).resolve().parent
 PROGRAM = HERE.parents[2] / "build" / "planned-work"

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 
 from cluster.local import LocalCluster, find_base_port
 from cluster.local.nodes import get
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PROGRAM = shutil.which("haproxy") or "/usr/sbin/haproxy"
 NOTICES_WITHIN_S = 2  # It needs two checks, 250 ms apart. The rest is for a busy machine.

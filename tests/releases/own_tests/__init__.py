@@ -22,7 +22,7 @@ import sys
 from pathlib import Path
 
 from tests.releases.history import CACHE, TODAY, Release, checkout, extracting
-from tests.waiting import TEST_HANG_S
+from tests.support.waiting import TEST_HANG_S
 
 HERE = Path(__file__).parent
 

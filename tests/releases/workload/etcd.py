@@ -15,7 +15,7 @@ from raftkv.etcd import messages_pb2 as pb
 from tests.releases.history import MixedCluster
 from tests.releases.workload.observing import describe, steps
 from tests.releases.workload.rest import fetch
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 # Each service, and its methods with their paths in the gateway.
 SERVICES = {

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv.client import SyncClient
 from tests.releases.history import MixedCluster
 from tests.releases.workload.rest import fetch
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 Series = dict[str, tuple[str, float]]  # from a name with its labels to the metric's type and the value
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from tests.releases.history import MixedCluster
 from tests.releases.workload.observing import describe, describe_text, steps
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 # After the request, and separated by " | ", come any of: a body, headers, "at NODE" for another node than the
 # leader, "N lines" to read of a stream, "NAME=FIELD" to remember a field or a header, "until FIELD VALUE" to

@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.releases.history import Build, MixedCluster
 from tests.releases.workload import rest
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 OPERATIONS = r"""
 GET /v1/status | only name role leader ready

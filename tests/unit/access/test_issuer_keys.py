@@ -22,7 +22,7 @@ from raftkv.access.issuers import (
 )
 from raftkv.errors import ConfigError, NotReady, Unauthenticated
 from tests.contract.test_identities import issuer
-from tests.issuer import AUDIENCE, SUBJECT, Issuer
+from tests.support.issuer import AUDIENCE, SUBJECT, Issuer
 
 __all__ = ["issuer"]
 

@@ -41,7 +41,8 @@ from raftkv.client.deprecated import DeprecatedCalls
 from raftkv.client.transport import requests
 from raftkv.client.transport.sessions import _Connector
 from raftkv.system.clock import now_s
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
+from tests.support.waiting import HANG_S, until
 from tests.unit.fake_node import (
     Drop,
     FakeNode,
@@ -53,7 +54,6 @@ from tests.unit.fake_node import (
     refused_port,
     written,
 )
-from tests.waiting import HANG_S, until
 
 NO_LEADER = problem(503, "no_leader", retryable=True, Retry_After=1)
 

@@ -16,8 +16,8 @@ import pytest
 
 from raftkv.client import BadRequest, Client, LineResult, OutcomeUnknown, StreamCut, Unavailable
 from raftkv.client.transport.connections import read_lines
+from tests.support.waiting import HANG_S
 from tests.unit.fake_node import FakeNode, Raw, Reply, problem, refused_port, written
-from tests.waiting import HANG_S
 
 
 @dataclass

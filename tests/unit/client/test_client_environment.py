@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.client import DEFAULT_ENDPOINTS, Client, SyncClient
 from raftkv.errors import ConfigError
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 from tests.unit.fake_node import FakeNode, written
 
 VARIABLES = ("CONTEXT", "ENDPOINTS", "TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE")

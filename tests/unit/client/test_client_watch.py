@@ -17,7 +17,7 @@ from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Change, OpenWatch, Watching, follow
 from raftkv.model import Item
 from raftkv.wire.responses import envelope
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.client.virtual import Body
 
 

@@ -14,8 +14,8 @@ import pytest
 from raftkv.client import Client, OutcomeUnknown, Unavailable, loop_thread
 from raftkv.client.loop_thread import LoopThread
 from raftkv.system.threads import Wakeup
+from tests.support.waiting import HANG_S
 from tests.unit.client.virtual import N1
-from tests.waiting import HANG_S
 
 
 class Interrupt(BaseException):

@@ -12,7 +12,7 @@ from raftkv.kv.operations import Delete, Put
 from raftkv.service.kv_service import KVService
 from raftkv.system.clock import deadline_in
 from tests.contract.local import LocalConsensus
-from tests.waiting import HANG_S, until
+from tests.support.waiting import HANG_S, until
 
 MIB = 1 << 20
 

@@ -25,7 +25,7 @@ from tests.campaigns.linearizability import (
     Register,
     check,
 )
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 # Jepsen's histories of etcd, as Porcupine distributes them. They are not part of this repository.
 HISTORIES = os.environ.get("JEPSEN_HISTORIES", "")

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.campaigns.plain_http import Connection, NoResponse, NotSent
-from tests.waiting import HANG_S
+from tests.support.waiting import HANG_S
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 

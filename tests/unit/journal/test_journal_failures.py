@@ -16,8 +16,8 @@ from raftkv.journal.disk import NoInodes
 from raftkv.journal.wal import INLINE_BYTES_MAX, Wal
 from raftkv.journal.writer import journal_failure
 from raftkv.node.startup import sync
-from tests.seeds import sample
 from tests.sim.disk import Crash, MemoryDisk, MemoryFile, sync_at_once
+from tests.support.seeds import sample
 from tests.unit.core_bench import Clock
 
 ACTION = r"((making|deleting|rewriting) \d+\.journal|writing a frame|deleting superseded segments)"

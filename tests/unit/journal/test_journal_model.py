@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from raftkv.journal.batch import Batch
 from raftkv.journal.wal import Wal
 from tests.fault.journal_workload import open_wal, state_of, write_without_thread
-from tests.seeds import sample
 from tests.sim.disk import MemoryDisk, sync_at_once
+from tests.support.seeds import sample
 
 
 @dataclass

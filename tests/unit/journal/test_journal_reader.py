@@ -11,8 +11,8 @@ from raftkv.journal import reader
 from raftkv.journal.record import Unreadable
 from raftkv.journal.wal import Wal
 from raftkv.node.startup import sync
-from tests.seeds import sample
 from tests.sim.disk import MemoryDisk
+from tests.support.seeds import sample
 
 
 def read_evicted(wal: Wal, bytes_max: int) -> list[tuple[bytes, int, int]]:

@@ -42,8 +42,8 @@ from raftkv.journal.segment_header import (
     segment_name,
 )
 from raftkv.journal.wal import Wal
-from tests.seeds import sample
 from tests.sim.disk import MemoryDisk
+from tests.support.seeds import sample
 
 Files = dict[str, bytes]
 JOURNAL_ID = b"journal-identity"

@@ -19,7 +19,7 @@ from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Command, KeepHistory, Put
 from raftkv.kv.operations.values import TrimHistory
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.kv.test_stored_objects import Log
 
 INTEGERS = (-(1 << 63), -1, 0, 1, 2, 7, 1000, 1 << 31, 1 << 32, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)

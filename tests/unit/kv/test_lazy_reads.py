@@ -14,7 +14,7 @@ from raftkv.kv.operations.operation import ALL_KEYS, PendingWrites
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import PutReference, ReserveObject, SetValueMode
 from raftkv.model import Reference, Result
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.kv.test_machine_table import SMALL_SIZES
 from tests.unit.kv.test_range_deletes import apply, check_totals, started
 

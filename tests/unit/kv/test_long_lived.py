@@ -25,7 +25,7 @@ from raftkv.snapshot.conversion import Conversion, omitted_from
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
 from raftkv.snapshot.store import write_snapshot
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 COUNT = Increment(b"n", 1)
 

@@ -26,7 +26,7 @@ from raftkv.kv.operations.increment import Incremented, NotANumber
 from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied, IdempotencyExpired, IdempotencyMismatch, Item
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 MIB = 1 << 20
 NOTHING = Delete(b"nothing")

@@ -49,7 +49,7 @@ from raftkv.kv.operations.transaction import TooMuchToRead, TransactionDone
 from raftkv.kv.record import lease
 from raftkv.kv.table import Table
 from raftkv.model import Result
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.kv.history.test_window import reloaded
 
 MIB = 1 << 20

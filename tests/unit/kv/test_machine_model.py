@@ -41,7 +41,7 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.tokens import Grant, Token
 from raftkv.model import DEFAULT_CONTENT_TYPE, Applied, IdempotencyMismatch, Item, Result
 from raftkv.snapshot.codec import decode_pages, encode_page
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv.kv import table as table_module
 from raftkv.kv.table import Table, TableView
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 SIZES = ("BLOCK_KEYS_MAX", "_BLOCK_KEYS_HALF", "_BLOCK_KEYS_LOW", "_BLOCK_KEYS_LOADED")
 REAL_SIZES = {name: getattr(table_module, name) for name in SIZES}

@@ -30,7 +30,7 @@ from raftkv.kv.operations.queues import (
 from raftkv.kv.operations.values import TrimHistory
 from raftkv.kv.queue_allowance import ALLOWANCE_KEYS
 from raftkv.kv.quotas import BeyondQuota, PrefixQuota
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.kv.logs import shrink_steps
 from tests.unit.kv.test_replay import assert_totals
 from tests.unit.kv.test_stored_objects import VALUE, Log

@@ -33,7 +33,7 @@ from raftkv.kv.usage import Usage
 from raftkv.levels import WITH_ANNOUNCEMENTS, WITH_HASHED_RANGES
 from raftkv.model import Reference, Result
 from tests.releases.random_log import Commands
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.kv.test_machine_table import SMALL_SIZES
 from tests.unit.snapshot_samples import reloaded
 

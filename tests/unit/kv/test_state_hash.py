@@ -22,7 +22,7 @@ from raftkv.kv.operations import (
 from raftkv.kv.state_hash import GENESIS, HASH_BYTES
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.snapshot_samples import publish
 
 Entry = tuple[int, int, list[Command]]

@@ -54,7 +54,7 @@ from raftkv.kv.operations.values import (
 )
 from raftkv.kv.record import Items
 from raftkv.model import Applied, Cold, Item, Reference, Result
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.snapshot_samples import dump, reloaded
 
 KEYS = [b"k%d" % number for number in range(6)]

@@ -20,7 +20,7 @@ from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.files import ApiFiles, Certificate, Loaded, PeerFiles, _check_handshake
 from raftkv.net.tls.members import names_host, names_member
 from raftkv.system.watched_files import Watcher
-from tests.certificates import Certificates, issue
+from tests.support.certificates import Certificates, issue
 
 NAME = "n1"
 

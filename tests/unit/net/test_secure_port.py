@@ -16,7 +16,7 @@ import pytest
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.port import HANDSHAKES_PER_ITERATION, SecurePort, listening_socket
 from raftkv.net.tls.transports import bytes_acknowledged
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 from tests.unit.raft_port import LOOPS, run, until
 
 pytestmark = pytest.mark.parametrize("loop", list(LOOPS))

@@ -13,8 +13,8 @@ import uvloop
 
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.slices import QUEUED_BYTES_MAX, SLICE_BYTES, FlushingSSLObject, SlicedWrites
-from tests.certificates import Certificates
-from tests.seeds import sample
+from tests.support.certificates import Certificates
+from tests.support.seeds import sample
 
 
 class Ends(asyncio.Protocol):

@@ -46,11 +46,11 @@ from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.replicas.maintenance import MaintenanceSettings
 from raftkv.system.clock import deadline_in, now_s
 from tests.sim.bucket import MemoryBucket
+from tests.support.waiting import until
 from tests.unit.leader import Leader
 from tests.unit.node.test_node import UNREACHABLE, form, started
 from tests.unit.node.test_rollback_detection import Inline
 from tests.unit.raft_port import Node, instance_of
-from tests.waiting import until
 
 ALONE = UNREACHABLE[:1]
 N2 = SimpleNamespace(name="n2", instance=instance_of("n2"))  # as much of its Hello as a message needs

@@ -31,7 +31,7 @@ from raftkv.peers.forming import (
     decode_control,
     encode_control,
 )
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 
 def members(count: int) -> tuple[Member, ...]:

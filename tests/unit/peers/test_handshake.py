@@ -28,7 +28,7 @@ from raftkv.peers.handshake import (
 )
 from raftkv.raft.membership import MEMBERS_MAX
 from raftkv.raft.messages import NUMBER_MAX
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 SECRET = b"a secret of the cluster, 32 bytes"
 MEMBERS = tuple(Member(f"n{i}", f"10.0.0.{i}:8401", f"http://10.0.0.{i}:8400") for i in (1, 2, 3))

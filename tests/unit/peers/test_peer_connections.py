@@ -20,8 +20,8 @@ from raftkv.peers.outbound import OutboundConnection
 from raftkv.peers.pings import PING, PONG, RECEIPT
 from raftkv.peers.transport import Limits
 from raftkv.peers.tunnel import Segment
+from tests.support.waiting import until
 from tests.unit.raft_port import SECRET, BarePeer, Node, connected, introduce
-from tests.waiting import until
 
 NEW_SECRET = b"sixteen bytes..."
 QUICK = Limits(reconnect_seconds_min=0.005, reconnect_seconds_max=0.02)

@@ -21,7 +21,7 @@ from raftkv.peers.pings import STALL_TIMEOUTS_MAX
 from raftkv.peers.transport import Limits, split_address
 from raftkv.raft import messages
 from raftkv.raft.messages import AppendEntries, Echo, Entry, SnapshotPart
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 from tests.unit.raft_port import (
     LOOPS,
     SECRET,

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.peers.frames import FORM, HEADER_BYTES, FrameError, Opener, Sealer
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 KEY = b"k" * 32
 FRAME_BYTES_MAX = 1000

@@ -19,7 +19,7 @@ from raftkv.peers import inbound
 from raftkv.peers.outbound import Connector
 from raftkv.peers.transport import Limits
 from raftkv.raft.messages import Echo, SnapshotPart
-from tests.certificates import Certificates, old_tls
+from tests.support.certificates import Certificates, old_tls
 from tests.unit.raft_port import LOOPS, BarePeer, Node, connected, introduce, run, until
 
 pytestmark = pytest.mark.parametrize("loop", list(LOOPS))

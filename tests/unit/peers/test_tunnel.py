@@ -17,7 +17,7 @@ from raftkv.peers.tunnel import (
     decode_segment,
     encode_segment,
 )
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 
 class End(asyncio.Protocol):

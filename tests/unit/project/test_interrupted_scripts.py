@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from scripts.wheel_build import environment
-from tests.ceph import SCRIPT, Ceph
-from tests.waiting import wait_until
+from tests.support.ceph import SCRIPT, Ceph
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
 PYTHON = f"""#!/bin/bash

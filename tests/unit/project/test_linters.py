@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from tests.needs import find_program
 from tests.releases.history import RELEASES, ROOT, files_of
+from tests.support.needs import find_program
 
 pytestmark = pytest.mark.needs("git history", "shellcheck", "biome")
 

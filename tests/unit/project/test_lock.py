@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from tests.packages import requirements_of
+from tests.support.packages import requirements_of
 
 ROOT = Path(__file__).parents[3]
 LOCKS = ROOT / "scripts" / "requirements"

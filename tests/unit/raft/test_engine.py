@@ -54,8 +54,8 @@ from raftkv.raft.requests import proposals
 from raftkv.raft.snapshots.receiving import STORE_WAIT_S, STORE_WORKER
 from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot.directory import DirectoryStore
-from tests.hooks import set_hooks
 from tests.sim.disk import MemoryDisk
+from tests.support.hooks import set_hooks
 from tests.unit.core_bench import Clock, instance_of, membership_of
 
 NAMES = ("n1", "n2", "n3")

@@ -26,7 +26,7 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.raft.snapshots.retention import CompactionLimits
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.core_bench import Bench, instance_of
 from tests.unit.raft.health.test_fitness import Cluster
 from tests.unit.raft.snapshots.test_compaction import Solo

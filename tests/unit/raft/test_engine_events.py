@@ -23,7 +23,7 @@ from raftkv.raft.health.transfer import Transfer
 from raftkv.raft.journal_syncs import DurabilityGate
 from raftkv.raft.messages import Heartbeat, TimeoutNow
 from raftkv.raft.protocol import PROTOCOL, check_level
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.core_bench import Bench, membership_of
 from tests.unit.raft.snapshots.test_compaction import Solo
 from tests.unit.raft.test_engine import Trio

@@ -44,7 +44,7 @@ from raftkv.kv.tokens import User
 from raftkv.raft import applier
 from raftkv.raft.requests.lease_deadlines import CHECKPOINT_S_MIN, GRACE_S
 from raftkv.raft.snapshots.retention import CompactionLimits
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.raft import test_engine
 from tests.unit.raft.test_engine import Node, Trio, applied
 

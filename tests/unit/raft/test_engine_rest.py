@@ -14,7 +14,7 @@ from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine import TICK_DELAY_S_MAX
 from raftkv.raft.requests.lease_deadlines import STEP_S_MAX
 from raftkv.raft.requests.proposals import EXPIRE_S
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.raft.snapshots.test_compaction import Solo
 from tests.unit.raft.test_engine import Node, Trio
 

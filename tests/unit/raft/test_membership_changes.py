@@ -10,7 +10,7 @@ from raftkv.levels import WITH_PLACEHOLDERS
 from raftkv.model import Member, StoreIdentity, StoreList
 from raftkv.raft.membership import MEMBERS_MAX, Add, Introduce, Move, Redirect, Remove, Reserve, changed
 from raftkv.raft.protocol import PROTOCOL
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.core_bench import membership_of
 from tests.unit.peers.test_known_members import FOUNDING, N4
 from tests.unit.raft.health.test_fitness import Cluster

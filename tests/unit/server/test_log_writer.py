@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from raftkv.server.logs import LogWriter
-from tests.waiting import HANG_S, wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ from raftkv.raft.status import DiskHeadroom
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity, is_dispensable
 from raftkv.service.resources import Reading
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.kv.test_machine_model import Commands
 
 MIB = 1 << 20

@@ -12,7 +12,7 @@ from raftkv.kv.operations.leases import LeasesRenewed
 from raftkv.model import Applied
 from raftkv.service import leases
 from raftkv.service.leases import Leases
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Node:

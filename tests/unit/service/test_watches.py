@@ -22,7 +22,7 @@ from raftkv.service import watch_feeds, watches
 from raftkv.service.watch_feeds import Backlog, Feed, Range, Revision
 from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import FeedIndex, Watches
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
 

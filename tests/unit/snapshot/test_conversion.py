@@ -19,7 +19,7 @@ from raftkv.snapshot.conversion import Conversion
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import read_pages, stored_chunk, verify
 from tests.releases.random_log import Commands
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.kv.history.test_window import run
 from tests.unit.snapshot.test_shared_records import filled
 from tests.unit.snapshot_samples import pages_of, publish

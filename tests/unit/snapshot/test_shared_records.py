@@ -22,7 +22,7 @@ from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine, verify
 from raftkv.snapshot.store import manifest_like, write_snapshot
 from tests.releases.random_log import Commands
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.kv.history.test_window import run
 from tests.unit.raft.test_engine import Trio
 from tests.unit.snapshot_samples import MEMBERSHIP, dump, pages_of, publish, reloaded

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.system import supervisor as module
 from raftkv.system.supervisor import BACKOFF_S_MAX, LASTING_S, Supervisor
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Job:

@@ -15,7 +15,7 @@ from raftkv.net.tls.files import ApiFiles
 from raftkv.rest.keyspace.batch_lines import parse_lines
 from raftkv.rest.keyspace.transaction_body import parse_transaction
 from raftkv.system.text_files import NotText, content_lines, decode_text, strip_json_comments
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 SAVED_AS = {
     "utf-8": lambda text: text.encode(),

@@ -18,8 +18,8 @@ from raftkv.values import cache
 from raftkv.values.cache import ENTRY_BYTES, GAP_BYTES_MAX, READ_BYTES_MAX, READS_AT_ONCE, Cache, when_read
 from raftkv.values.resolver import Resolver, batches, blank
 from raftkv.values.status import CacheStatus, ValuesStatus, values_samples, values_status
+from tests.support.waiting import HANG_S, until
 from tests.unit.kv.test_stored_objects import Log
-from tests.waiting import HANG_S, until
 
 
 def reference(number, offset=0, length=100):

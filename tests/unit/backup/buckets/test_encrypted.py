@@ -19,8 +19,8 @@ from raftkv.backup.restore.recovery import Target, recover
 from raftkv.encryption import PIECE_BYTES
 from raftkv.errors import RaftkvError, SnapshotDamaged, StoreUnavailable
 from raftkv.model import StoreIdentity
-from tests.seeds import sample
 from tests.sim.bucket import MemoryBucket
+from tests.support.seeds import sample
 from tests.unit.backup_samples import TIME_MS, Source, log_time_ms, same_state
 
 KEY, NEW_KEY = b"k" * 32, b"n" * 32

@@ -31,9 +31,9 @@ from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
-from tests.seeds import sample
 from tests.sim import mutants
 from tests.sim.bucket import MemoryBucket
+from tests.support.seeds import sample
 from tests.unit.backup_samples import open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 

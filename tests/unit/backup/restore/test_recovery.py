@@ -28,7 +28,7 @@ from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import CreateToken, Delete, RevokeToken, users
 from raftkv.kv.tokens import User
 from tests.contract.tokens import make_token
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
 from tests.unit.cluster.commands.test_cli import run
 

@@ -20,7 +20,7 @@ from raftkv.replicas.check import Check
 from raftkv.rest.schemas.snapshots import describe_backups
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns.backup_checks import run_seed
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 from tests.unit.backup_samples import TIME_MS, Source, open_snapshots
 from tests.unit.cluster.backups.test_lost_values import copy_of_store
 from tests.unit.cluster.commands.test_cli import node, run, run_against

@@ -12,7 +12,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Compact, Delete, DeleteRange, Put, RangeTransaction, Step
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.service.reads import past
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 KEYS = [b"k%02d" % number for number in range(25)]
 

@@ -12,7 +12,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Compact, DeletePrefix, Put, SetPrefixQuota
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.quotas import PrefixQuota
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 FOLDERS = (b"a/", b"a/x/", b"b/", b"c/")
 

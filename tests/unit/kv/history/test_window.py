@@ -31,7 +31,7 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Record, value
 from raftkv.service.reads.past import check_after, check_revision, latest_changes
 from raftkv.snapshot.codec import encode_page
-from tests.seeds import sample
+from tests.support.seeds import sample
 from tests.unit.snapshot_samples import pages_of, reloaded
 
 MIB = 1 << 20

@@ -18,7 +18,7 @@ from raftkv.raft.health.assessment import Condition, assess, symptoms
 from raftkv.raft.health.monitor import HANDOVER_DELAY_S
 from raftkv.raft.messages import HealthReport, TimeoutNow
 from raftkv.raft.protocol import PROTOCOL
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.raft.core.test_failover import kill
 from tests.unit.raft.test_engine import Node, Trio, applied
 

@@ -12,7 +12,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, EndLease, GrantLease, KeepHistory, LeasedPut
 from raftkv.raft.requests import lease_deadlines
 from raftkv.raft.requests.lease_deadlines import STEP_S_MAX, Deadlines
-from tests.seeds import sample
+from tests.support.seeds import sample
 
 TICK_S = 0.02
 

@@ -25,7 +25,7 @@ from raftkv.raft.snapshots.retention import (
 )
 from raftkv.snapshot.replay_cost import BUSY_LOADS_MAX, IdleDetector
 from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.raft.test_engine import Trio
 
 

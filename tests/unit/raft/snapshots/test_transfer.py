@@ -26,7 +26,7 @@ from raftkv.raft.snapshots.receiving import CORRUPT_RETRY_S
 from raftkv.raft.snapshots.sending import LogCatchUp, SnapshotSender
 from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryReceiver
-from tests.hooks import set_hooks
+from tests.support.hooks import set_hooks
 from tests.unit.core_bench import Bench
 from tests.unit.raft.test_engine import Node, SharedStore, Trio
 

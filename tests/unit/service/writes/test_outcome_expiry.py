@@ -17,7 +17,7 @@ from raftkv.service.resources import Reading
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
 from tests.contract.local import LocalConsensus
-from tests.waiting import HANG_S, until
+from tests.support.waiting import HANG_S, until
 
 
 async def service_with_outcomes(count, bytes_max):

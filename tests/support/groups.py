@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import needs, seeds
+from tests.support import needs, seeds
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 
 # The tests in these places start processes, so they count as `slow` without a marker. The first group does
 # not even import them, because some use large packages that `scripts/test` does not install.

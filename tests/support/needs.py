@@ -1,7 +1,7 @@
 """What a test may need besides Python, and whether this machine has it.
 
 A test says so with `@pytest.mark.needs("etcd", "root")`. Each name is a program, or one of `CHECKS`.
-`tests/groups.py` decides what follows from the marker.
+`tests/support/groups.py` decides what follows from the marker.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 
 CHECKS: dict[str, Callable[[], object]] = {
     "ceph": lambda: has("ceph-mon", "ceph-osd") and importlib.util.find_spec("rados"),

@@ -23,7 +23,7 @@ import pytest
 from cluster.certificate_authority import Authority
 from cluster.local import find_base_port
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 SEARCH_PATH = os.pathsep.join([os.environ.get("PATH", ""), str(ROOT / ".cache" / "seaweedfs" / "bin")])
 MISSING = "needs SeaweedFS 4.18 or newer: scripts/test --all installs it where there is micromamba"
 START_TIMEOUT_S = 60.0

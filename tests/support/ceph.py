@@ -24,9 +24,9 @@ from cluster.certificate_authority import Authority
 from cluster.local import find_base_port
 from raftkv.backup.buckets.rados import Location, RadosBucket, load_binding
 from raftkv.errors import StoreUnavailable
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
-SCRIPT = Path(__file__).parents[1] / "scripts" / "ceph-dev.sh"
+SCRIPT = Path(__file__).parents[2] / "scripts" / "ceph-dev.sh"
 
 
 class Ceph:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ceph import Ceph
+from tests.support.ceph import Ceph
 
 
 @pytest.fixture(scope="module")

@@ -20,9 +20,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.authorities import download_environment
+from tests.support.authorities import download_environment
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 BUILD_SECONDS_MAX = 2700  # Building the image takes 3 minutes alone, and much longer beside other tests.
 
 

@@ -1,0 +1,1 @@
+"""What tests in several directories share: pytest plugins, real servers, certificates, seeds and waits."""
