@@ -1,7 +1,7 @@
 """Builds the image, starts the compose file, injects faults and reads the data back.
 
-All tests share one daemon (`tests/support/docker.py`). Their objects are deleted with it, or by name if the daemon is
-the machine's own. Sizes and times are printed in every run.
+All tests share one daemon (`tests/support/docker.py`). Their objects are deleted with it, or by name if the
+daemon is the machine's own. Sizes and times are printed in every run.
 """
 
 from __future__ import annotations
