@@ -319,7 +319,7 @@ class Reconciliation:
 
         Either view is kept in `reported`.
         """
-        view = self._client.cluster(timeout_s=self._request_timeout_s())
+        view = self._find_view()
         self.reported = view["members"]
         leader = next((member for member in self.reported if member["name"] == view["leader"]), None)
         if leader is not None:
@@ -329,6 +329,18 @@ class Reconciliation:
             if roles.get(leader["name"]) == "leader":  # It may have stepped down meanwhile.
                 return self.reported
         raise not_yet("no leader is known")
+
+    def _find_view(self) -> dict[str, Any]:
+        """Prefers a node that has a leader. The client stays with any node that responds, even one that is
+        still waiting to be added, as after a recovery. Raises ClientError."""
+        view = self._client.cluster(timeout_s=self._request_timeout_s())
+        others = [url for url in self._client.endpoints if url != self._client.node]
+        for url in () if view["leader"] else others:
+            with suppress(ClientError):
+                other = self._client.cluster(url, timeout_s=self._request_timeout_s())
+                if other["leader"]:
+                    return other
+        return view
 
     def _execute(self, step: Step) -> None:
         """Raises ClientError."""

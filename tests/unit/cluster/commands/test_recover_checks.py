@@ -142,3 +142,11 @@ def test_the_hook_changes_members_only_after_the_recovery(monkeypatch, state, co
         "member", "reconcile", "--best-effort", "--member", N1, "--running", N1, "--recovering", CLUSTER
     )
     assert (result.exit_code, change.called) == (code, reconciles)
+
+
+def test_the_hook_looks_past_a_node_that_waits_to_be_added(capsys):
+    leader = {"name": "n1", "role": "leader", "client_url": "survivor"}
+    views = {"empty": {"leader": None, "members": []}, "survivor": {"leader": "n1", "members": [leader]}}
+    client = Mock(endpoints=list(views), node="empty", cluster=lambda url="empty", **_: views[url])
+    reconcile.Reconciliation(client, (MEMBERS[0],), may_skip=bool, within_s=0, timeout_s=1).run()
+    assert "the members are n1" in capsys.readouterr().out
