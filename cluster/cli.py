@@ -227,7 +227,7 @@ def cli() -> None:
     The `kv` prefix is optional: `raftkv get hello` is equivalent to `raftkv kv get hello`. Options can appear
     before or after the command.
     """
-    # A probe must start fast, so it skips both checks. A node logs unknown variables itself.
+    # `raftkv probe` must start fast, so it skips both checks. A node logs unknown variables itself.
     command = click.get_current_context().invoked_subcommand
     if command != "probe" and "RAFTKV_COMPAT" in os.environ:
         _check_compat()
@@ -239,7 +239,8 @@ def cli() -> None:
 
 
 def _check_compat() -> None:
-    """Rejects an invalid RAFTKV_COMPAT now, instead of in the middle of a command."""
+    """Rejects an invalid RAFTKV_COMPAT, which selects the behavior of an earlier release. Otherwise the error
+    would come in the middle of a command."""
     from raftkv.client import compat
 
     try:

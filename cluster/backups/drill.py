@@ -1,9 +1,9 @@
 """A restore drill: restores a backup into scratch nodes, and compares their state with it.
 
-The restored files are checked against the manifest: the state's SHA-256, recomputed from the pages, the
-counts and the state hash. Every node is then compared with the restored state over HTTP: each key, its value,
-its content type and its revisions. Offloaded values are copied to a scratch store, and the nodes serve
-them from there.
+The restored files are checked against the manifest, which describes the snapshot: the state's SHA-256,
+recomputed from the snapshot's pages, the counts and the state hash. Every node is then compared with the
+restored state over HTTP: each key, its value, its content type and its revisions. Offloaded values are copied
+to a scratch store, and the nodes serve them from there.
 
 Time passes on the nodes: their first log entry already expires old idempotency records, and keys expire with
 their leases. So a node's hash and key count are compared with the restored state after applying the nodes'
@@ -74,7 +74,9 @@ def drill(
         directories=layout.node_dirs(),
         store=Destination(own_store(directory).as_uri()),
         keys=DiskKeys(tuple(keys), encrypts=bool(keys)),
-        revisions="long",  # Allowing short ones changes the state, which would then differ from the backup.
+        # "long" restores the state unchanged. Other choices may record in it that revision numbers are to
+        # stay short, and it would then differ from the backup.
+        revisions="long",
         is_drill=True,
     )
     recovered, restored = restore_from(url, target, new, report)
@@ -122,7 +124,8 @@ def _check_files(recovered: Recovered, restored: Restored) -> Iterator[Check]:
         return
     # The digests are comparable only if both snapshots cut the state into pages in the same way.
     if manifest.cutting == written.cutting:
-        # A restore writes at the lowest possible level, which may have another layout.
+        # A restore writes the oldest format (protocol level) that can hold the state, and that format may
+        # have another page layout.
         alike = written if written.layout is manifest.layout else manifest_like(manifest, recovered.machine)
         yield Check("sha256 of the state", manifest.sha256, alike.sha256)
     yield Check("keys", manifest.keys, written.keys)

@@ -65,8 +65,9 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     keys, leases = count_survivors(machine, report)
     content = phrase(counted(keys, "key"), ", ", counted(leases, "lease"))
     report(phrase(f"etcd snapshot: revision {machine.revision}, ", content))
-    # A file that etcd wrote has no protocol level. Its data is new to raftkv, so it counts as this release's,
-    # and can get short revisions (`choose_revisions`).
+    # Revisions jump ahead at a restore. Data that an early raftkv release (protocol level) may have restored
+    # before must jump to 16 digits. Data from etcd is new to raftkv, so it gets the current level, which
+    # allows shorter revision numbers.
     level = PROTOCOL if loaded.level is None else loaded.level
     return Recovered(
         machine,

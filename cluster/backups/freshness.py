@@ -21,8 +21,8 @@ class ChosenNode(NamedTuple):
 
 
 def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
-    """Returns a current member, or else the one that has applied the most. `status` is the client's last
-    response. Saving a node without a quorum must stay possible, because it may be the last one."""
+    """Returns an up-to-date member, or else the one that has applied the most. `status` is the client's last
+    response. Copying from a node without a quorum must stay possible, because it may be the only survivor."""
     assert client.node is not None
     statuses = {client.node: status}
     members = (str(peer["client_url"]) for peer in status["peers"] if peer["name"] != status["name"])

@@ -3,6 +3,9 @@
 Logs are compared by their last term and index, as in an election (Raft §5.4.1). Revisions alone would
 mislead: a member without a leader has not applied the end of its log, and a deposed leader's uncommitted
 entries raise its revision.
+
+`raftkv cluster recover` rebuilds a cluster from such a disk (`Salvaged`), and would lose those writes. A
+`Timeline` is one cluster's snapshots and log in a backup store.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Exposes a node's snapshots as a `Reader`, so that they can be copied like those of a store.
+"""Reads snapshots through a node's HTTP API, with the same interface (`Reader`) as a backup store.
 
-It raises a store's errors, because those are the ones that callers clean up after. Chunks are requested from
-the node that sent the manifest: without a shared store, no other node has them.
+A snapshot consists of chunks, and a *manifest* that lists them with their checksums. Chunks are requested
+from the node that sent the manifest: without a shared store, no other node has them. Failures are raised as
+the errors of a backup store, because callers already clean up after those.
 """
 
 from __future__ import annotations

@@ -95,8 +95,9 @@ class NewCluster:
     shared_id: str | None = None  # `--new-cluster-id`; without it, the id is random
     keys: DiskKeys = NOT_ENCRYPTED  # These apply to both backup stores, and to the data directories.
     revisions: Revisions = "auto"
-    is_drill: bool = False  # A drill records what it finds in the source, which a real restore only reads.
-    is_copy: bool = False  # The old cluster keeps running; see `raftkv/node/copies.py`.
+    # A drill is a test restore. It records any damage in the source store, which a real restore only reads.
+    is_drill: bool = False
+    is_copy: bool = False  # A copy, as for staging, runs beside the old cluster instead of replacing it.
     is_local: bool = False  # `raftkv up` runs it, which can't change the ports later.
 
 
@@ -139,7 +140,7 @@ class _Restore:
         return recovered, self._write(recovered, cluster)
 
     def alone(self, source: BackupStore) -> tuple[Recovered, Restored]:
-        """Nobody else knows the random id, so there is nothing to agree on."""
+        """Restores under a random cluster id, which needs no coordination with other machines."""
         check = Check(source, self.bar.report, self.bar.show) if self.new.is_drill else None
         recovered = _read(source, self.target, self.bar, check)
         _check_ports_differ_from_original(recovered, self.new)
@@ -149,7 +150,8 @@ class _Restore:
         return recovered, self._write(recovered, cluster)
 
     def with_other_machines(self, source: BackupStore, cluster: str) -> tuple[Recovered, Restored]:
-        """The plan and the claims are kept in `source`, or in the new store if `source` can't be written."""
+        """Restores this machine's members under an id that other machines use too. The restore plan and the
+        claims are kept in `source`, or in the new store if `source` can't be written."""
         new = self.new
         open_new_store = partial(open_bucket, new.store.url, os.environ, new.keys.keys)
         with closing(LazyBucket(new.store.url, open_new_store)) as new_store:
@@ -192,7 +194,9 @@ class _Restore:
         self, recovered: Recovered, source: BackupStore, cluster: str, check: Check | None = None
     ) -> None:
         if not has_values(recovered.machine):
-            if check is not None:  # The record may assume that this state still needs a lost object.
+            # Record that this state has lost no values. The store's damage record may still assume that it
+            # needs a lost object.
+            if check is not None:
                 check.record_values(recovered.cluster, recovered.machine, lost={}, read=())
             return
         shared = bool(self.new.shared_id)
@@ -215,7 +219,8 @@ class _Restore:
     def _write(
         self, recovered: Recovered, cluster: str, claim: Callable[[str, str], None] = lambda *_: None
     ) -> Restored:
-        """Calls `claim` for each directory once all are complete, but before a node can start from one."""
+        """Writes the data directories. Once all are complete, but before a node can start from one, it calls
+        `claim(name, claimant)` for each, which records in the store who has restored that member."""
         new, started_at = self.new, time.monotonic()
         restored = restore(
             recovered,

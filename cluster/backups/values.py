@@ -48,7 +48,7 @@ def snapshot_has_values(reader: Reader, manifest: Manifest) -> bool:
 
 
 def _only_objects(reader: Reader, manifest: Manifest) -> Machine:
-    """Returns a machine with nothing but the snapshot's table of objects."""
+    """Returns a state machine with only the snapshot's table of the objects that hold offloaded values."""
     machine = Machine()
     if manifest.membership.level >= WITH_STORED_VALUES:
         for page in read_section(reader, manifest, Section.OBJECTS):
@@ -59,8 +59,9 @@ def _only_objects(reader: Reader, manifest: Manifest) -> Machine:
 def free_unused_values(snapshots: PublishedSnapshots) -> int:
     """Deletes the objects that no snapshot in a directory of `backup create` needs, and returns their number.
 
-    A cluster's own store or mirror is left to its leader. An object is deleted only if the newest snapshot
-    shows that the cluster is done with it, because a concurrent `backup create` copies its values first.
+    It does nothing in a store that a cluster writes to, because the leader collects the garbage there.
+    Objects that are newer than the newest snapshot are kept, because a concurrent `backup create` copies its
+    values before its snapshot.
     """
     store, catalogue = snapshots.store, snapshots.catalogue()
     if catalogue.log or not catalogue.snapshots or load_move(store, snapshots.cluster).version is not None:
@@ -71,7 +72,7 @@ def free_unused_values(snapshots: PublishedSnapshots) -> int:
             manifest = snapshots.manifest(upload.snapshot)
             table = _only_objects(snapshots, manifest).objects
         except (SnapshotDamaged, SnapshotMissing):
-            return 0  # It may yet be repaired, and nobody knows what it needs.
+            return 0  # The snapshot may yet be repaired, and could need any of the objects.
         listed = manifest.membership.stores
         if listed is not None and store.id() in {each.id for each in (listed.primary, *listed.copies)}:
             return 0
@@ -98,8 +99,8 @@ def copy_to_cluster(
     """Gives the new `cluster` its own copy of the values. Raises SnapshotDamaged or StoreUnavailable.
 
     A failed copy is removed, unless it is `shared` with restores on other machines. Those continue an
-    unfinished copy, and never repeat a finished one: the cluster may be running already. A drill passes its
-    `check`, which records the result in `source`.
+    unfinished copy, and never repeat a finished one: the cluster may be running already. A test restore
+    passes its `check`, which records the result in `source`.
     """
     machine = recovered.machine
     old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)
@@ -140,7 +141,7 @@ def copy_to_cluster(
 
 
 def _alternatives(source: BackupStore, recovered: Recovered) -> str:
-    """Names the nearest states that have their values, if the store knows which ones don't."""
+    """Names the nearest restore points without lost values, if the store has a record of the loss."""
     timeline, index = Timeline(source, recovered.cluster), recovered.machine.applied_index
     if timeline.lacks_values(index) and (nearest := timeline.around(index)):
         return f". Restorable: {'; '.join(map(str, nearest))}"

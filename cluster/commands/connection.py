@@ -224,7 +224,8 @@ def client_settings() -> dict[str, Any]:
 
 def _warn_if_token_is_ignored(parsed: _ParsedOptions, token: str | Path | None) -> None:
     variables = dict(os.environ)
-    if "token_file" in parsed.options:  # Every option overrides its own variable, which surprises nobody.
+    # It is expected that --token-file overrides RAFTKV_TOKEN_FILE, so that needs no warning.
+    if "token_file" in parsed.options:
         variables.pop("RAFTKV_TOKEN_FILE", None)
     if not parsed.has_warned and (warning := ignored_token_warning(variables, token)):
         parsed.has_warned = True

@@ -101,7 +101,7 @@ class Group(click.Group):
             return super().resolve_command(ctx, args)
         group = _words(ctx)
         options, rest = _split_options(args[1:])
-        # A guess may include the next word, as `endpoint status` does. The longer match wins.
+        # Another tool's command may have two words, as `endpoint status` does. The longer match wins.
         for extra_words in (1, 0):
             typed = " ".join((*group, name, *rest[:extra_words]))
             if typed in guesses.SYNONYMS:

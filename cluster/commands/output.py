@@ -156,7 +156,7 @@ def preview(value: bytes | None) -> str:
 
 
 def large_value(item: Item) -> str:
-    """Returns the text that stands for a large value in a list or a watch."""
+    """Returns the placeholder for a value that is so large that lists and watches omit it."""
     return f"<large value: {item.size} bytes, sha256 {item.sha256}>"
 
 

@@ -47,6 +47,7 @@ class Retries:
 
 
 def _is_temporary(error: ClientError) -> bool:
-    """A token may be revoked before its file is replaced, whereas a missing permission is a mistake."""
+    """Whether a retry may succeed. A rejected token counts as temporary, because its file may be about to be
+    replaced. A missing permission does not."""
     is_unauthenticated = error.problem.status == HTTPStatus.UNAUTHORIZED
     return is_unauthenticated or isinstance(error, Unavailable | OutcomeUnknown | OverQuota | LockLost)

@@ -116,7 +116,8 @@ class ClusterDirectory:
         return name in {folder.name for folder in self.path.glob(".retired/*")}
 
     def set_members(self, plan: DeploymentPlan, *, moved: str | None = None) -> None:
-        """Writes the member list to every folder. `moved` is as for `host_files.with_members`.
+        """Writes the member list to every folder. Existing entries are kept, except that of the member
+        `moved`, whose host may have changed.
 
         Running nodes know their members from the log. The lists must be current all the same, because a
         restore creates a cluster with exactly these members.
@@ -131,7 +132,8 @@ class ClusterDirectory:
             _edit_settings(self.path / name, partial(host_files.with_settings, settings=own))
 
     def promote_mirror(self, plan: DeploymentPlan) -> dict[str, str | None]:
-        """Makes each host's mirror its backup store. Returns the store that each host then has."""
+        """Makes each host's secondary backup store (`mirror`) its primary one. Returns the store that each
+        host then has."""
         return {
             name: tomllib.loads(_edit_settings(folder, host_files.with_mirror_promoted)).get("snapshots")
             for name, folder in self.folders(plan).items()

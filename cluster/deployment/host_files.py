@@ -58,7 +58,8 @@ def for_joiner(model: str, plan: DeploymentPlan, name: str) -> str:
     document["api"], document["raft"] = _listeners(plan, name)
     document["join"] = True
     for key in PLACEMENT:
-        if "=" not in str(document.get(key, "")):  # A list names the members that it is meant for.
+        # A plain value applies only to the model's host. A list of NAME=VALUE is valid on every host.
+        if "=" not in str(document.get(key, "")):
             document.pop(key, None)
     return document.as_string()
 
@@ -70,7 +71,7 @@ def with_settings(text: str, settings: Mapping[str, object]) -> str:
 
 
 def with_mirror_promoted(text: str) -> str:
-    """Makes the mirror, if there is one, the backup store."""
+    """Makes the secondary backup store (`mirror`), if there is one, the primary one."""
     document = tomlkit.parse(text)
     if mirror := document.pop("mirror", None):
         document["snapshots"] = str(mirror)
@@ -94,7 +95,8 @@ def with_members(text: str, plan: DeploymentPlan, moved: str | None) -> str:
 
 
 def without_token(text: str) -> str:
-    """Removes the setting for TOKEN_FILE, unless `replace_lost` needs that token."""
+    """Removes the setting for TOKEN_FILE. It stays if `replace_lost` is set, because a node that has lost its
+    disk then uses the token to rejoin the cluster."""
     document = tomlkit.parse(text)
     has_token = document.get("bootstrap_token_file") == f"/etc/raftkv/{TOKEN_FILE}"
     if has_token and not document.get("replace_lost"):

@@ -1,4 +1,5 @@
-"""Adds, removes and replaces hosts, both in the cluster and in its directory.
+"""Adds, removes and replaces hosts, both in the cluster's membership and in the directory that `raftkv init`
+wrote, which has a folder of files for each host.
 
 The leader rejects a change that would cost the quorum, and then the directory stays as it was. Otherwise a
 host leaves the cluster before it leaves the directory, and enters the directory before it enters the cluster.
@@ -48,8 +49,9 @@ class Hosts:
     def admit(self, plan: DeploymentPlan, name: str) -> Admission:
         """Makes sure that the node of `name` can join, whether its disk is empty or the one that it had.
 
-        A member that doesn't respond is removed and added again, since the cluster accepts only the disk that
-        it knows. That costs no vote, since it wasn't voting. It has its role again once it has caught up.
+        A member that doesn't respond is removed and added again, since the cluster rejects a member that
+        returns with a different or empty disk. That costs no vote, since it wasn't voting. It has its role
+        again once it has caught up.
         """
         new, known = plan.member(name), self.members().get(name)
         if known is not None and known["peer"] == new.peer:
@@ -95,7 +97,8 @@ class Hosts:
     def _add(self, plan: DeploymentPlan, name: str, *, replaced: dict[str, Any] | None) -> bool:
         """Returns whether the member will vote. Begins with a dry run, so that one that the leader rejects
         gets no folder."""
-        # Before 0.6.0, nodes don't say which learners await their promotion, but all of `init`'s did.
+        # Before 0.6.0, nodes don't say whether a learner will be promoted. Every learner that `raftkv init`
+        # added in those releases was meant to be.
         was_learner = replaced and not replaced.get("promoting", True) and replaced["role"] == "learner"
         votes = not (self.as_learner or was_learner)
         new = plan.member(name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-# Every write waits for such a sync on the leader and on a majority. Above this, elections begin to suffer.
+# Every write waits for a disk sync on the leader and on a majority. Slower syncs begin to disturb elections.
 SYNC_S_P99_MAX = 0.05
 
 

@@ -12,7 +12,7 @@ from cluster.diagnosis.survey import Node
 from raftkv.client import Client, ClientError
 
 _HELD: Final = ("connections", "streams", "watches", "waiters", "buffer_bytes")
-# Each node counts these for the whole cluster. Those before 0.6.0 know only the leases.
+# Each node reports cluster-wide totals for these. Nodes before 0.6.0 report only the leases.
 _HELD_IN_CLUSTER: Final = ("leases", "idempotency_keys", "idempotency_bytes", "stored_response_bytes")
 
 

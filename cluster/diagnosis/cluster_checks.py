@@ -1,6 +1,9 @@
 """Checks a cluster for `raftkv doctor`, by comparing what its nodes reported in a survey. PURE.
 
 A check of one node's metrics returns None if the node lacks its metric.
+
+A *survey* requests the status of every node, and optionally its metrics (`readings`). A *zone* is a failure
+domain, such as a data center.
 """
 
 from __future__ import annotations
@@ -65,7 +68,8 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
 
 
 def values_check(nodes: Sequence[Node]) -> Check:
-    """Checks that every member can read the offloaded values, and that they are mirrored."""
+    """Checks that every member can read the offloaded values, and that a secondary backup store (the mirror)
+    has a copy of them."""
     stores = {node.name: (node.status.get("archive") or {}).get("store", "no store") for node in nodes}
     if len(set(stores.values())) > 1:
         listed = ", ".join(f"{name} has {store}" for name, store in stores.items())
@@ -158,7 +162,8 @@ def zone_checks(nodes: Sequence[Node]) -> Iterator[Check]:
 
 
 def _vital_zone_check(records: Sequence[MemberRecord], vital: Sequence[str]) -> Check:
-    """With only two sites, the best layout has all voters in one of them, and a standby in the other."""
+    """Reports a zone whose failure would cost the quorum. With only two sites that is unavoidable, and the
+    best layout has all voters in one of them and a learner in the other."""
     loss = f"the loss of {' or '.join(vital)} would lose the quorum"
     standbys = [each for each in records if not each.is_voter and each.zone not in ("", *vital)]
     current = ", ".join(each.name for each in standbys if each.is_dependable)
@@ -234,7 +239,7 @@ def secret_check(nodes: Sequence[Node]) -> Check:
 
 
 def disk_key_check(nodes: Sequence[Node]) -> Check:
-    """Reports whether data directories still need old keys."""
+    """Reports whether data directories still need old encryption keys."""
     keys = {node.name: node.status.get("disk_key") for node in nodes}
     if len(set(keys.values())) > 1:
         summary = ", ".join(f"{name} {key or 'with none'}" for name, key in keys.items())

@@ -1,8 +1,9 @@
 """The health that `raftkv status`, `member list`, `cluster health`, `doctor` and `top` report. PURE.
 
-The verdict is the one that the nodes serve (`raftkv/raft/health/verdict.py`), from the records of the best
-informed node. A voter that only this machine can't reach, as behind a port forward, still counts. This module
-adds what only a survey knows:
+Members report their health to each other, so each node has a *record* of every member. The verdict is
+computed as on the nodes (`raftkv/raft/health/verdict.py`), from the records of the leader, or else of a node
+with the highest term. A voter that only this machine can't reach, as behind a port forward, still counts.
+This module adds what can only be learned by querying every node:
 
 - which endpoints fail, and whether the nodes belong to one cluster;
 - whether a linearizable read succeeds, which only `cluster health` tries;
@@ -44,7 +45,9 @@ def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
 
 
 def problems_of(nodes: Sequence[Node]) -> list[Problem]:
-    nodes = [node for node in nodes if not node.is_internal]  # The members' records cover those.
+    # Skip nodes that failed only because this machine is outside of the cluster's network. The members'
+    # records cover them.
+    nodes = [node for node in nodes if not node.is_internal]
     problems = [Problem("other", detail) for detail in _survey_problems(nodes)]
     nodes = in_same_cluster(nodes)
     if (best := best_informed(nodes)) is not None:
@@ -66,7 +69,7 @@ def records_of(nodes: Sequence[Node]) -> list[MemberRecord]:
 
 
 def _records_at(node: Node) -> dict[str, MemberRecord]:
-    """Returns the records that the node keeps, by name. One before 0.5.0 only says whom it reaches."""
+    """Returns the node's records by member name. For a node before 0.5.0, they are built from its peers."""
     if "members" in node.status:
         records = msgspec.convert(node.status["members"], list[MemberRecord])
     else:
@@ -80,7 +83,8 @@ def _records_at(node: Node) -> dict[str, MemberRecord]:
 
 
 def _with_own_status(record: MemberRecord, node: Node) -> MemberRecord:
-    """Whether the member responds and has caught up is for the leader to say, and the rest for itself."""
+    """Updates a record with the member's own status. Its vote, whether it responds and its lag are kept from
+    `record`, because the leader knows those better."""
     own = _records_at(node).get(node.name) if "members" in node.status else _older_record(node)
     return replace(
         own or record,
@@ -113,8 +117,9 @@ def _older_record(node: Node) -> MemberRecord:
 def unreached_by(node: Node) -> tuple[str, ...]:
     """Returns the members that the node itself can't reach.
 
-    A follower also lists a member as unreachable if that is silent to the leader, although its own link to it
-    may work. Then its record says which is the case. Before 0.5.0, a measured round trip does.
+    A follower's status also lists a member as unreachable if only the leader can't reach it. The field
+    `unreached` of the follower's own record tells the two cases apart. Before 0.5.0 there is no such field,
+    and a measured round-trip time shows that the follower's link works.
     """
     own = _records_at(node).get(node.name)
     listed = [peer for peer in node.status["peers"] if not peer["reachable"]]

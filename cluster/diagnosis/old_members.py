@@ -1,11 +1,12 @@
-"""Asks the members of a cluster that is said to be lost whether it still serves.
+"""Checks whether a cluster has really lost its quorum, before `raftkv cluster recover` replaces it.
 
-The machine of a recovery often has no token and no context, so this uses only the probes, which are open. It
-sends no token, and accepts any certificate: an impostor would have to know the cluster's id, and could only
-make the recovery more careful. A missing CA, however, would make a healthy cluster look lost.
+The machine that runs a recovery often has no credentials, so this uses only the health endpoints, which need
+no token. It accepts any certificate, because a missing CA would make a healthy cluster look lost. That is
+safe: an impostor would have to know the cluster's id, and could only make the recovery more cautious.
 
-A firewall between two sites may pass only the Raft port, and that port is all that it takes to stop a member.
-So a member whose API fails counts as lost only if its Raft port is silent too.
+An old member stops once it reaches the recovered cluster on the Raft port. If a firewall between two sites
+passes only that port, a recovery could therefore stop healthy members whose API it can't reach. So a member
+counts as lost only if neither its API nor its Raft port responds.
 """
 
 from __future__ import annotations
@@ -37,20 +38,22 @@ RETRY_SECONDS = 0.5
 @dataclass(slots=True)
 class Answers:
     serving: list[str] = field(default_factory=list)  # These members still have a leader.
-    unclear: dict[str, str] = field(default_factory=dict)  # why each of these, which run, did not say
-    leaderless: list[str] = field(default_factory=list)  # These run, and have none.
-    failures: dict[str, str] = field(default_factory=dict)  # how the others are gone
+    # The error of each member that is running, but could not be asked whether it has a leader.
+    unclear: dict[str, str] = field(default_factory=dict)
+    leaderless: list[str] = field(default_factory=list)  # These members are running, but have no leader.
+    failures: dict[str, str] = field(default_factory=dict)  # The error of each member that counts as lost.
     successors: list[str] = field(default_factory=list)  # These now run a cluster created from the old one.
     positions: dict[str, Position] = field(default_factory=dict)
 
     def may_hide_leader(self, voters: Collection[str]) -> bool:
-        """Whether those that did not say could have a leader. A minority that survives has none."""
+        """Whether the `unclear` members could have a leader, which requires a majority of running voters."""
         running = {*self.unclear, *self.leaderless}.intersection(voters)
         return bool(self.unclear) and len(running) >= majority(len(voters))
 
 
 async def ask_old_members(old: Original, tls: ssl.SSLContext | None = None) -> Answers:
-    """`tls` supplies a client certificate, and no longer verifies servers afterwards."""
+    """Queries all members of `old`. `tls` supplies a client certificate. This function turns off its
+    verification of servers, and leaves it off."""
     members, answers = [member for member in old.members if not member.is_placeholder], Answers()
     tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
@@ -69,7 +72,8 @@ async def _ask(member: Member, cluster: str, tls: ssl.SSLContext, answers: Answe
         except ClientError as error:
             raft = parse_address(member.peer)
             signs_of_life = [_greets(raft), _speaks_tls(raft, tls)]
-            # A proxy whose node is gone responds too, but with a status of its own.
+            # An HTTP error may come from a proxy whose node is gone, so TLS on the API port counts as a sign
+            # of life only if there was no HTTP response.
             if api_tls is not None and not error.problem.status:
                 signs_of_life.append(_speaks_tls((urlsplit(url).hostname or "", port_of(url)), tls))
             runs = any(await asyncio.gather(*signs_of_life))
@@ -101,8 +105,11 @@ def _log_end(body: bytes) -> LogEnd | None:
 
 
 async def _has_leader(client: Client, url: str) -> bool:
-    """A read proves it at once. A node that is too slow for one is believed if it names a leader at the end,
-    when it would have missed a dead one. Raises ClientError."""
+    """Whether the node has a leader. A successful linearizable read proves that.
+
+    If none succeeds within ASK_SECONDS, the node may just be slow, so it is asked who leads. By then its
+    election timeout has passed, so it would no longer name a dead leader. Raises ClientError.
+    """
     deadline = time.monotonic() + ASK_SECONDS
     while time.monotonic() < deadline:
         with suppress(ClientError):
@@ -113,7 +120,8 @@ async def _has_leader(client: Client, url: str) -> bool:
 
 
 async def _greets(address: Address) -> bool:
-    """A connection alone proves nothing, because a forwarded port accepts one even if its node is gone."""
+    """Whether a node responds to the first message of the Raft port's handshake. A connection alone proves
+    nothing, because a forwarded port accepts one even if its node is gone."""
     greeting, expected = handshake.probe()
     try:
         async with asyncio.timeout(ASK_SECONDS):
@@ -126,7 +134,8 @@ async def _greets(address: Address) -> bool:
 
 
 async def _speaks_tls(address: Address, tls: ssl.SSLContext) -> bool:
-    """A node that wants a client certificate sends an alert, or hangs up only after the handshake."""
+    """Whether a TLS server is running at the address. That includes a node that rejects our client
+    certificate: it sends a TLS alert, or disconnects only after the handshake."""
     try:
         async with asyncio.timeout(ASK_SECONDS):
             _, writer = await asyncio.open_connection(*address, ssl=tls)

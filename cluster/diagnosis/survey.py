@@ -84,7 +84,7 @@ async def survey(
     nodes += [replace(node, is_internal=is_internal) for node in discovered]
     nodes = in_order(with_other_clusters_marked(nodes, cluster or asked_cluster(nodes)))
     if cluster and ",".join(url.partition("://")[2] for url in client.endpoints) == DEFAULT_HOSTS:
-        # The default endpoints are a guess. A smaller cluster lacks nothing if no member has one of them.
+        # The default endpoints are a guess. One that belongs to no member is not reported as a failed node.
         return [node for node in nodes if node.name or node.access_denied]
     return nodes
 
@@ -109,8 +109,8 @@ def _are_silent(nodes: Sequence[Node]) -> bool:
 
 
 def asked_cluster(endpoints: Sequence[Node]) -> str:
-    """Returns the cluster of most endpoints, or of the first among equals. Terms can't decide this, because
-    those of two clusters have nothing to do with each other."""
+    """Returns the id of the cluster that most endpoints belong to. In a tie, the first endpoint wins. Raft
+    terms can't decide this, because those of two clusters are unrelated."""
     counts = Counter(node.cluster for node in endpoints if node.cluster)
     return max(counts, key=counts.__getitem__, default="")
 
@@ -120,7 +120,8 @@ def with_other_clusters_marked(nodes: Sequence[Node], cluster: str) -> list[Node
 
 
 def in_same_cluster(nodes: Sequence[Node]) -> list[Node]:
-    """A name means something only within one cluster, so whatever compares nodes by name begins here."""
+    """Leaves out the nodes of other clusters. Call it before comparing nodes by name, because names are
+    unique only within one cluster."""
     return [node for node in nodes if not node.is_in_other_cluster]
 
 

@@ -172,8 +172,8 @@ def _choose_interpretation(
 ) -> _Interpretation:
     """Returns the best interpretation, and issues its warnings. `java` is the one as .properties, if any.
 
-    Those without an `Ambiguity` are preferred. If the best ones disagree, this raises FormatError. If only
-    Java's differs from them, that is a warning.
+    Those that cause no warning about an ambiguous value (`Ambiguity`) are preferred. If the best ones
+    disagree, this raises FormatError. If only Java's differs from them, that is a warning.
     """
     best = {format: parsed for format, parsed in by_format.items() if not parsed.is_ambiguous} or by_format
     format, parsed = next(iter(best.items()))

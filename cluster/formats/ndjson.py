@@ -22,7 +22,8 @@ from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 from raftkv.system.phrases import counted, phrase
 
 END_PREFIX = b'{"_end"'
-# Marks the line of a large value. It cannot occur inside a JSON string, where quotes are escaped.
+# Marks a line whose value was too large to be exported. It cannot occur inside a JSON string, where quotes
+# are escaped.
 LARGE_FIELD = b',"sha256":"'
 _COMMENT = (b"#", b"//")
 

@@ -63,7 +63,7 @@ def nest(entries: Iterable[Entry]) -> dict[str, Tree]:
         name, *rest = _names(entry)
         for segment in rest:
             is_value = name in folder and not _is_folder(folder[name])
-            # A folder with BINARY as its only name would be read back as bytes.
+            # {"$base64": …} (BINARY) encodes bytes, so a folder with only that name would be misread.
             if is_value or not name or segment in ("", BINARY):
                 name = f"{name}/{segment}"
             else:

@@ -1,4 +1,5 @@
-"""The values that readers produce and writers consume."""
+"""The types that all file formats share. For `kv import`, a format's reader produces a `Record` for each
+write. For `kv export`, its writer consumes an `Entry` for each key."""
 
 from __future__ import annotations
 
@@ -42,7 +43,8 @@ class IncompleteInput(str):
 
 
 class Unverified(str):
-    """A warning that the input has no checksum. That is the default for exports, so it needs `--strict`."""
+    """A warning that the input has no checksum. Exports have none by default, so it is shown only with
+    `--strict`."""
 
     __slots__ = ()
 
@@ -55,7 +57,8 @@ class Record(NamedTuple):
     lease: str | None = None  # The key's lease ID in the source cluster, in hexadecimal.
     file: Path | None = None  # holds the value if that is too long for a line
     store: str | None = None  # "Consul" or "etcd", if the record is theirs
-    # The file names no content type. The one in `operation` only records the value's type (`value_types.py`).
+    # Whether the content type in `operation` was inferred from the value, as application/json is for a
+    # number, instead of being specified in the file.
     type_is_inferred: bool = False
 
     @property
@@ -98,7 +101,7 @@ class Record(NamedTuple):
 class Entry:
     """One key of an export. Bytes of a key that are not UTF-8 are surrogates, as in the client.
 
-    A large value is not in `value`. `copy_to` writes it into a file.
+    A value that is too large for a listing is not in `value`. `copy_to` writes it into a file.
     """
 
     key: str

@@ -123,7 +123,8 @@ def _read_file(file: BinaryIO, name: str, choices: Choices, warn: Warn) -> Sourc
 
 
 def _stream(chunks: Iterator[bytes], store: str | None, warn: Warn) -> Source:
-    """Returns a source that parses lines as they arrive. `store` is as for `ndjson.Parser`."""
+    """Returns a source that parses lines as they arrive. `store` is the product that wrote them: "raftkv",
+    "consul", "etcd", or None to detect it."""
     description = {"consul": "Consul's records", "etcd": "etcd's records"}.get(store or "")
     return Source(lambda: ndjson.read(chunks, store, warn), description, is_ndjson=True, repeatable=False)
 

@@ -32,7 +32,7 @@ _RESOLVER: Any = yaml.resolver.Resolver()
 
 
 def read(text: str, warn: Warn, wanted: str | None) -> Iterator[Record]:
-    """`wanted` is as for `select_documents`. Empty documents don't count."""
+    """`wanted` is the user's `--document`: a number from 1, or "all". Empty documents don't count."""
     documents = _parse(text)
     if wanted is None and not any(isinstance(document, dict) for document in documents):
         wanted = "all"  # Lists of records mean the same in one document as in several.

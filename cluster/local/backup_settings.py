@@ -110,11 +110,12 @@ def _variables_for(url: str) -> dict[str, str]:
 
 
 def _load(data_dir: Path, *, ignores_damage: bool) -> _Saved:
-    """A directory that was copied has no current store, because it must stay out of the original's."""
+    """Reads the saved settings. A copied data directory gets no current backup store, because it must not
+    write to the store of the original."""
     record, nothing = data_dir / "backups.json", _Saved(None, {})
     try:
         known = json.loads(record.read_bytes())
-        # The directory's own store moves with it, and still needs its key.
+        # A backup store inside the data directory moves with it, and still needs its encryption key.
         moved = {own_store(Path(known["data_dir"])).as_uri(): own_store(data_dir).as_uri()}
         by_url = {}
         for each in known.get("stores", [known]):  # 0.7.0 saved one store, at the top level.

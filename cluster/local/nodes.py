@@ -83,7 +83,7 @@ class LocalCluster(Layout):
         self._command_prefix = dict(command_prefix or {})
         self._extra_args = tuple(extra_args)
         self._credentials = Credentials(self)
-        # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide.
+        # The container image sets RAFTKV_OPS_LISTEN to one port, on which these nodes would collide.
         self._launcher = Launcher({**os.environ, "RAFTKV_OPS_LISTEN": "", **(env or {})})
         # Each node's latest process, which may have exited.
         self._processes: dict[str, subprocess.Popen[bytes]] = {}

@@ -60,9 +60,11 @@ class _NodeState:
 
 
 class Supervisor:
-    """Polls the nodes from the main thread. With `values_in_store`, it also waits for their store.
+    """Polls the nodes from the main thread. With `values_in_store` (tiered storage), it also waits for their
+    backup store.
 
-    While a `caller` waits, the start is all or nothing: unless every node becomes ready, all are stopped.
+    `caller` is the foreground process of `raftkv up --detach`. While it waits, the start is all or nothing:
+    unless every node becomes ready, all are stopped.
     """
 
     def __init__(

@@ -104,8 +104,8 @@ class Copy:
         return SyncResult(revision, keys, changed)
 
     async def _free_space(self, revision: int) -> int:
-        """Under a limit, makes the writes that free space first, and returns their number. Raises
-        ClientError, with nothing written, if the copy would not fit even then."""
+        """If raftkv has a quota or a space limit, makes the writes that free space first, and returns their
+        number. Raises ClientError, with nothing written, if the copy would not fit even then."""
         headroom = await Headroom.read(self._client)
         if not headroom.is_limited:
             return 0

@@ -1,4 +1,7 @@
-"""`raftkv role …`: named sets of grants that tokens share."""
+"""`raftkv role …`: named sets of grants that tokens share.
+
+A grant is one permission, such as read access to a prefix.
+"""
 
 from __future__ import annotations
 

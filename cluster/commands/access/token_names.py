@@ -1,4 +1,5 @@
-"""Finds tokens in the result of `Client.tokens`, which nodes of every release offer."""
+"""Looks up access tokens by id or name. It searches the result of `Client.tokens`, because that works with
+nodes of every release."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ Token = Mapping[str, Any]
 
 def id_of(text: str, tokens: Sequence[Token]) -> str:
     """Returns the id of the token with this id, or else with this name. Any other text is taken for an id."""
-    if text.startswith("rkv_"):  # It must not end up in a URL, and so in logs.
+    if text.startswith("rkv_"):  # This is a token's secret, which must not reach a URL or a log.
         raise click.UsageError("that is the token's secret; specify its name or its id")
     ids = [each["id"] for each in tokens if text in (each["id"], each["name"])]
     if not ids or text in ids:

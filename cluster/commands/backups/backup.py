@@ -100,7 +100,8 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
 
 
 def _create_copy(client: SyncClient, node: Mapping[str, Any], url: str | None, directory: Path) -> None:
-    """The leader's snapshot passes through the store. Without either, it comes from one node's own disk."""
+    """Takes a snapshot and downloads it. Normally the leader takes it and uploads it to the backup store.
+    Without a leader or a store, it comes from one node's own disk."""
     timeout_s = click.get_current_context().params["timeout_s"]
 
     def connect(*endpoints: str) -> SyncClient:

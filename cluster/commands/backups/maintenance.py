@@ -1,8 +1,9 @@
-"""The commands of `raftkv backup` that maintain the backup store: its pins, keys, identity and clusters.
+"""The commands of `raftkv backup` that maintain the backup store: its pins, encryption keys, ID and clusters.
+A pin keeps a snapshot from being deleted, regardless of its age.
 
-With --from, none needs a node. `rekey` and `remove-cluster` must not miss an object, but a degraded Ceph
-silently omits some from its listings. So both add the names in a cluster's catalogue, and those of the values
-in its newest state.
+With --from, no command needs a running node. `rekey` and `remove-cluster` must not miss an object, but a
+degraded Ceph silently omits some from its listings. So both also take names from a cluster's *catalogue*,
+which is the store's index of its snapshots and log, and from the offloaded values in its newest state.
 """
 
 from __future__ import annotations
@@ -276,7 +277,7 @@ def _listed_values(store: BackupStore, cluster: str, listed: Iterable[str]) -> s
 
 
 def _value_object_names(history: History) -> set[str]:
-    """Returns the names of the values' parts according to the newest state."""
+    """Returns the names of the objects that hold offloaded values, according to the newest state."""
     objects, table = Objects(history.store.bucket, history.cluster), history.state(Target()).machine.objects
     return {name for stored in table.scan() for name in objects.part_names(stored.number, stored.size)}
 

@@ -55,7 +55,7 @@ def _report_backup_age(history: History, target: Target, report: Reporter) -> No
 
 @contextmanager
 def past_state(url: str, target: Target) -> Iterator[tuple[Recovered, Objects]]:
-    """Yields the state, and the objects that hold its values."""
+    """Yields the state at the restore point, and access to its offloaded values in the backup store."""
     with opened_store(url) as store:
         with _bar() as bar:
             recovered = read_history(

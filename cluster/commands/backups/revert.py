@@ -77,8 +77,8 @@ def _live_cluster(request: Revert) -> str:
 
 
 def _running_copy(request: Revert, url: str) -> str:
-    """Returns the running cluster's id if the store marks it as a copy, or else "". The store's default is
-    the original, whose values must not be mistaken for the copy's past."""
+    """Returns the running cluster's id if it was restored as a copy of another one, as for staging, or else
+    "". By default, the original's backups would be read, and mistaken for the history of the copy."""
     with opened_store(url) as store:
         copies = [cluster for cluster in store.clusters() if original_of(store, cluster)]
     return live if copies and (live := _live_cluster(request)) in copies else ""
@@ -86,7 +86,7 @@ def _running_copy(request: Revert, url: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """The `Source` for a state that was restored from a backup store."""
+    """Supplies the items to revert to, from a state that was read from a backup store."""
 
     machine: Machine
     objects: Objects

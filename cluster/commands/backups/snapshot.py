@@ -188,7 +188,8 @@ def download(name: str, directory: Path, snapshots: Snapshots) -> None:
 
 
 def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: str | None = None) -> None:
-    """`staleness` replaces `Snapshots.staleness`, for a caller that knows how the snapshot was taken."""
+    """Downloads a snapshot with its offloaded values. `staleness` says why the snapshot may be missing recent
+    writes. A caller that knows how it was taken passes that, and otherwise the source is asked."""
     target = directory.absolute().as_uri()
     with opened_store(target) as store:
         try:

@@ -1,4 +1,8 @@
-"""Where a command finds snapshots: through the nodes or, with `--from`, in the store itself."""
+"""Where a command finds snapshots: through the nodes or, with `--from`, in the store itself.
+
+A snapshot consists of chunks, and a *manifest* that lists them with their checksums. The *catalogue* is the
+backup store's index of one cluster's snapshots and log.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ class Snapshots(Protocol):
         """Has the store record what is wrong with a snapshot that could not be copied."""
 
     def staleness(self, manifest: Manifest) -> str:
-        """Says why the snapshot may lack writes from before its time, or returns ""."""
+        """Says why the snapshot may be missing writes from before it was taken, or returns ""."""
 
     def tokens(self, cluster: str) -> Download | None:
         """Returns which tokens are valid now, or None if that is unknown. A download keeps this beside the
@@ -119,7 +123,8 @@ class _NodeSnapshots:
         """Does nothing, because the node has already recorded the damage."""
 
     def staleness(self, manifest: Manifest) -> str:
-        """Only a leader publishes to a store. Without one, a partitioned node's snapshot may be stale."""
+        """A snapshot in a backup store is current, because only a leader uploads there. Without a store, it
+        may come from a partitioned node, and be stale."""
         with suppress(ClientError):
             node = self._client.status(self._client.node, timeout_s=NODE_S)
             if not (node["ready"] or node.get("archive")) and node["applied_index"] == manifest.index:
@@ -193,7 +198,8 @@ class _StoreSnapshots:
     """`Snapshots` in a backup store.
 
     `cluster` is a prefix of an id, and the empty one matches all. `list` covers every matching cluster
-    but their copies. Opening or pruning snapshots needs exactly one.
+    except those that were restored as a copy of another, as for staging. Opening or pruning snapshots needs
+    exactly one.
     """
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
@@ -264,7 +270,8 @@ class _StoreSnapshots:
                 err=True,
             )
         try:
-            # They are spared, because a snapshot that the leader adds meanwhile has not been checked.
+            # The verified snapshots are protected by name. With only a count, an unverified one that the
+            # leader adds meanwhile could take their place.
             pruned = prune(self._snapshots, Newest(len(kept)) if kept else None, spared=kept)
         except StoreUnavailable as error:
             if not (is_full(error) and self._store.has_unrecorded(self._snapshots.cluster)):
@@ -290,7 +297,8 @@ class _StoreSnapshots:
                 failed.add(kept[0])
 
     def _record_when_space_is_free(self) -> None:
-        """The objects are deleted, but the catalogue still lists them. Raises if the store stays full."""
+        """Updates the catalogue after a prune, which a full store has prevented so far. Raises if the store
+        stays full."""
         click.echo(f"waiting for {self._store.url} to notice the free space", err=True)
         for _ in range(ROOM_WAIT_S):
             time.sleep(1)

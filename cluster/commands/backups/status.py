@@ -1,4 +1,5 @@
-"""`raftkv backup status`: what a store can restore, and whether the store before it may be deleted.
+"""`raftkv backup status`: what a backup store can restore. If the cluster has switched to this store from
+another one (a *move*), it also says whether that one may be deleted.
 
 `_describe` reads one cluster's records into the document that `-o json` prints. The text is derived from that
 same document, so both forms always agree.
@@ -137,7 +138,7 @@ def _print_move(document: dict[str, Any], url: str) -> None:
     state = "is finished" if document["move_finished"] else "is NOT finished: keep that store"
     click.echo(f"The move from {previous} {state}.")
     if document["move_finished"]:
-        # If the cluster left this store again while it was down, the record here is out of date.
+        # This record is out of date if the cluster moved on while this store was unreachable.
         click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
     if unreadable := ", ".join(document["move_unreadable"]):
         click.echo(f"These backups were not copied, because they can't be read there: {unreadable}.")

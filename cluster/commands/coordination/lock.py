@@ -139,7 +139,8 @@ def _hold(
                     with block as acquired:
                         code = _run(supervisor, acquired) if command else _wait_for_interrupt(acquired)
                 except LockLost as error:
-                    # A command that failed may have noticed the loss first, through a fenced write.
+                    # The command may have failed because the cluster rejected its fencing token, before this
+                    # process noticed that the lock was lost.
                     if retries.forever and code != 0 and STOP_SIGNALS.isdisjoint(supervisor.signals):
                         raise
                     click.echo(escaped(f"raftkv: {error.problem.detail}"), err=True)

@@ -149,7 +149,8 @@ def _exit_if_signaled(supervisor: Supervisor) -> None:
 
 
 def _attempts_max(attempts: int) -> int | None:
-    """Returns the limit for `--attempts`, or None to retry forever. RAFTKV_COMPAT can change the default."""
+    """Returns the limit for `--attempts`, or None to retry forever. The variable RAFTKV_COMPAT can select the
+    default of an earlier release."""
     if click.get_current_context().get_parameter_source("attempts") is ParameterSource.DEFAULT:
         return default_attempts_max()
     return None if attempts == 0 else attempts
@@ -164,7 +165,8 @@ def _run(supervisor: Supervisor, job: Job) -> None:
     except CommandNotStarted as error:
         raise JobNotStarted(error.message) from None
     # A script with a trap can exit with 0 although the signal has killed its work.
-    _exit_if_signaled(supervisor)  # Inside the block, this returns the job without a backoff.
+    # Exiting inside the caller's `take` block requeues the job without a backoff.
+    _exit_if_signaled(supervisor)
     if code == 0:
         return
     if code is None:
@@ -213,7 +215,7 @@ def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:
     """Raises OverQuota unless all these dead letters fit. Only a quota of `NAME/jobs/` can reject them."""
     try:
         headroom = Headroom(client.quotas())
-    except BadRequest:  # The nodes know no quotas.
+    except BadRequest:  # The nodes run a release without quotas.
         return
     dead = client.queue(name).jobs("dead") if headroom.is_limited else ()
     if error := headroom.predict_error(

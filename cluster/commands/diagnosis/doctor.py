@@ -91,7 +91,8 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
 
 
 def _print_check(check: Check) -> None:
-    """Scripts know only three states, so they get the note about backups on stderr."""
+    """Prints one result. A terminal shows missing backups with the state "note". Scripts don't expect that
+    state, so they get the note on stderr."""
     note = "there are no continuous backups: start the nodes with --snapshots URL"
     is_note = check == NO_BACKUPS and sys.stdout.isatty()
     state, detail = ("note", note) if is_note else (check.state, check.detail)
@@ -143,9 +144,9 @@ def _full_quota(owner: str, resource: str, used: int, limit: int) -> Check:
 
 
 async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
-    """Returns the nodes, and the limits of one of them.
+    """Queries all nodes twice. Returns their results, and the limits of one of them.
 
-    Metrics accumulate from a node's start, so only the difference between two surveys shows how it does now.
+    Metrics accumulate from a node's start, so only the difference between two readings shows how it does now.
     """
     async with Client(urls, timeout_s=LOOKUP_SECONDS, patient=False, **client_settings()) as client:
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)

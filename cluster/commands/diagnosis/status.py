@@ -121,7 +121,8 @@ def _round_trips(nodes: Sequence[Node]) -> str:
 
 
 def _builds(nodes: Sequence[Node]) -> str:
-    """Names the nodes only if their builds differ. Releases that report no build were all interpreted."""
+    """Says whether the nodes run compiled or interpreted builds, and names them only if they differ. Releases
+    that report no build were all interpreted."""
     builds = {node.name: node.status.get("build", "interpreted") for node in nodes if node.responded}
     distinct = set(builds.values())
     if len(distinct) == 1:

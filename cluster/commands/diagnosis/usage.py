@@ -109,7 +109,8 @@ def usage(
 async def _count(
     client: Client, prefix: str | None, depth: int, limit: int, by: Literal["bytes", "keys"], *, leased: bool
 ) -> Mapping[str, Any] | None:
-    """Several prefixes become the folders of a total without a prefix. None means that there is none."""
+    """Returns the usage of `prefix`, or by default of all prefixes that the token may read. Several prefixes
+    are added up, and each is listed as a folder of the total. Returns None if the token may read nothing."""
     prefixes = own_prefixes(await client.own_token()) if prefix is None else [prefix]
     parts = [await client.usage(each, depth=depth, limit=limit, by=by, leased=leased) for each in prefixes]
     if not parts:

@@ -2,6 +2,9 @@
 
 NDJSON is what the cluster sends, so its lines are passed on as they arrive. For any other format, all keys
 are first collected in memory. A key that the format can't hold is therefore found before any output.
+
+A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
+its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
@@ -87,9 +90,10 @@ def export(
             click.echo(f"{len(entries)} exported", err=True)
             return
         except FormatError as error:
-            if format is not None or chosen == "env":  # A shell would run the values in NDJSON as commands.
+            # A .env file never falls back to NDJSON: a shell that sourced it would run the values.
+            if format is not None or chosen == "env":
                 _fail(f"nothing was exported: {error}")
-            # A name only suggests a format, and a script that saves its keys must succeed.
+            # The format was only inferred from the file name, so use NDJSON rather than fail a backup script.
             click.echo(escaped(f"raftkv: writing NDJSON, since {error}"), err=True)
     lines = client.export_lines(prefix) if revision is None else _lines_at(client, prefix, revision)
     if stripped_bytes:
@@ -140,7 +144,8 @@ def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> 
 def _format_hint(path: Path | None) -> str:
     """Returns the file name whose suffixes choose the format, the delimiter and the compression.
 
-    It is empty for stdout, and if RAFTKV_COMPAT asks for plain NDJSON under any name.
+    It is empty for stdout, and if RAFTKV_COMPAT selects an earlier release, which wrote plain NDJSON under
+    any name.
     """
     return "" if path is None or Compat.NDJSON_EXPORT.enabled() else path.name.lower()
 
@@ -163,8 +168,8 @@ def _entries(
 ) -> list[Entry]:
     """Reads all keys with the prefix. Raises FormatError for a large value, unless `accepts_large`.
 
-    Claims on locks and jobs are omitted. These formats have no leases, so an import couldn't recognize a
-    claim, and would restore it as a key that never expires.
+    Claims, the leased keys with which clients hold locks and queue jobs, are omitted. These formats have no
+    leases, so an import couldn't recognize a claim, and would restore it as a key that never expires.
     """
     entries = []
     claims = 0

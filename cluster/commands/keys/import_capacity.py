@@ -1,4 +1,8 @@
-"""Predicts whether an import fits into the quotas. The dry run and the import itself both ask here."""
+"""Predicts whether an import fits into the quotas. The dry run and the import itself both ask here.
+
+A record is one write from the imported file. A *complete* import starts only if all records fit, whereas a
+*partial* one (`--partial`) skips those that are rejected. `Headroom` tracks the space left under each quota.
+"""
 
 from __future__ import annotations
 

@@ -77,14 +77,14 @@ MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
 class ImportOptions:
     prefix: str  # prepended to each key
     partial: bool | None  # None if the user gave neither --partial nor --no-partial
-    strict: bool  # An `Ambiguity` in the file fails the import.
+    strict: bool  # A warning that the file is ambiguous fails the import.
     as_json: bool
     reports_drift: bool  # A dry run that finds differences has its own exit code.
 
     def is_partial(self, source: Source) -> bool:
         if self.partial is not None:
             return self.partial
-        # A line of NDJSON is a request of its own, whereas half of a configuration is of no use.
+        # Lines of NDJSON are independent writes, whereas half of a configuration file is of no use.
         return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
 
 
@@ -262,7 +262,8 @@ class FileImport:
                 self._reject_or_fail(record, result.error)
 
         await _send_batch(client, puts(), on_result)
-        # Other records may free the space that one lacks, but only a cluster that reports its space can tell.
+        # A record that was rejected for lack of space may fit once other records have freed some. That can be
+        # predicted only if the cluster reports its free space. Otherwise the rejection stands.
         if out_of_space and (await Headroom.read(client)).remaining("", "stored_bytes") == math.inf:
             self._reject_or_fail(*out_of_space[0])
         if rejected := self._counts.rejected:
@@ -354,7 +355,8 @@ class FileImport:
     async def _without_claims(
         self, source: Source, selects: Callable[[str], bool] = lambda key: True
     ) -> AsyncIterator[Record]:
-        """Skips claims on locks and jobs. Counts those, and the other keys that lose their leases."""
+        """Skips claims, the keys with which clients hold locks and queue jobs. Counts those, and the other
+        keys that lose their leases."""
         async for record in self._records(source):
             if not selects(record.key):
                 continue

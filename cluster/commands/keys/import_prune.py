@@ -1,4 +1,5 @@
-"""`raftkv kv import --prune`: makes a prefix match a file. It is a revert whose earlier state is the file.
+"""`raftkv kv import --prune`: makes a prefix match a file. It reuses the code of `kv revert`, with the file
+as the state to revert to.
 
 A key that the reader overlooks would be deleted. So the whole input is read before anything is written, and
 whatever makes it ambiguous or incomplete is an error, even if a plain import would only warn.
@@ -79,7 +80,8 @@ def _without_garbage_collection() -> Iterator[None]:
 
 
 class _Prune:
-    """One import with `--prune`, and the `Values` of its plan. The constructor reads the whole input.
+    """One import with `--prune`. It also supplies the values when its plan is written (`get`, `prepare` and
+    `read`). The constructor reads the whole input.
 
     All methods raise FormatError if the input is not safe to apply.
     """
@@ -160,7 +162,8 @@ class _Prune:
         return plan, changes, len(self._records) - sum(each.new is not None for each in found)
 
     async def _compare(self) -> list[Item]:
-        """Returns the stored items that may differ from the input, and fills `_items` with the converse."""
+        """Returns the stored items that may differ from the input. Fills `_items` with the items of the input
+        that may differ from the stored ones."""
         remaining, current = dict(self._records), list[Item]()
         async with self._request.connect() as client:
             try:
@@ -173,7 +176,8 @@ class _Prune:
             except ClientError as error:
                 if not isinstance(error, StreamCut) and error.problem.code != ValueLost.code:
                     raise
-                # A listing is slower than an export, but survives a failed node and a lost value.
+                # A listing is slower than an export, but continues if a node fails or if the backup store has
+                # lost an offloaded value.
                 remaining = self._records
                 current = [each async for each in current_items(client, Keys(prefix=self._prefix))]
             type_bytes_max = (await read_limits(client))["content_type_bytes_max"]

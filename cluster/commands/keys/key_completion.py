@@ -14,7 +14,7 @@ from raftkv.client import ClientError, SyncClient
 
 WAIT_S: Final = 1.0  # The shell is frozen meanwhile.
 CANDIDATES_MAX: Final = 200  # two screens
-# The shells insert a candidate as it is. Anyone may have written the key, so it must mean nothing to them.
+# Shells insert a candidate unquoted. Anyone may have written the key, so it must have no shell syntax.
 _PLAIN: Final = re.compile(r"[\w./@%+][\w./@%+-]*")
 
 

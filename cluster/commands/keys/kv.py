@@ -5,6 +5,9 @@ modules of their own, which the group imports on demand.
 
 Each command checks its options, calls the client, and prints the result. None handles failover or retries,
 which the client does, and `with_client` turns a failed request into a message and an exit code.
+
+A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
+its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
@@ -455,7 +458,7 @@ def _delete_prefix(
     count, key = 0, retry["idempotency_key"]
     while True:
         if key is not None and count:
-            # Each request has a key of its own, which a repeated command finds again.
+            # Each request has its own idempotency key, which is the same if the command is repeated.
             retry["idempotency_key"] = f"{hashlib.sha256(key.encode()).hexdigest()}-{count}"
         try:
             check_interrupt()
@@ -588,7 +591,7 @@ def history(key: str, limit: int | None, stale: bool, output: str, client: SyncC
 
 
 def _warn_of_dropped_changes(client: SyncClient, key: str, *, stale: bool) -> None:
-    """A key can be read at the store's first revision only if none of its changes has been dropped."""
+    """Warns if older changes may have been compacted. It finds out by reading the key at revision 1."""
     try:
         client.get(key, default=None, revision=1, stale=stale)
     except Compacted as error:

@@ -2,6 +2,9 @@
 
 The history is bounded, so the revert's own writes may push the requested revision out of it. All values are
 therefore saved to a temporary file before the first write.
+
+A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
+its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
@@ -143,7 +146,8 @@ def _nothing_at(keys: Keys, revision: int) -> str:
 
 
 class _History:
-    """The `Source` for items at or after `revision`. Each item's reference is a range of `file`."""
+    """Supplies the items to revert to, from the history at or after `revision`. Their values are saved in
+    `file`, and each item's `reference` has the offset and the length."""
 
     def __init__(self, client: SyncClient, file: BinaryIO, revision: int) -> None:
         self._client = client

@@ -86,7 +86,12 @@ async def _latest_revisions(client: Client, keys: Keys) -> list[list[Json]]:
 
 
 def _may_be_one_step(latest: list[list[Json]]) -> bool:
-    """A move copies and deletes a large value in separate revisions. Other steps have several keys."""
+    """Guesses whether the latest revision is only one step of a bulk command. There are two signs.
+
+    It has created a value that is too large for a transaction (only those have a "sha256"), which `kv mv`
+    copies and deletes in separate revisions. Or it closely follows a revision that made the same kind of
+    change to several keys.
+    """
     last = latest[0][0]
     if "sha256" in last and last["version"] == 1:
         return True

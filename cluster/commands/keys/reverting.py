@@ -1,5 +1,7 @@
 """The steps that `kv revert`, `backup revert` and `kv import --prune` share: compare a `Source` with the
 cluster, show the plan, and ask for confirmation. `writing.py` then writes the plan.
+
+A value is *lost* if it was offloaded to the backup store, and is missing or damaged there.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Writes a `RevertPlan` to the cluster, for a revert, an undo or `kv import --prune`.
+"""Applies a `RevertPlan`, a list of puts and deletions without their values, for a revert, an undo or `kv
+import --prune`.
 
 Each write is conditional on the revision that the plan saw, so a concurrent write is never overwritten.
 Nothing is written if the result would exceed a quota.
@@ -6,6 +7,9 @@ Nothing is written if the result would exceed a quota.
 A plan that `prefers_atomic` is one transaction if it fits. Otherwise its deletions come last, and only if no
 put was rejected, so that a failure never leaves a renamed value without a key. If a quota requires the
 deletions to come first, the puts have at least been validated.
+
+A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
+its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
@@ -45,7 +49,8 @@ _Error = ClientError | ValueLost
 
 
 class Values(Protocol):
-    """The items that a plan writes. One with a reference has the digest of its value instead of the value."""
+    """Supplies the items that a plan writes. If an item's `reference` is set, its value is not in memory: the
+    reference has the length and the SHA-256, and `read` fetches the bytes."""
 
     def get(self, key: Key) -> Item | None: ...
 
@@ -219,7 +224,8 @@ async def _write_transaction(client: Client, plan: RevertPlan, values: Values, o
 async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> list[list[Write]]:
     """Returns the safest order of the writes that fits into the quotas. Raises ClientError if none does."""
     orders = [plan.phases_deleting_last()] if plan.prefers_atomic else []
-    # Only its upload shows whether the cluster accepts a large value that it has never stored.
+    # Deletions must not come first if the plan has a large value that the cluster has never stored. Such a
+    # value can't be validated in advance, so its upload could be rejected after the deletions.
     items = (values.get(write.key) for write in plan.writes)
     if not (
         plan.prefers_atomic and any(item and _is_large(item) and not item.mod_revision for item in items)

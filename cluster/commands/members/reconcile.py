@@ -11,6 +11,8 @@ interrupted and rerun at any time. Each step starts only when the previous ones 
 `next_step` decides, and `Reconciliation` carries the steps out. With `--best-effort`, a cluster that is down
 need not block the deployment that may repair it: the command then succeeds without a change, provided that
 the deployment stops no voter (`is_safe_to_skip`).
+
+A *standby* is a learner that is meant to remain one, and is never promoted automatically.
 """
 
 from __future__ import annotations
@@ -245,7 +247,8 @@ def reconcile(
 
 
 def _awaits_recovery(old: Original) -> bool:
-    """Whether the old cluster is known to have no leader and no successor. Fails if it has a leader."""
+    """Whether the old cluster is known to have no leader, and has not been replaced by a recovered or
+    restored cluster. Fails if it has a leader."""
     answers = asyncio.run(ask_old_members(old, client_settings().get("tls")))
     if answers.serving:
         raise click.ClickException(

@@ -4,9 +4,10 @@ It takes the most up-to-date of the surviving logs, and restores that state like
 because the survivors are no majority: they may lack committed entries, and they can't tell whether their last
 entries were committed.
 
-The new cluster stops the old one, so the claim that the majority is lost is checked first. If the old cluster
-still serves, the result is only a copy (`raftkv/node/copies.py`). The disk is also compared with the
-running members and the backups (`cluster/backups/later_writes.py`).
+Members of the old cluster stop when they reach the new one, so the command first checks that the majority is
+really lost. If the old cluster still serves, the result is only a *copy*, an independent cluster that leaves
+the old one running. The disk is also compared with the running members and the backups
+(`cluster/backups/later_writes.py`).
 """
 
 from __future__ import annotations
@@ -271,7 +272,8 @@ def _wait_for_answers(old: Original, stopped: Collection[str], wait_s: float) ->
 
 
 def _still_serves(answers: Answers, voters: Sequence[str], *, assume_lost: bool, in_place: bool) -> bool:
-    """Whether the old cluster or its successor is in use. Raises BadRequest if the answers leave it open."""
+    """Whether the old cluster, or one that has already replaced it, is in use. Raises BadRequest if the
+    members' responses are inconclusive."""
     if in_place and answers.serving:
         raise BadRequest(
             f"the majority is not lost: {', '.join(sorted(answers.serving))} still have a leader. Nothing "
@@ -362,7 +364,7 @@ def _warn(text: str) -> None:
 def _ask(old: Original) -> Answers:
     try:
         tls = client_settings().get("tls")
-    except click.UsageError as error:  # A context's files may have been lost with the cluster.
+    except click.UsageError as error:  # The files of a saved `raftkv context` may have been lost too.
         _warn(f"connecting without a client certificate: {error.message}")
         tls = None
     return asyncio.run(ask_old_members(old, tls))
@@ -406,11 +408,11 @@ def _copy_values(
 
 
 def _store_with_values(disk: Salvaged, url: str, keys: Sequence[bytes]) -> str:
-    """Returns the URL to read the old cluster's values from.
+    """Returns the URL to read the old cluster's offloaded values from.
 
-    That is `url`, the new cluster's store, if it is the old cluster's too or has a copy, as a mirror does.
-    Otherwise it is the store that the disk names. This chooses a route, so it compares URLs and not ids: a
-    lost store has no id, and the disk's URL lacks the options that `url` has for reaching the same place.
+    That is `url`, the new cluster's backup store, if the old cluster used it too or it has a copy of the
+    values. Otherwise it is the store that the disk names. Stores are compared by URL, because the id of a
+    lost store can't be read. `url` is preferred, because the URL on the disk has no connection options.
     """
     if disk.stores is None:
         return url

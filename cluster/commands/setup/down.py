@@ -44,7 +44,7 @@ def down(data_dir: Path) -> None:
             "single `raftkv serve`, send it SIGTERM."
         )
     try:
-        # Without that file, the nodes below the directory are somebody's own, such as those of systemd.
+        # Only `raftkv up` writes up.json. Nodes that were started otherwise, as by systemd, keep running.
         has_stopped = (data_dir / "up.json").exists() and _stop_cluster(data_dir)
     except OSError as error:
         raise click.ClickException(f"can't stop the cluster in {data_dir}: {error}") from error

@@ -256,7 +256,8 @@ def _wait_for_running(
 ) -> None:
     """Waits until a cluster that another `raftkv up` supervises is ready, and has these options."""
     data_dir = cluster.data_dir
-    send(supervisors_in(data_dir), signal.SIGCONT)  # It then starts the nodes that it has given up on.
+    # SIGCONT asks the supervisor to start the nodes that it has stopped restarting.
+    send(supervisors_in(data_dir), signal.SIGCONT)
     started = time.monotonic()
     for name in cluster.names:
         while cluster.get(name, "/readyz").status != 200:
@@ -284,7 +285,8 @@ def _wait_for_running(
 
 
 def _warn_of_other_cluster(layout: Layout) -> None:
-    """Otherwise the commands that someone tries next could change a production cluster."""
+    """Warns if the user's settings point to another cluster. The commands that they try next could otherwise
+    change a production cluster."""
     from raftkv.client.environment import endpoints_of, stored_contexts  # slow to import
 
     remedy = "run the `export` line below"
