@@ -192,7 +192,9 @@ class _BatchSender:
                 attempt_timeout_s *= 2
             self._window.requeue(rejected=attempts.last_outcome == "not_applied")
             is_rejected = not isinstance(opened, Stream) and attempts.is_unauthenticated
-            if is_rejected and self._has_new_identity():  # Only the old one could learn their outcomes.
+            # Idempotency keys are scoped to the caller's identity. Under a new one, resending a line with an
+            # unknown outcome could apply it twice.
+            if is_rejected and self._has_new_identity():
                 self._give_up_on(lambda line: line.attempts.has_unknown_outcome)
             if self._window.finished_count > done_before:  # Progress resets the backoff.
                 attempts = Attempts(write=True, keyed=True, random=self._requests.random)
@@ -313,7 +315,7 @@ class _Body:
         self._has_ended = True
 
     def awaits_source(self) -> bool:
-        """Whether the stream is silent only because the source is, so the node is not to blame."""
+        """Whether the stream is idle only because the caller has not supplied the next operation yet."""
         return not self._has_ended and not self._window.awaits_response()
 
     async def _await_response(self) -> bool:

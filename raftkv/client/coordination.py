@@ -548,7 +548,8 @@ class Lock:
                 self._log_loss(LEASE_GONE)
             return
         self._state = _State.IDLE
-        # As in `asyncio.timeout`, the lock takes back its own cancellation. Any that remains is another's.
+        # Undo the cancellation that the loss of the lock caused, as `asyncio.timeout` does. Any cancellation
+        # that remains came from elsewhere.
         is_own_cancellation = False
         if self.lost:
             cancelled_by_others = block.task.uncancel() > block.cancellations_before

@@ -7,6 +7,9 @@ may push that revision out of the history.
 
 No progress is recorded anywhere. A second run resumes because moved keys are gone from the source, and copied
 keys are equal to their destinations.
+
+A *pair* is a source key with its destination, and a *step* is the pairs of one transaction. `Headroom` tracks
+the space left under each quota.
 """
 
 from __future__ import annotations
@@ -190,7 +193,9 @@ class _Copy:
             self._start_revision = self._start_revision or revision
             try:
                 step = await self._as_single_step(revision)
-            except Compacted:  # A second run may have to pass over very many keys that are copied already.
+            except Compacted:
+                # Skipping the keys that an earlier run has copied can take so long that the revision is
+                # compacted.
                 step = None
             if step is None:
                 return await self._run_in_steps(headroom, dry_run, on_check, on_progress)
@@ -440,7 +445,9 @@ class _Copy:
         return result.succeeded
 
     async def _lifetime(self, lease: str) -> Json:
-        """A copy doesn't share the lease. Its holder can renew it only if it may write all of its keys."""
+        """Returns the `lease` or `ttl` of a new key. A moved key keeps its lease, but a copy gets the
+        remaining time as a TTL. Renewing a lease requires permission to write all of its keys, so attaching
+        the copy could keep the holder from renewing it."""
         if self._moves:
             return {"lease": lease}
         return {"ttl": seconds_text(await self._expiries.remaining_s(lease))}

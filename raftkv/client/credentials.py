@@ -67,7 +67,7 @@ class Credentials:
 
     token: str | None
     tls: ssl.SSLContext | None
-    identity: object  # If two credentials have equal ones, their idempotency keys have the same scope.
+    identity: object  # Who the token authenticates. The cluster keeps idempotency keys per identity.
 
     def authorize(self, headers: Mapping[str, str]) -> Mapping[str, str]:
         """Returns the headers with the Authorization header added."""

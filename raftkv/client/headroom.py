@@ -64,7 +64,7 @@ class _Limit:
     shortfall: int = 0  # The largest amount by which a write has exceeded the limit.
 
     def charge(self, amount: int) -> None:
-        # A disk that is low stays so for a while, whatever is deleted.
+        # Deletions free quota immediately, but not disk space, so they count only for quotas.
         if amount > 0 or self.problem.code in ("over_quota", QuotaExceeded.code):
             self.remaining -= amount
         if amount > 0:

@@ -2,7 +2,7 @@
 
 An exception finishes an asynchronous generator. So after `asyncio.wait_for(anext(items), 1)` has timed out
 once, a listing would look complete. Here a task of its own reads the generator, and continues if the caller
-is cancelled. The generator yields whole pages, since each step costs a task.
+is cancelled. The generator yields whole pages, since each *step*, the fetch of its next result, costs a task.
 """
 
 from __future__ import annotations

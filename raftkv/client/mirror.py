@@ -31,7 +31,8 @@ SILENCE_S_MIN: Final = 0.5  # Without a minimum, a loop of short waits would kee
 
 _REQUIRED: Final[Any] = object()
 
-_Values = dict[str, bytes | Item]  # An Item stands for a large value, which is not copied.
+# For a value that is too large for a watch to deliver, only the Item with its metadata is kept.
+_Values = dict[str, bytes | Item]
 
 
 class Mirrors(Mixin):

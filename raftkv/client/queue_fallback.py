@@ -1,6 +1,9 @@
 """Runs a queue with transactions, until every member of the cluster has been upgraded to 0.8.0.
 
 This is deliberately simple: each claim lists all other claims, and every change wakes every worker.
+
+A worker *claims* a job with a key that is attached to its lease, so the job becomes available again if the
+worker dies. A job that has used up its attempts is set aside as a *dead letter*.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ _ABANDONED: Final = "the worker stopped before it had finished the job"
 
 
 class QueueTransactions:
-    """Has the same methods as `QueueRequests`."""
+    """Adds, claims and finishes jobs. It stands in for `QueueRequests`, which needs `/v1/queues`."""
 
     def __init__(self, client: QueueClient, name: str, ttl_s: float, policy: RetryPolicy) -> None:
         self.races_lost = 0
@@ -60,7 +63,9 @@ class QueueTransactions:
             id = (await client.incr(f"{self._name}/last")).value
             key = JobKeys(self._name, id).job
             if await is_absent(client, key):
-                # Unlike a put, a transaction never stores a large value, which a claim could not return.
+                # A put could accept a value above `--value-bytes-max` by offloading it to the backup store,
+                # and the transaction that claims the job could not return it. A transaction never stores such
+                # a value.
                 await client.txn(success=[put_job(key, value)])
                 return id
 

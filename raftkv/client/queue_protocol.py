@@ -1,4 +1,8 @@
-"""The requests that add, claim and finish jobs. `kv/queues.py` describes a queue's keys."""
+"""The requests that add, claim and finish jobs. `kv/queues.py` describes a queue's keys.
+
+A worker *claims* a job with a key that is attached to its lease, so the job becomes available again if the
+worker dies. A job that has used up its attempts is set aside as a *dead letter*.
+"""
 
 from __future__ import annotations
 
@@ -136,7 +140,7 @@ class QueueRequests:
             return None
         with requests.writing(None):  # The cache must not serve the keys from before the claim.
             keys, value = JobKeys(self._name, key_of(job).removeprefix(f"{self._name}/jobs/")), value_of(job)
-        if value is None:  # Somebody has uploaded a large value to the job's key.
+        if value is None:  # The job's key has a value that is too large to be included in the response.
             value = (await self._client.get(keys.job)).value
         renewed_at = sent_at + document["waited_ms"] / 1000
         return Claim(keys, value, job["attempt"], job["token"], lease, job["previous_error"], renewed_at)

@@ -2,6 +2,9 @@
 
 The cluster adds, claims and finishes jobs (`queue_protocol.py`). If it is too old for that, each call falls
 back to transactions (`queue_fallback.py`). Listing, retrying and deleting jobs use the queue's keys directly.
+
+A worker *claims* a job with a key that is attached to its lease, so the job becomes available again if the
+worker dies. A job that has used up its attempts is set aside as a *dead letter*.
 """
 
 from __future__ import annotations
@@ -407,7 +410,7 @@ def default_attempts_max() -> int | None:
 
 
 def growths_of_retry(queue: str, job: JobStatus) -> list[tuple[str, Size]]:
-    """Returns how moving a dead letter back changes its two keys, for `Headroom.predict_error`."""
+    """Returns the change in size of both keys when a dead letter is requeued, for a check of the quotas."""
     keys = JobKeys(queue, job.id)
     size = Size.of(keys.job, len(job.value))
     return [(keys.job, size), (keys.dead, Size() - size)]

@@ -3,8 +3,9 @@
 A read changes nothing, so it goes to any node and can always be retried. Its options say how fresh the result
 must be. By default it is linearizable, and only such reads use the cache (`transport/cache.py`).
 
-A small value arrives in the body of the response. A large one arrives as a stream, which
-`transport/downloads.py` verifies and, after a failure, continues on another node.
+A small value arrives in the body of the response. A large one, which exceeds `--value-bytes-max` and is kept
+in the backup store, arrives as a stream, which `transport/downloads.py` verifies and, after a failure,
+continues on another node.
 """
 
 from __future__ import annotations
@@ -272,7 +273,8 @@ class Reads(Mixin):
         remaining = math.inf if limit is None else limit
         query = _freshness(stale, revision=revision) | fields_of_keys(prefix=prefix, start=start, end=end)
         if start and not prefix:
-            query.pop("prefix", None)  # Even an empty one would be authorized instead of the bounds.
+            # The node would check permissions for the prefix, even an empty one, instead of the range.
+            query.pop("prefix", None)
         if glob is not None:
             query["glob"] = glob
         if descending:
@@ -438,7 +440,7 @@ def _freshness(
     """Returns the query parameters for the options of `get`."""
     query: dict[str, str | int] = {"consistency": "stale"} if stale else {}
     numbers = {"revision": revision, "min_revision": min_revision}
-    # A linearizable read meets any bound, and a node rejects one that names a bound.
+    # A linearizable read is never stale, and a node rejects one that has a staleness limit.
     if stale and max_staleness_ms is not None:
         numbers["max_staleness_ms"] = whole_milliseconds(max_staleness_ms)
     return query | {name: value for name, value in numbers.items() if value is not None}

@@ -108,7 +108,7 @@ class Attempts:
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Again | Fail:
         """Returns the next step after a rejection."""
-        # A rejection that says "not applied" speaks only for its own attempt.
+        # The outcome "not applied" covers only this attempt. An earlier one may have been applied.
         hides_earlier_attempt = self._may_be_applied and problem.outcome != "unknown"
         is_final = not problem.retryable and not hides_earlier_attempt
         if problem.settled or is_final:
@@ -181,7 +181,8 @@ class Attempts:
         has_timed_out = last.code == "connection_lost" and last.detail.endswith(ATTEMPT_TIMED_OUT)
         if response is None or not (last.code == "unreachable" or has_timed_out):
             return Unavailable(last)
-        # Only a node that responded can name the cause. Without a quorum, that also explains the dead ones.
+        # Prefer the error of a node that responded, such as "no quorum". It explains more than a failure to
+        # reach another node.
         if response.code == "no_leader":
             return Unavailable(replace(response, detail=f"{response.detail} (last attempt: {last.detail})"))
         return Unavailable(_with_last_response(last, response))

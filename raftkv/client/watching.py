@@ -9,7 +9,7 @@ node sends one JSON message per line, and a field tells their kinds apart:
     code       an error, which ends the stream
 
 A message with only a `revision` reports progress. `Client.watch` yields single changes. `follow` yields whole
-revisions, for mirrors and replicated objects, which must never show half of a transaction.
+revisions, for local copies of the data such as `Client.mirror`, which must never show half of a transaction.
 
 A program may stop between two changes of one revision, so each change has a *cursor* to resume from:
 
@@ -330,9 +330,13 @@ class _Position:
         return cls(cursor.revision - 1 if cursor.changes else cursor.revision, resumes_at=cursor)
 
     def step_over_missing_revision(self, message: Mapping[str, Any]) -> bool:
-        """A cursor inside a transaction asks for that revision again, so the node has checked only the one
-        before it. If the stream skips the transaction, a restore has probably undone it. This then moves the
-        position there and returns True, and the node validates that revision in the next request."""
+        """Detects that the revision in which the watch resumes no longer exists.
+
+        To resume inside a transaction, the watch starts after the previous revision, so the node validates
+        only that one. If the stream then skips the transaction, a restore from backup has probably undone it.
+        This moves the position to the missing revision and returns True, so that the next request validates
+        it.
+        """
         cursor, after = self.resumes_at, self.after
         if cursor is None or after is None or not after < cursor.revision < message["revision"]:
             return False
@@ -363,8 +367,8 @@ class _Position:
         return changes
 
     def _as_relisted(self, changes: list[Change]) -> list[Change]:
-        """Their cursors lead back to the first listing. They name their own revision too, because a restore
-        may undo that one and keep the first."""
+        """Gives the items of a restarted listing cursors of the form 57:2:60, which resume in the first
+        listing. They include the new revision too, because a restore may undo that one and keep the first."""
         return [replace(change, cursor=f"{self.listing_cursor}:{change.revision}") for change in changes]
 
     def restart_listing(self) -> None:
@@ -399,7 +403,8 @@ async def _watch(
         except Unavailable as error:
             if timeout_s is not None or not position.has_started or not error.problem.retryable:
                 raise
-            # After an outage all watches return at once. That overload must not end those that have run.
+            # After an outage, all watches reconnect together. That overload must not end an established
+            # watch.
             log.warning("watch_interrupted reason=%s", error)
             await asyncio.sleep(RETRY_S)
 

@@ -12,8 +12,12 @@ from raftkv.client.transport.sessions import Link
 
 
 class Attempt:
-    """The sending task sets `link` and `withdraw`, and calls `end`. The caller awaits `waiter`, and then
-    calls `take` or `abandon`."""
+    """One try of a request at the node with the URL `origin`.
+
+    The sending task sets `link`, which tracks the progress of the HTTP request, and `withdraw`, which cancels
+    the attempt. It calls `end` with the result. The caller awaits `waiter`, and then calls `take` or
+    `abandon`.
+    """
 
     __slots__ = ("deadline", "is_superseded", "link", "origin", "outcome", "waiter", "withdraw")
 

@@ -2,6 +2,9 @@
 
 If there is no response, the error says whether the node may have received the request. That decides whether a
 write can be sent again. Nothing here retries, and `sessions.py` keeps aiohttp from doing so.
+
+A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
+its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
@@ -50,7 +53,8 @@ PLAIN_BODY_BYTES_MAX: Final = 1 << 20  # aiohttp warns of larger bodies that are
 CLOSED: Final = "this client is closed; create a new one"
 TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
 
-# Requests repeat this header of the responses. A cluster that finds its own ID in it rejects the request.
+# In this header, a restored cluster lists the IDs of the clusters that it has replaced. The client repeats
+# them in its requests, so that a replaced cluster that still runs rejects those instead of serving old data.
 PREDECESSORS: Final = "Raftkv-Predecessors"
 PREDECESSORS_MAX: Final = 8  # more restores than a client lives through, and still a short header
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
@@ -142,7 +146,9 @@ class Connections:
                     return await self._read_response(response, link)
                 while len(rest) <= LINE_BYTES_MAX and (chunk := await response.content.readany()):
                     lines, _, rest = (rest + chunk).rpartition(b"\n")
-                    if rest:  # A complete line says nothing about the other calls. A partial one delays them.
+                    # Only a partial line counts as progress, because the other calls' responses wait behind
+                    # it. After a complete line, the node may still be stuck on those calls.
+                    if rest:
                         link.note_progress()
                     if not on_lines(common, lines):
                         break
@@ -194,7 +200,8 @@ class Connections:
                 headers=credentials.authorize(headers),
                 allow_redirects=False,
                 ssl=(credentials.tls or system_context()) if url.scheme == "https" else True,
-                # A renewal is hedged, so abandoning a slow handshake could only cost it the lease.
+                # A lease renewal has no connect timeout. It is also sent to another node if this one is slow,
+                # so abandoning the handshake would gain nothing.
                 timeout=_timeout(None if pool.purpose is Purpose.RENEWAL else connect_s),
             )
         except aiohttp.ServerTimeoutError:
@@ -208,7 +215,7 @@ class Connections:
         if not link.is_reused:
             self._connect_s.pop(url.raw_authority, None)
         if (named := response.headers.get(PREDECESSORS)) and named != self.predecessors:
-            # A late response from an earlier cluster names fewer of them, so none is forgotten.
+            # Merge the IDs, because a late response from a replaced cluster lists fewer of them.
             ids = dict.fromkeys(_CLUSTER_ID.findall(f"{named} {self.predecessors}"))
             self.predecessors = " ".join(list(ids)[:PREDECESSORS_MAX])
         return response

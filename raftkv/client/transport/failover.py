@@ -29,7 +29,8 @@ from raftkv.client.transport.sessions import Link
 
 ATTEMPT_SECONDS_MAX: Final = 20.0  # where the doubling of the timeout stops
 OPEN_ATTEMPTS_MAX: Final = 3  # A call can wait for two silent nodes and ask a third.
-RENEWAL_LEAD_S: Final = 0.1  # how long a throttled renewal is retried ahead of other throttled calls
+# When the client is rate limited, a lease renewal is retried this long before its other calls.
+RENEWAL_LEAD_S: Final = 0.1
 
 
 class Pace(Enum):
@@ -50,7 +51,7 @@ class Policy:
     hedges: bool = False
     keeps_identity: bool = False  # whether retries use the same token, as an idempotency key requires
     only: str | None = None  # the URL of the node that gets all attempts
-    queued_s: float = 0.0  # how long the call has waited for its slot
+    queued_s: float = 0.0  # how long the call has waited because of the client's concurrency limit
     needed_s: float = 0.0  # an attempt with less time than this is unlikely to get its response
     limit_deadline: float = math.inf  # A request that a limit rejects is retried until this time.
 
@@ -153,7 +154,8 @@ class Failover:
             step = await self._on_response(attempt, response)
         except NoResponse as failure:
             step = note_no_response(failure, attempt.origin, self._attempts, self._nodes)
-            if failure.at_limit and self._open:  # The overdue attempt has a file descriptor to spare.
+            # The process may be out of file descriptors, so free that of the oldest attempt.
+            if failure.at_limit and self._open:
                 self._drop(self._open[0])
         else:
             if _is_result(step):
@@ -170,7 +172,8 @@ class Failover:
         return None
 
     def _supersede(self, earlier: list[Attempt], origin: str) -> None:
-        """The node at `origin` has the result, although it was asked later. The other attempts end."""
+        """Ends the other attempts, because the node at `origin` has returned the result. Later calls avoid
+        the nodes that were asked `earlier` and have not responded."""
         for attempt in earlier:
             attempt.is_superseded = True
             if attempt.origin != origin:
@@ -189,7 +192,8 @@ class Failover:
             self._nodes.skip_node(attempt.origin)
         if isinstance(step, Fail):
             raise step.error
-        # For a while, even a node that rejects the call is the better choice: it may be electing a leader.
+        # For a while, rank the silent node behind even those that have rejected the call, because they may
+        # only be electing a leader.
         self._rank[attempt.origin] = now + min(self._attempt_s, (self._policy.deadline - now) / 2)
         self._attempt_s = max(self._attempt_s, min(2 * self._attempt_s, ATTEMPT_SECONDS_MAX))
         self._back_off(step.delay_s)
@@ -211,7 +215,9 @@ class Failover:
             self._retry_at = nodes.reserved_until
             return
         if not self._open and self._attempts.is_unapplied_write and policy.deadline - now < policy.needed_s:
-            raise self._out_of_time()  # Nothing was applied. An attempt that is cut off would hide that.
+            # Fail now, while the write is certainly not applied. Another attempt would probably time out, and
+            # leave the outcome unknown.
+            raise self._out_of_time()
         if len(self._open) == OPEN_ATTEMPTS_MAX:
             self._drop(self._open[-1])
         origin = policy.only or min(nodes.in_order(), key=lambda each: self._rank.get(each, -1.0))
@@ -244,8 +250,8 @@ def _is_result(step: Step) -> bool:
 
 
 def give_up(attempt: Attempt, nodes: Nodes, *, was_due: bool) -> None:
-    """Abandons an attempt, and moves the client on if its node seems paused. Writes avoid that node only if
-    the response `was_due`, which that of a cancelled long poll was not."""
+    """Abandons an attempt, and switches to the next node if this one seems paused. With `was_due`, writes
+    also avoid the node for a while. Pass False if the silence was expected, as during a long poll."""
     if attempt.outcome is None and not attempt.waiter.get_loop().is_closed():
         now = attempt.waiter.get_loop().time()
         if nodes.note_unanswered(attempt.origin, attempt.link.active_at, now):

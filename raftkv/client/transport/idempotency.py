@@ -35,8 +35,8 @@ class IdempotencyKeys:
         return self._own_sequences()[0].name
 
     def free_sequence(self) -> KeySequence:
-        """Returns a sequence that has a free number. Each full one has a write in progress, so the slots
-        limit how many there are."""
+        """Returns a sequence that has a free number. Each full sequence has a write in progress, so the
+        client's limit on concurrent writes also bounds the number of sequences."""
         sequences = self._own_sequences()
         for sequence in sequences:
             if sequence.free():

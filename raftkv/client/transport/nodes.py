@@ -36,7 +36,8 @@ class Nodes:
     def __init__(self, endpoints: tuple[str, ...]) -> None:
         self.endpoints = endpoints
         self.leader: str | None = None
-        self.reserved_until = -math.inf  # Until then, throttled calls leave the nodes to a throttled renewal.
+        # Until this time, rate-limited calls delay their retries, so that a lease renewal gets through first.
+        self.reserved_until = -math.inf
         self._at = 0
         self._observed: defaultdict[str, _Observations] = defaultdict(_Observations)
 
@@ -63,8 +64,8 @@ class Nodes:
             self._at = self.endpoints.index(successor) if successor else (self._at + 1) % len(self.endpoints)
 
     def avoid(self, origin: str, now: float) -> None:
-        """A leader that this client can't reach may continue to lead. Every write would try it first, and
-        wait."""
+        """Stops sending writes directly to this node for a while. A leader that this client can't reach may
+        continue to lead, and every write would otherwise try it first, and wait."""
         self._observed[origin].avoided_until = now + AVOIDED_S
 
     def note_result(self, origin: str, sent_at: float, now: float) -> None:

@@ -57,7 +57,7 @@ class Call(msgspec.Struct, omit_defaults=True, gc=False):
 
 class _Line(msgspec.Struct, gc=False):
     index: int
-    status: int = 0  # The node has declined a call without one.
+    status: int = 0  # It is 0 if the node has declined to run the call as part of a batch.
     headers: str = ""
     body: bytes = b""
 
@@ -115,7 +115,8 @@ class _Route:
 
     def __init__(self, connections: Connections, origin: str) -> None:
         self.url = URL(f"{origin}/v1/multiplex", encoded=True)
-        self._is_offered = False  # Older nodes never see a batch, because they would count it as an error.
+        # Whether the node has advertised the route. An older one would count a batch as an error.
+        self._is_offered = False
         self.is_verified = False
         self._connections = connections
         self._clock = asyncio.get_running_loop().time
@@ -203,7 +204,8 @@ class _Batch:
             self._move_all(may_share=True)
 
     def _move(self, attempt: Attempt, *, may_share: bool = False) -> None:
-        """The call keeps its trace, and its credentials, which a hedged attempt may already have used."""
+        """Moves a call out of this batch. It keeps its trace, and also its credentials, because a concurrent
+        attempt at another node may already have used them."""
         start = partial(self._batcher.start, may_share=may_share, pinned=self._link.credentials)
         self._context.run(start, attempt, self._calls.pop(attempt), self._due_at, self._purpose)
 

@@ -3,7 +3,7 @@
 The path of `client.put("hello", "world")`:
 
     1. `client/writes.py` builds the request: PUT /v1/kv/hello.
-    2. The call waits for a slot (`slots.py`).
+    2. The call waits for a *slot*, which limits the number of concurrent calls (`slots.py`).
     3. It gets an idempotency key, `client/n`, so that it is applied once however often it is sent.
     4. `pipelining.py` makes the first attempt, at the leader if it is known. Most calls end here.
     5. Otherwise `failover.py` makes more. `connections.py` reports whether a node may have received each.
@@ -111,7 +111,9 @@ class Request:
     sequence: KeySequence | None = None  # set if its idempotency key is an automatic one
 
     def current_headers(self) -> Mapping[str, str]:
-        """Each attempt acknowledges all that it can, because that may free the memory that it needs."""
+        """Returns the headers for the next attempt. They name the number up to which this client will retry
+        no idempotency key. The cluster can then drop those stored responses, which may free the memory that
+        this write needs."""
         sequence = self.sequence
         if sequence is None or sequence.is_shared or not (acknowledged := sequence.acknowledged):
             return self.headers
@@ -163,7 +165,8 @@ class _LoopState:
     def __init__(self, connections: Connections, *, pipelining: bool) -> None:
         self.loop = asyncio.get_running_loop()
         self.batcher = Batcher(connections, is_enabled=pipelining)
-        self.noted_link: Link | None = None  # the latest one whose response `Nodes` has been told about
+        # The latest HTTP request whose response was reported to `Nodes`. Several calls may share one.
+        self.noted_link: Link | None = None
         self.calls = _slots(BRIEF_REQUESTS_MAX, "requests")
         self.writes = _slots(IN_FLIGHT_MAX, "writes", code="deadline")
         self.renewals = _slots(BRIEF_REQUESTS_MAX, "lease renewals")
@@ -264,8 +267,11 @@ class Requests:
         only: str | None = None,
         timeout_s: Duration | None = None,
     ) -> Response:
-        """Sends a GET to any node, or to the node with the URL `only`. That node responds even if its cluster
-        has a successor, or tools would report the original as down once they have seen a copy of it."""
+        """Sends a GET to any node, or to the node with the URL `only`.
+
+        A client that has seen a restored cluster normally sends a header that makes the original cluster
+        reject its requests. With `only`, that header is cleared, or tools would report the original as down.
+        """
         if only is not None and self.connections.predecessors:
             headers = {**(headers or {}), PREDECESSORS: ""}
         request = Request("GET", path, query or {}, headers=headers or {})
@@ -366,7 +372,8 @@ class Requests:
 
         acquired_at = await slots.acquire(deadline)
         try:
-            if deadline == math.inf:  # The wait for a slot counts only since the queue has last moved.
+            # Time spent waiting for a slot doesn't count while other streams are still being opened.
+            if deadline == math.inf:
                 policy.limit_deadline = max(called_at, self._stream_opened_at) + self.timeout_s
             failover = Failover("GET", send, on_response, attempts, policy, self.nodes)
             response, origin = await failover.run(Attempt.in_task(self.nodes.current, send))

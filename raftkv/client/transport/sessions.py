@@ -38,8 +38,8 @@ RENEWAL_FILES_DIVISOR: Final = 4  # Other calls leave this fraction of the spare
 
 
 class Purpose(Enum):
-    """What a connection is used for. Each purpose has its own, so a renewal finds its connection idle, and
-    never waits to connect behind a burst of other requests."""
+    """What a connection is used for. Each purpose has its own connections, so a lease renewal finds one idle,
+    and never waits to connect behind a burst of other requests."""
 
     CALL = auto()
     RENEWAL = auto()
@@ -126,7 +126,9 @@ class Link:
     established = False  # Until it has a connection, no node can have received the request.
 
     def __init__(self, credentials: Credentials | None = None) -> None:
-        self.credentials = credentials  # what it was sent with; until then, the identity that it must keep
+        # The token and TLS context that the request was sent with. Before it is sent, these are the
+        # credentials whose identity it must keep, so that its idempotency key stays valid.
+        self.credentials = credentials
         self._clock = asyncio.get_running_loop().time
         self.start()
 

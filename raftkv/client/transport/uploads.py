@@ -94,7 +94,8 @@ async def upload(
     deadline = requests.deadline(timeout_s)
     progress = _Progress(stall_s=deadline - loop.time(), deadline=deadline)
     if idempotency_key is None and requests.idempotent:
-        # A numbered key would block this client's later writes until the upload has ended.
+        # The client's usual idempotency keys are numbered, and the cluster remembers only a window of recent
+        # numbers. A long upload with such a key would keep that window from advancing.
         idempotency_key = f"upload-{secrets.token_hex(16)}"
     request = _with_upload_headers(request, source.size, idempotency_key)
     attempts = Attempts(write=True, keyed=idempotency_key is not None, random=requests.random)
