@@ -159,7 +159,7 @@ class Security:
     api: Credentials | None = None
     peer: Credentials | None = None
     auth: str = "off"
-    keys: tuple[Keys, ...] = ()  # loaded from watched files
+    keys: tuple[Keys, ...] = ()  # The secret keys that are reloaded when their files change.
     issuer_errors: Callable[[], Sequence[str]] = tuple  # why the keys of OIDC providers can't be fetched
 
     @property

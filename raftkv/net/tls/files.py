@@ -59,7 +59,7 @@ class Loaded:
     client: ssl.SSLContext  # for outgoing connections
     certificates: tuple[Certificate, ...]  # the port's own one comes first
     expected_rejection: str = ""  # why other nodes would probably reject it, if they would
-    by_host: bool = False  # A member's certificate has its host, and not its name (`members.py`).
+    by_host: bool = False  # Whether the certificate identifies the member by its host instead of its name.
 
     @property
     def own(self) -> list[Certificate]:

@@ -24,7 +24,8 @@ def names_member(names: Iterable[str], member: str) -> bool:
 def names_host(names: tuple[str, ...], host: str) -> bool:
     """Whether a certificate with these DNS names and IP addresses is valid for the host (RFC 9525 §6.3).
 
-    One that was issued for a member by its name is only that member's, whatever hosts it also has."""
+    A certificate with a name of the form NAME.raftkv never matches, because it identifies only that
+    member."""
     if not host or any(name.endswith(PEER_SUFFIX) for name in names):
         return False
     if (address := _as_address(host)) is not None:

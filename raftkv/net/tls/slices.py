@@ -39,10 +39,12 @@ class FlushingSSLObject(ssl.SSLObject):
 
 
 class SlicedWrites(asyncio.Transport, asyncio.Protocol):
-    """Stands between a TLS transport and `protocol`, and plays each of them for the other.
+    """Sits between a TLS transport and `protocol`. It is the transport's protocol, and the protocol's
+    transport.
 
-    Flow control is that of asyncio's TLS: the write that fills the socket is taken whole, and only those that
-    queue behind it count as buffered, and can pause the protocol. `http/http1.py` charges for the former.
+    Flow control is that of asyncio's TLS: the write that fills the socket is accepted whole. Only the writes
+    that queue behind it count as buffered, and can pause the protocol. The HTTP server (`http/http1.py`)
+    accounts for the memory of that first write itself.
     """
 
     _transport: asyncio.Transport  # from `connection_made` on
