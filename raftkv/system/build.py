@@ -30,7 +30,8 @@ VERSION: Final = installed_version()
 
 
 class VersionReplaced(OSError):
-    """It is not an ImportError, which callers would report as a missing optional dependency."""
+    """Another version was installed while this process was running. It is not an ImportError, which callers
+    would report as a missing optional dependency."""
 
 
 def check_version() -> None:

@@ -171,8 +171,8 @@ def _call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> N
 
 
 async def for_each(items: AsyncGenerator[T, None], use: Callable[[T], Awaitable[None]]) -> None:
-    """Awaits `use` for each item, and closes the generator in any case. It is for compiled modules, which
-    must not await while they handle an exception (`CONTRIBUTING.md`)."""
+    """Awaits `use` for each item, and closes the generator in any case. Modules that mypyc compiles call
+    this, because they must not await while they handle an exception, as in a `finally` block."""
     async with aclosing(items):
         async for item in items:
             await use(item)

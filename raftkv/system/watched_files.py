@@ -32,7 +32,7 @@ class Watched(Protocol):
         """Applies the result of `poll`. Runs on the event loop."""
 
     def warn_if_due(self, now_s: float) -> None:
-        """Runs on the loop after each check."""
+        """Logs a warning if the content expires soon. Runs on the event loop after each check."""
 
 
 class _Stamp(NamedTuple):
@@ -79,7 +79,7 @@ def _stamp(path: Path) -> _Stamp | None:
 
 
 class Keys:
-    """The keys in one file. All are accepted, and the first, the newest, is used for new data."""
+    """The secret keys in one file. All are accepted, and the first, the newest, is used for new data."""
 
     def __init__(
         self, use: str, path: Path, current: tuple[bytes, ...], read: Callable[[Path], tuple[bytes, ...]]
