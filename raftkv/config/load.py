@@ -57,7 +57,8 @@ class Config(Settings):
 
     limits: Limits = Limits()  # noqa: RUF009 (frozen)
     secrets: tuple[bytes, ...] = field(repr=False)  # cluster secrets, newest first; all are accepted
-    legacy_secret: bytes | None = field(default=None, repr=False)  # see `secret_file.legacy_secret`
+    # The secret that a member on an earlier release derives from the same file, if that differs.
+    legacy_secret: bytes | None = field(default=None, repr=False)
     bootstrap_token: str | None = field(default=None, repr=False)
     audit_key: bytes | None = field(default=None, repr=False)
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt

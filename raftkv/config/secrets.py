@@ -4,6 +4,9 @@ Each reader also returns warnings, such as for a file that other users can read.
 
 `--secret-file` has one secret per line, newest first, with optional `#` comments. A file that is not text
 holds a single secret, because random bytes may contain line endings.
+
+Members authenticate each other with the *cluster secret*. The *bootstrap token* is the first administrator's
+token. *Backup keys* encrypt backups. With an *audit key*, the audit log has HMACs in place of key names.
 """
 
 from __future__ import annotations
@@ -168,10 +171,10 @@ def legacy_secret(raw: bytes) -> bytes | None:
     """Returns the secret that a member on an earlier release may derive from this file, or None if no such
     extra secret is needed.
 
-    Those releases use the whole file as one secret: at protocol level 1 always, and at level 4 unless the
-    file is ASCII. That is safe to accept during an upgrade, since it contains the real secret. Level 4 also
-    takes an ASCII comment line for a secret. That is never accepted, and need not be: such a member goes on
-    to try its next line.
+    Those releases use the whole file as one secret: the initial build of 0.1.0 (protocol level 1) always, and
+    the final one (level 4) unless the file is ASCII. That is safe to accept during an upgrade, since it
+    contains the real secret. Level 4 also takes an ASCII comment line for a secret. That is never accepted,
+    and need not be: such a member goes on to try its next line.
     """
     stripped = raw.strip()
     secrets = [secret for _, secret in _secret_lines(raw)]
