@@ -5,6 +5,11 @@ connections. `Links` keeps the three in sync, and passes their events to the eng
 
 The links exist before the engine does, because a cluster forms over them. Until `attach`, they drop Raft's
 messages, which is safe because any message may be lost.
+
+A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster. The
+*tunnel* carries relayed client requests over these connections. `Succession` stops this node if a restored
+cluster has replaced its own, and the node `abstains` from elections while that is undecided. The protocol
+*level* says which features all members support, like etcd's cluster version.
 """
 
 from __future__ import annotations
@@ -143,7 +148,7 @@ class Links:
                 on_disconnected=self._on_disconnected,
                 on_rejected_by_peer=self._on_rejected_by_peer,
                 on_rejected=self._on_rejected,
-                on_called=self._on_called,
+                on_inbound_connected=self._on_inbound_connected,
                 on_gone=self._on_gone,
             ),
             limits=settings.transport,
@@ -266,7 +271,7 @@ class Links:
         if self._running is not None:
             self._running.engine.part_received(peer.name)
 
-    def _on_called(self, peer: Hello) -> None:
+    def _on_inbound_connected(self, peer: Hello) -> None:
         """The peer's connection to this node was admitted."""
         self.tunnel.reset(peer.name)  # Its previous connection may have lost segments.
         if self.known.inbound_connected(peer):
@@ -283,8 +288,9 @@ class Links:
                 reached=(self._name, *self.known.reached),
             )
         if self.known.member(peer) is None:
-            return  # It is expected to reject this node.
-        if self.succession.abstains:  # Its verdict will explain more than the rejection.
+            return  # This peer is not a member. It was dialed only to detect a second recovered cluster.
+        # Don't stop yet: if this cluster was replaced, `Succession` gives a clearer error.
+        if self.succession.abstains:
             self.known.rejected(peer, rejected)
         elif not self.succession.is_replaced:
             self._rejections.on_rejected_by_peer(peer, rejected)
@@ -323,8 +329,8 @@ class Links:
 class _Addresses:
     """Tells the transport where to dial the members.
 
-    A new address ends the connection to the old one. So that waits, for at most `RELAY_S_MAX`, while the
-    member relays a request, which may be the very one that changed its address.
+    A new address closes the connection to the old one. So the change is postponed, for at most `RELAY_S_MAX`,
+    while the member is relaying a client's request. That may be the request that changed its address.
     """
 
     def __init__(self, transport: Transport, tunnel: Tunnel) -> None:
@@ -352,7 +358,7 @@ class _Rejections:
         waits to be added                 never, because rejections are expected until then
         is a second process of a member   once that is proven, and no member admits it
         has no data                       at the first rejection of its identity
-        is a member                       if a majority rejects it, so that one misconfigured peer can't
+        is a member                       if a majority rejects it, since one peer may be misconfigured
 
     `engine` returns None until the node is part of a cluster. `on_fatal` stops the node.
     """
@@ -417,7 +423,8 @@ class _Rejections:
         )
 
     def _stop_if_duplicate(self, peer: str, rejection: Rejection) -> None:
-        """Stops a copy that no member admits. It would take the original's place at its next restart.
+        """Stops this node if it is a clone that no member admits. It would take the original's place at its
+        next restart.
 
         One member may have met the copy first, so the others get the time of a handshake to admit this node.
         """

@@ -33,8 +33,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     """How one end of a connection introduces itself.
 
     `target` is the node that the sender means to reach, and `me` holds the addresses that the sender was
-    started with. It supports the protocols from `protocol_min` to `protocol`, and frame forms up to
-    `frame_form`. `process` is a random ID of this run of the node. Older releases neither send nor read it.
+    started with. It supports the protocols from `protocol_min` to `protocol`, and versions of the frame
+    format up to `frame_form`. `process` is a random ID of this run of the node. Older releases neither send
+    nor read it.
 
     Before the cluster has formed, `cluster` is empty, `members` lists the configured members by name, and
     `joining` says that the sender waits to be added to an existing cluster. Afterwards, `membership` is the
@@ -60,7 +61,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 class Rejection(msgspec.Struct, frozen=True, array_like=True):
     """Why one node rejects another. `code` is stable, and `reason` tells an operator what to do.
 
-    `proven` marks a duplicate that is more than a suspicion. Older releases neither send nor read it.
+    `proven` means that two processes are known to run as the same member, so a restart is ruled out. Older
+    releases neither send nor read it.
     """
 
     code: Annotated[str, msgspec.Meta(max_length=64)]

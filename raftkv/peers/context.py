@@ -1,4 +1,7 @@
-"""What all of a node's peer connections share: limits, secrets, callbacks, checks and TCP options."""
+"""What all of a node's peer connections share: limits, secrets, callbacks, checks and TCP options.
+
+A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster.
+"""
 
 from __future__ import annotations
 
@@ -57,16 +60,19 @@ class Callbacks:
     """
 
     on_message: Callable[[Hello, Message], None]
+    # A message of the cluster bootstrap has arrived.
     on_control: Callable[[Hello, Control], None]
     on_connected: Callable[[Hello], None]  # the outbound connection is up
     on_disconnected: Callable[[str], None]  # the outbound connection to the named member has ended
     # The named member rejects this node; called at each attempt.
     on_rejected_by_peer: Callable[[str, Rejected], None]
     on_rejected: Callable[[Hello], None] = lambda _: None  # this node rejects a peer that has dialed it
-    on_called: Callable[[Hello], None] = lambda _: None  # an inbound connection is up
+    on_inbound_connected: Callable[[Hello], None] = lambda _: None  # an inbound connection is up
     on_part: Callable[[Hello], None] = lambda _: None  # part of an incomplete message has arrived
+    # A piece of a relayed client request, or of its response, has arrived.
     on_segment: Callable[[Hello, Segment], None] = lambda peer, segment: None
-    on_gone: Callable[[str], None] = lambda _: None  # no connection is left, and its port refuses new ones
+    # The named peer seems to have exited: no connection is left, and its port refuses new ones.
+    on_gone: Callable[[str], None] = lambda _: None
 
 
 @dataclass(slots=True)
@@ -87,8 +93,8 @@ class PeerContext:
         return check_admission(hello, self.admission_state())
 
     def address_of(self, hello: Hello) -> str:
-        """Returns the Raft address that this node knows for the peer. Only a member that it doesn't know yet
-        is taken at its word. If that one names no address, the result is empty."""
+        """Returns the Raft address that this node knows for the peer. The address in the peer's own Hello is
+        used only for a member that is not known yet. If that Hello names no address, the result is empty."""
         state = self.admission_state()
         membership = state.effective or state.membership
         members = state.initial_members if membership is None else membership.members

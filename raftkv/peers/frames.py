@@ -20,6 +20,9 @@ One MiB takes 1.7 ms in the first form and 0.15 ms in the second, and a leader p
 dropped, replayed or reordered fails its MAC. So does a frame from another connection, which has its own key
 (`handshake.py`). The length is checked against `frame_bytes_max` as soon as it arrives, before the payload is
 buffered. Any error ends the connection, because later frame boundaries cannot be trusted.
+
+Control frames bootstrap the cluster. Tunnel frames carry client requests that a follower relays to the
+leader.
 """
 
 from __future__ import annotations

@@ -78,7 +78,9 @@ class _Unfinished(msgspec.Struct, frozen=True):
     """The contents of the `restore-unfinished` marker."""
 
     directories: list[str]  # those that are restored together
-    claimant: str  # a random ID, with which this disk claims its member in the backup store
+    # A random ID of this directory. It is recorded in the backup store under the member's name, so that two
+    # machines can't both be restored as that member.
+    claimant: str
 
 
 def generate_id() -> str:
@@ -182,7 +184,7 @@ def _belongs_to(stored: Stored, membership: Membership) -> bool:
 
 
 def begin_restore(directory: Path, all_directories: Sequence[Path]) -> str:
-    """Marks `directory` as being restored together with the others, and returns its claimant.
+    """Marks `directory` as being restored together with the others, and returns its random `claimant` ID.
 
     The markers are removed only once all directories are complete and durable, so one missing marker proves
     that all are complete. The files of an earlier unfinished restore are removed, but its claimant is kept.

@@ -17,6 +17,9 @@ Votes and acknowledgements are always counted by the membership in the log (`raf
 
 The handshakes also show each member's name, disk and addresses. Where the membership lacks those, `reconcile`
 gives the leader a change to propose.
+
+An *instance* is the random ID of a member's data directory, which is also called its *disk*. A `Hello` is the
+handshake message in which a node states its name, its addresses (`me`) and its cluster.
 """
 
 from __future__ import annotations
@@ -240,8 +243,8 @@ class KnownMembers:
         return self._moves.due(name, membership)
 
     def _introduction_due(self, placeholder: Member) -> Introduce | None:
-        """A placeholder is a member that was added by its address alone. The node there rejects a call for
-        the placeholder's name, but its rejection carries its real name and client URL."""
+        """A placeholder is a member that was added by its address alone. The node there rejects a connection
+        meant for the placeholder's name, but its rejection carries its real name and client URL."""
         rejected = self.rejections.get(placeholder.name)
         found = rejected.peer.me if rejected is not None and rejected.peer.joining else None
         if found is None:
@@ -329,7 +332,8 @@ class Moves:
         return tuple(arrivals[1:])
 
     def _announced(self, name: str) -> Member | None:
-        """Returns the addresses with which the member last called, or this node's own."""
+        """Returns the addresses that the member announced when it last dialed this node, or this node's
+        own."""
         if self._own is not None and name == self._own.name:
             return self._own
         caller = self._inbound.get(name)
@@ -337,7 +341,8 @@ class Moves:
 
     def _confirmed(self, name: str, membership: Membership) -> Member | None:
         """Like `_announced`, but a peer must have the member's disk, and must also respond with the same
-        addresses when it is dialed. So a process that has only called, such as a clone, moves nobody."""
+        addresses when it is dialed. So a process that has only dialed this node, such as a clone, can't
+        change a member's address."""
         if self._own is not None and name == self._own.name:
             return self._own
         caller, dialed = self._inbound.get(name), self._outbound.get(name)

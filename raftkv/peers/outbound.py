@@ -226,7 +226,9 @@ class Connector:
         loop = asyncio.get_running_loop()
         connected_at = loop.time()
         try:
-            link.ping()  # Without it, a large first message would get no receipts.
+            # The peer confirms arriving bytes only after the first ping. Without that, a large first message
+            # would look like a dead connection.
+            link.ping()
             self._connected(link)
             reason = await link.watch(self._is_sending)
         finally:

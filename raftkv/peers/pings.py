@@ -1,4 +1,4 @@
-"""Checks a connection from end to end, and measures its round trip. Protocol 7. No I/O.
+"""Checks a connection from end to end, and measures its round trip. Added in 0.4.0. No I/O.
 
 An open socket proves nothing: a proxy acknowledges whatever it is sent, long after its own connection has
 died. So the dialer sends pings, and the acceptor responds on the same connection, whose way back is otherwise
@@ -13,8 +13,8 @@ unused. A ping may wait behind megabytes, so the acceptor also confirms that byt
 After heavy packet loss, TCP can take seconds to fill the gap in a large message, and delivers nothing behind
 it meanwhile. The acceptor knows better than the dialer that this is no outage: it has a part of a message,
 and the peer responds on the other connection between the two. So it sends extra pings there, called probes,
-and for a limited time takes each response for another part. A response counts only briefly, or else a leader
-that dies in the middle of a message would be replaced late.
+and for a limited time treats each response as if more of the message had arrived. A response counts only
+briefly, or else a leader that dies in the middle of a message would be replaced late.
 
 Likewise, a dialer waits longer while a large message of its peer is arriving, because that may crowd out the
 pongs.
@@ -42,7 +42,8 @@ SILENT_PINGS_MAX: Final = 4
 STALL_CHECK_S: Final = 0.1  # A check stands in for a heartbeat.
 STALL_TIMEOUTS_MAX: Final = 4  # A message that makes no progress for this many peer timeouts is lost.
 REPAIR_ROUND_TRIPS: Final = 4  # The responses may be lost too, and TCP needs a few to send them again.
-ROUND_TRIPS_KEPT: Final = 6  # With more, a window would stay too small for longer after a route has changed.
+# With more, the flow control window would stay too small for longer after a route has changed.
+ROUND_TRIPS_KEPT: Final = 6
 
 
 class _Ping(NamedTuple):

@@ -15,6 +15,8 @@ newest secret has replaced it.
 
 With `credentials`, both ends use mutual TLS and run the handshake inside it. A peer's certificate must then
 name the member that the peer claims to be (`net/tls/members.py`).
+
+A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster.
 """
 
 from __future__ import annotations
@@ -57,9 +59,10 @@ class LinkStatus(NamedTuple):
 class Transport:
     """Listens while it is open as an async context manager, and dials the members from `set_members`.
 
-    `admission_state` is called at each handshake, so a change of membership needs no restart. `legacy_secret`
-    is how an earlier release reads the same secret file. It is tried last, and is accepted until the secrets
-    change or `drop_legacy_secret` is called.
+    `admission_state` returns this node's identity and the memberships that decide which peers may connect. It
+    is called at each handshake, so a change of membership needs no restart. `legacy_secret` is how an earlier
+    release reads the same secret file. It is tried last, and is accepted until the secrets change or
+    `drop_legacy_secret` is called.
     """
 
     def __init__(
@@ -159,15 +162,17 @@ class Transport:
         return [member.peer for member in (*announced, *configured) if member.name == name]
 
     def _on_closed_port(self, name: str) -> None:
-        """A peer whose own connection is still open has not ended, whatever its port says."""
+        """Reports that a peer whose port refuses connections has exited, unless its connection to this node
+        is still open."""
         if self._listener.caller(name) is None:
             self._context.callbacks.on_gone(name)
 
     def _on_admitted(self, peer: Hello) -> None:
+        """A peer has dialed this node and passed the handshake. It is running, so dial it without delay."""
         connector = self._connectors.get(peer.name)
         if connector is not None:
             connector.wake()
-        self._context.callbacks.on_called(peer)
+        self._context.callbacks.on_inbound_connected(peer)
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Accepts exactly these secrets from now on, newest first.
@@ -206,16 +211,19 @@ class Transport:
         True does not promise delivery.
         """
         if message is not self._encoded_message:  # the engine sends one object to several peers in a row
-            self._encoded_message, self._encoded = message, messages.encode_behind(_RAFT_PREFIX, message)
+            self._encoded_message, self._encoded = message, messages.encode_with_prefix(_RAFT_PREFIX, message)
             assert len(self._encoded) <= self._context.limits.frame_bytes_max
         connector = self._connectors.get(peer)  # This is `_link`, without a call for each message.
         return connector is not None and connector.link is not None and connector.link.send(self._encoded)
 
     def send_control(self, peer: str, control: Control) -> bool:
+        """Like `send`, for a message of the cluster bootstrap."""
         link = self._link(peer)
         return link is not None and link.send(_CONTROL_PREFIX + encode_control(control))
 
     def send_segment(self, peer: str, segment: Segment) -> bool:
+        """Like `send`, for a piece of a relayed client request or of its response. It is encrypted, because
+        it may contain credentials."""
         link = self._link(peer)
         return link is not None and link.send_encrypted(_TUNNEL_PREFIX, encode_segment(segment))
 

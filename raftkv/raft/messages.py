@@ -3,10 +3,13 @@
 A message is a msgpack array whose first element is the tag of its type. The transport frames, authenticates
 and limits it. The sender is known from the connection, never from the message.
 
-`term` is the sender's term when the message was created, not when the durability gate released it. In a
+`term` is the sender's term when the message was created, even if it then waited for a disk sync. In a
 pre-vote and its reply, it is the term of the proposed election instead. `sequence` numbers the leader's
 messages. Followers echo it, which is what ReadIndex and liveness rely on (thesis §6.4). Older releases ignore
 the trailing fields that they do not know.
+
+"Level N" marks what was added at that protocol level. The protocol *level* says which features all members
+support, like etcd's cluster version.
 """
 
 from __future__ import annotations
@@ -204,15 +207,16 @@ class HealthReport(_Message, frozen=True, tag="ft"):
     low_headroom_bytes: int | None = None  # the disk space left after its next snapshot, if that is low
     headroom_bytes: int | None = None  # the same, low or not, when it had applied `applied_index`
     applied_index: Number = 0
-    stores: Number = 0  # for this and the next, see `assessment.Condition`
+    stores: Number = 0  # 0 without a backup store, 1 with one, and 2 with a mirror of it too
+    # While its journal waits for disk space, the space that a snapshot could still use.
     space_bytes: int | None = None
-    symptoms: tuple[str, ...] = ()  # see `assessment.symptoms`
+    symptoms: tuple[str, ...] = ()  # recent early signs of a problem, such as slow syncs
     # Level 8 adds the rest, most of which `records.MemberRecord` describes. Older members ignore it, so it
     # does not wait for that level.
     stalled: str = ""
     data_bytes_max: Number | None = None
     idempotency_bytes_max: Number | None = None
-    history_bytes_max: Number | None = None  # see `assessment.Condition`
+    history_bytes_max: Number | None = None  # the memory that it has for the revision history
     not_ready: str = ""
     unreached: tuple[str, ...] | None = None
     alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
@@ -222,7 +226,7 @@ class HealthReport(_Message, frozen=True, tag="ft"):
     zone: str = ""
     leader_priority: Number | None = None
     round_trips_ms: dict[str, float] = {}
-    majority_ms: float | None = None  # see `preference.Distance`
+    majority_ms: float | None = None  # its round-trip time to a majority of the voters
     is_distant: bool = False
     lags: dict[str, Number] = {}  # from a leader: how many entries each member lacks
     backup_lag_s: float | None = None
@@ -301,7 +305,7 @@ def encode(message: Message) -> bytes:
     return _encoder.encode(message)
 
 
-def encode_behind(start: bytes, message: Message) -> bytearray:
+def encode_with_prefix(start: bytes, message: Message) -> bytearray:
     """Returns `start` followed by the encoded message, without copying what may be megabytes."""
     buffer = bytearray(start)
     _encoder.encode_into(message, buffer, len(start))
