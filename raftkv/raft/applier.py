@@ -59,7 +59,8 @@ class AppliedEntry:
 
 
 class Applier:
-    """Holds one member's state machine, and feeds it. `handle` is `Engine.handle`."""
+    """Holds one member's state machine, and feeds it. `handle` runs a callback as an input of the engine,
+    which then does any work that has become possible."""
 
     def __init__(
         self, core: Core, machine: Machine, ports: Ports, handle: Callable[[Callable[[], None]], None]
@@ -111,7 +112,8 @@ class Applier:
         if payload[:1] == COMMANDS:
             log_time_ms, commands = decode_entry(payload[1:])
             results = self._apply_commands(index, log_time_ms, commands)
-            markers = list(map(type, commands)).count(Forwarded)  # These are no client's commands.
+            # `Forwarded` only labels the writes from a follower, so it does not count as a command.
+            markers = list(map(type, commands)).count(Forwarded)
             self._batch_commands += len(results) - markers
             self._batch_bytes += len(payload)
         else:

@@ -25,6 +25,12 @@ through `Hooks`, and may query a public part directly.
     first_commands          logs a new leader's settings and clock
     changes                 changes the membership
     health, transfer        keeps a record of each member, judges who should lead, and hands over
+
+An *instance* is the random ID of a member's data directory, which is also called its *disk*. The *log's time*
+is the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*` constant is the
+first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol level
+whose rules the state machine follows, so that old entries replay unchanged. `open_history` is the revision
+history, accessed without first adding the latest log entry's changes to it.
 """
 
 from __future__ import annotations
@@ -83,7 +89,8 @@ log = logging.getLogger("raftkv.raft")
 # Most messages are of these types. `_dispatch` looks for them first, since each `case` costs a type check.
 _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
-# The longest pause between two ticks. The lease timers would take a longer one for a pause of the process.
+# The longest pause between two ticks. After a longer one, the lease timers would assume that the process had
+# been suspended.
 TICK_DELAY_S_MAX = 0.2
 
 
@@ -126,7 +133,9 @@ class Engine:
         self._advance_is_due = False  # A call of `_advance_now` is scheduled.
         self._tick_delay_s = 0.0  # For how long the node has put off the next tick; see `postpone_tick`.
         self._ticked_index = 0  # The log's last index at the latest tick.
-        self._log_lags = False  # An entry was under way at the last two ticks, so flow control needs more.
+        # An entry from before the previous tick is still being replicated or applied, so flow control needs
+        # frequent ticks.
+        self._log_lags = False
         self._led_term = 0  # The latest term in which this member began to lead, or 0 if it has not led yet.
         self._auth_switches = 0  # How often authentication had been turned on or off at the last role change.
 
@@ -211,7 +220,7 @@ class Engine:
         """Returns how long the next tick can wait: until a timer is due, or 0 while any work needs ticks.
 
         Requests advance with messages and syncs, and need a tick only for their deadlines. A tick costs more
-        than a read, so they get no others.
+        than a read, so no other ticks are scheduled for them.
 
         A request, a handover or a change of role shortens the delay with `Hooks.on_wake`, because each sets a
         timer that may be due earlier. Other work, such as a snapshot, can wait for that tick.
@@ -325,6 +334,8 @@ class Engine:
         """
         if self._stopped:
             raise Draining(f"{self.name} is stopping")
+        # Restored data must not be read until the first leader has *adopted* it, by logging a command that
+        # moves the revision past any that the old cluster issued.
         if self._first_commands.awaits_adoption and self.core.leader is not None:
             raise NotReady("the cluster was restored, and its first leader has not taken over the data yet")
         self.reads.add(done, timeout_s)
@@ -545,11 +556,13 @@ class Engine:
 
     def _on_tick(self) -> None:
         self.core.tick()
+        # Entries up to `settled_index` are applied here and, on a leader, stored by all reachable members.
         self._log_lags = self.core.settled_index < self._ticked_index
         self._ticked_index = self.core.last_index
         self.core.liveness.log_quorum()
         self.catch_up.tick()
         self.compaction.tick()
+        # Compacted changes are freed a few at a time, so that they don't block the event loop.
         self.applier.machine.open_history.free_some()
         self.syncs.full_journal.tick()
         self.deadlines.tick()
@@ -560,6 +573,7 @@ class Engine:
         self.changes.departures.tick()
         self.health.tick()
         self.transfer.hand_over_if_unhealthy()
+        # Another voter outranks this one if it has a higher leader priority, or is closer to a majority.
         self.transfer.hand_over_if_outranked()
         if self.syncs.timer.needs_probe(is_urgent=self.health.expects_handover):
             self.wal.repeat_term()  # a harmless write, whose sync shows whether a slow disk has recovered
@@ -601,7 +615,8 @@ class Engine:
             case HealthReport():
                 self.health.on_report(peer, message)
                 self._first_commands.limit_history(self.health.history_bytes_max())
-                self._snapshot_sender.rescue_if_full(peer, message, self.applier.machine.image_bytes)
+                # A follower whose disk is too full for the log may still have space for a snapshot.
+                self._snapshot_sender.offer_if_disk_full(peer, message, self.applier.machine.image_bytes)
             case StateHash():
                 self.agreement.on_message(peer, message)
             case _:  # such as the messages of an election

@@ -22,12 +22,13 @@ class EngineSettings:
     compaction: CompactionLimits = field(default_factory=CompactionLimits)
     # How much of the history of changes to keep. The leader logs its own, which then holds for all members.
     history: Window = HISTORY
-    lasting_history: Window | None = None  # for etcd clients, if it differs
-    # A leader rejects writes while this many, or this many bytes of them, wait for the next entry. Both
-    # are above what the service admits by default for any number of tokens (`service/shares.py`), because it
-    # shares its limits by token and these are not.
+    lasting_history: Window | None = None  # larger history limits that apply once an etcd client appears
+    # A leader rejects writes while this many, or this many bytes of them, wait for the next entry. The
+    # service layer has its own limits, which it divides fairly among tokens (`service/shares.py`). These two
+    # ignore tokens, so they are set high enough that the service's defaults are reached first.
     waiting_commands_max: int = 100_000
     waiting_bytes_max: int = 192 << 20
+    # The node's zone and leader priority.
     placement: Placement = field(default_factory=Placement)
 
 

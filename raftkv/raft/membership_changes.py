@@ -2,7 +2,12 @@
 
 A change may begin only when the previous one is committed, and only after the leader has committed an entry
 of its own term (the 2015 correction to thesis §4.1). This module also starts the automatic changes, such as
-binding and promoting a learner. `membership.py` computes the result of each change.
+*binding* a learner (recording the ID of its data directory) and promoting it. `membership.py` computes the
+result of each change.
+
+A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
+and is not stopping. The protocol *level* says which features all members support, like etcd's cluster
+version.
 """
 
 from __future__ import annotations
@@ -122,7 +127,8 @@ class MembershipChanges:
     def _check_quorum(self, change: Change, after: Membership) -> None:
         before = self._core.membership
         lost: set[str] = set()
-        # A redirected member is lost until it restarts. A sole voter needs no connection to itself.
+        # `Redirect` records a member's future address, so the member is unreachable until it restarts there.
+        # A sole voter needs no connection to itself.
         if isinstance(change, Redirect) and len(after.voters) > 1:
             lost = {change.name, *self._hooks.awaiting_move()}
         elif after.voters == before.voters:

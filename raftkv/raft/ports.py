@@ -54,7 +54,7 @@ class Hooks:
     on_sync: Callable[[float, int], None] = lambda seconds, size_bytes: None
     # A new local snapshot is durable.
     on_snapshot: Callable[[], None] = lambda: None
-    # The members' records were updated, which happens several times a second.
+    # The members' health records were updated, which happens several times a second.
     on_records: Callable[[], None] = lambda: None
     # The last index that is backed up. The journal keeps the entries after it.
     archived: Callable[[], int] = lambda: NO_ARCHIVE
@@ -62,7 +62,7 @@ class Hooks:
     condition: Callable[[], Condition] = Condition
     # A member that the node knows of. The leader may have joined after this log's last entry.
     member_of: Callable[[str], Member | None] = lambda name: None
-    # The members that may be lost until they restart at their new addresses.
+    # The members that may be unreachable until they restart at their new addresses.
     awaiting_move: Callable[[], set[str]] = set
     # The recent round-trip time to a member, or 0 if it is unknown.
     round_trip_s: Callable[[str], float] = lambda peer: 0.0

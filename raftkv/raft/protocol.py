@@ -6,7 +6,8 @@ once it is connected to every member and all of them support a higher one.
 
 Whatever a release adds to the log, to snapshots or to the messages between members waits for its level. So a
 mixed cluster writes and sends nothing that its older members cannot read, and until the level is raised, a
-member can be rolled back. Afterwards, both the other members and its own disk reject the older release.
+member can be rolled back. Afterwards, the other members reject the older release, which also refuses to open
+the data directory.
 
 `raftkv/levels.py` lists what each level adds. The highest level there is `PROTOCOL`.
 

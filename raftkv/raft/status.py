@@ -2,6 +2,10 @@
 
 `Leadership` goes into the headers of every response, so the node caches it. `NodeStatus` is the full picture,
 built on request. Both are one node's view at one moment; other members may know better.
+
+The protocol *level* says which features all members support, like etcd's cluster version. A *drill* is a test
+restore of the backup. The *scrub* checks the backup store for damage. The *mirror* is a second backup store
+that holds a copy of the first.
 """
 
 from __future__ import annotations
@@ -36,8 +40,9 @@ class Leadership:
     leader: str | None
     leader_url: str | None
     level: int = 1
-    placeholders: tuple[tuple[str, str], ...] = ()  # as in the newest membership that it knows
-    promoting: tuple[str, ...] = ()  # as in the membership in its log
+    # Pairs of (name, temporary name) for the members that were added by their address alone.
+    placeholders: tuple[tuple[str, str], ...] = ()
+    promoting: tuple[str, ...] = ()  # the learners that become voters once they have caught up
     cluster: str = ""  # its id, which a node knows before it has applied any entry
     predecessors: tuple[str, ...] = ()  # the ids of the clusters that it was recovered or restored from
 

@@ -11,6 +11,9 @@ The parts make three kinds of call:
 "§" cites the Raft paper (Ongaro and Ousterhout, 2014), and "thesis §" cites Ongaro's dissertation.
 
 A response counts once, in its own term, and only if it comes from the disk that the log names.
+
+An *instance* is the random ID of a member's data directory, which is also called its *disk*. An *echo* is a
+follower's immediate confirmation that a message has arrived, sent without waiting for its disk.
 """
 
 from __future__ import annotations
@@ -187,12 +190,12 @@ class Core(MemberState):
 
     @property
     def settled_index(self) -> int:
-        """The last index that is applied here and, on a leader, held by all who respond."""
+        """The last index that is applied here and, on a leader, also stored by every reachable member."""
         return min(self.last_applied, self.replication.matched_by_all)
 
     @property
     def is_settled(self) -> bool:
-        """Whether there is a leader, and the whole log is settled."""
+        """Whether there is a leader, and no entry is waiting to be replicated or applied."""
         return self.leader is not None and self.settled_index == self.last_index
 
     def next_timer_s(self) -> float:

@@ -4,6 +4,9 @@ PySyncObj grants and counts the votes. `election_timer.py` decides when a member
 
 A vote and a vote request leave only once the term and the vote are durable. A pre-vote changes neither, so it
 waits for no disk.
+
+A voter's *rank* says how desirable it is as the leader, by its health, its configured priority and its
+latency. With read leases, a follower *promises* its leader not to vote for anyone else for a short time.
 """
 
 from __future__ import annotations
@@ -133,7 +136,7 @@ class Election:
         """Makes a lower-ranked candidate withdraw, by asking for its pre-vote before granting it ours.
 
         Members miss their leader at different moments, so this one may not have asked yet, or too early. It
-        insists only in the first election, because it may be unable to win.
+        does this only in the first election after losing the leader, because it may be unable to win.
         """
         timer = self._raft.timer
         if not timer.had_leader_lately(self._raft.clock()):
@@ -153,7 +156,7 @@ class Election:
                 self.campaign()
 
     def take_over(self, *, by_hand: bool) -> None:
-        """Campaigns at the leader's request."""
+        """Campaigns at the leader's request. `by_hand` means that an operator chose this member."""
         self.campaign(handed_over=True)
         if by_hand:
             self.mark_chosen()

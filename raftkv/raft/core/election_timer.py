@@ -13,7 +13,8 @@ rejecting pre-votes until its vote has left, and no new election can overtake on
     the leader's process has ended   LEADER_GONE    after a short delay that is staggered by rank
     the timer runs out               SEARCHING      after a random timeout
 
-Only `is_promised` matters for safety, and only with read leases. It always uses the configured timeout.
+Only `is_promised` matters for safety, and only with read leases, where the leader serves reads without a
+round trip because its followers have promised not to vote for a while. It always uses the configured timeout.
 """
 
 from __future__ import annotations
@@ -73,8 +74,8 @@ class ElectionTimer:
 
     def __init__(self, timing: Timing, rng: random.Random, now: float) -> None:
         self.state = SEARCHING
-        # The verdict of the health monitor, which overwrites it at each assessment. Another reason to let
-        # others campaign first needs its own condition in `is_due`.
+        # Whether another voter would be a healthier leader. The health monitor overwrites this regularly.
+        # Another reason to let others campaign first needs its own condition in `is_due`.
         self.others_are_healthier = False
         self.window = ANY_TIME  # `Election.set_ranks` chooses it.
         self.awake_since = now  # The process has run without a pause since then.

@@ -2,6 +2,8 @@
 
 A membership takes effect as soon as its entry is appended, whether committed or not, and loses effect if the
 entry is truncated. PySyncObj's own membership changes are not used; it is only told who the members are.
+
+An *instance* is the random ID of a member's data directory, which is also called its *disk*.
 """
 
 from __future__ import annotations
@@ -36,7 +38,8 @@ class MembershipTracker:
         self.configurations = [Configuration(*each) for each in configurations]  # never empty
         self.peers: tuple[str, ...] = ()  # the other voters and learners, and those in `departing`
         self.voters: frozenset[str] = frozenset()
-        self.disks: dict[str, str] = {}  # the instance of each member and peer, or "" until it is bound
+        # The instance of each member and peer, or "" until the leader has recorded it.
+        self.disks: dict[str, str] = {}
         self.departing: dict[str, str] = {}  # the same for removed members that are still peers
         self._name = name
         self._on_change = on_change

@@ -5,6 +5,9 @@ reads, and drive flow control (`flow_control.py`). Acknowledgements follow after
 
 A leader commits only entries that its own disk holds. It is always a voter, because it hands over before it
 is removed or demoted.
+
+The `guards` work around bugs of PySyncObj, the Raft library. A peer's *window* limits the bytes in transit to
+it. Each `WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a feature.
 """
 
 from __future__ import annotations
@@ -64,7 +67,8 @@ class Replication:
         self._offer_snapshot = offer_snapshot
         self.progress: dict[str, Progress] = {}  # On a leader, one for each peer. Otherwise it is stale.
         self.sequence = 0  # Numbers the latest message that followers echo. It never decreases.
-        self.timeout_now_sent = False  # A successor was told to campaign in this term, so no lease holds.
+        # A successor was told to campaign in this term, so the leader's read lease is void.
+        self.timeout_now_sent = False
         self.broadcast_due = False  # There are new entries, or it is time for a heartbeat.
         self.commit_due = False  # The commit index has advanced since it was last sent.
         self.next_heartbeat = 0.0  # When a broadcast is due even without new entries.

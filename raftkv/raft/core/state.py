@@ -101,7 +101,7 @@ class MemberState(PySyncObjAdapter):
 
 
 class Liveness:
-    """Which members are silent, for their records and for error messages. No Raft rule depends on it.
+    """Which members are silent, for health reports and for error messages. No Raft rule depends on it.
 
     `responding` returns the members that respond to a leader, and is called only on one.
     """
@@ -171,7 +171,8 @@ class Liveness:
         )
 
     def why_no_leader(self) -> str:
-        """Promises an election only while one can succeed, and is not overdue."""
+        """Explains the missing leader to a client. The message announces an election only if one can succeed
+        and is not overdue."""
         if lost := self.missing_quorum():
             return lost
         raft = self._raft

@@ -7,6 +7,9 @@ full, and then one machine's problem stops the whole cluster. So each node judge
 An unhealthy node usually still serves clients, because a follower needs neither its disk nor the backup store
 to respond to a write. It is not ready only if clients could not use it. Otherwise a fault that all nodes
 share would take all of them out of the load balancer.
+
+The *mirror* is a second backup store that holds a copy of the first. A *probe* is a periodic request that
+checks whether a store responds. A *drill* is a test restore of the backup.
 """
 
 from __future__ import annotations
@@ -44,8 +47,8 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     shortages: Sequence[str] = ()  # why it would reject writes that add data
     # The free space on its disk, if that is below the minimum, even briefly.
     low_headroom_bytes: int | None = None
-    # The free space that a better leader needs (`disk/stages.py`). None unless disk space is all that it
-    # lacks.
+    # The free disk space that another voter must have for a leadership transfer to help (`disk/stages.py`).
+    # None unless disk space is this node's only shortage.
     successor_headroom_bytes_min: int | None = None
     headroom_bytes: int | None = None  # the free space on its disk, low or not; None if it is not measured
     space_bytes: int | None = None  # while its journal waits for space, what a snapshot could still use
@@ -60,7 +63,8 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     agreed_store: str = ""  # the store that a majority of the voters names, if this node names another
     failing_jobs: Sequence[tuple[str, str]] = ()  # (job, error)
     divergence: str = ""  # how its state differed from the leader's
-    # The rest is no defect, and is only passed on to the other members; see `records.MemberRecord`.
+    # The remaining fields don't affect this node's health, and are only passed on to the other members; see
+    # `records.MemberRecord`.
     data_bytes_max: int | None = None
     idempotency_bytes_max: int | None = None
     history_bytes_max: int | None = None  # what its memory limit leaves for the history, if it has a limit

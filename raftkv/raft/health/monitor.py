@@ -19,6 +19,11 @@ A record lists a member's defects as `unfit`, which is the name of that field in
 Among members that are equally healthy, `preference.py` decides.
 
 Health never affects safety: it only chooses the successor in a transfer, and delays a campaign.
+
+A *defect* is a problem that makes a member a poor leader, such as a slow disk. A member's *placement* is its
+zone, its leader priority, and whether it is *distant*: much slower to reach a majority than another voter.
+The last two make up its *rank*. *Headroom* is the disk space that would be left after the next snapshot. Each
+`WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a feature.
 """
 
 from __future__ import annotations
@@ -73,7 +78,8 @@ class HealthMonitor:
 
     def __init__(self, core: Core, syncs: JournalSyncs, hooks: Hooks, placement: Placement) -> None:
         self.defects: tuple[Defect, ...] = ()  # This node's defects, as last assessed.
-        self.records: list[MemberRecord] = []  # as of the last assessment or report, for the path of a write
+        # As of the last assessment or report, cached because writes consult them.
+        self.records: list[MemberRecord] = []
         self.preferred = PreferredVoters()
         self._core = core
         self._placement = placement
@@ -211,7 +217,8 @@ class HealthMonitor:
 
     @property
     def shares_placement(self) -> bool:
-        """Until all members do, they could not agree on the order of their campaigns."""
+        """Whether all members run a release that reports placement. Until then, they could not agree on who
+        campaigns first."""
         return self._core.committed_membership.level >= WITH_PLACEMENT
 
     def report_soon(self) -> None:
@@ -384,7 +391,8 @@ class HealthMonitor:
 
     @property
     def expects_handover(self) -> bool:
-        """Whether this leader will hand over unless it recovers. That must not rest on an old measurement."""
+        """Whether this leader will hand over unless it recovers. If so, the engine tests a slow disk again at
+        once, so that the decision rests on a fresh measurement."""
         return bool(self._healthier_since) and self._majority_has_fast_disks()
 
     def _majority_has_fast_disks(self) -> bool:
@@ -400,8 +408,8 @@ class HealthMonitor:
 
 
 def _is_significant_change(report: HealthReport, sent: HealthReport) -> bool:
-    """Whether the others should get this report at once. Any change of the free space counts while it is low,
-    but not a figure that has changed in the wording of a problem."""
+    """Whether the others should get this report at once. While free space is low, any change of it counts. A
+    change in the wording of a problem, such as a new duration, does not."""
 
     def gist(report: HealthReport) -> tuple[object, ...]:
         problems = (bool(report.stalled), bool(report.not_ready), [name for name, _ in report.alarms])

@@ -7,6 +7,9 @@ lowest rank still leads if nobody else can.
 A working leader is worth more than a well placed one. So it steps down only for a voter that could have done
 its job for `STEADY_S` without a break, and it waits twice as long for each recent attempt. That covers a
 preferred voter that fails to take over, and one that fails whenever it leads.
+
+A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
+and is not stopping.
 """
 
 from __future__ import annotations
@@ -21,9 +24,12 @@ from raftkv.raft.health.records import MemberRecord, are_linked
 STEADY_S: Final = 60.0
 STEADY_S_MAX: Final = 960.0
 ATTEMPT_MEMORY_S: Final = 3600.0
-CHOSEN_S: Final = 600.0  # An operator's choice outlasts the restart of a machine, but can't be forgotten.
+# How long a leader that an operator chose is kept despite a lower priority. That is long enough to restart a
+# machine, and limited in case the operator forgets to move leadership back.
+CHOSEN_S: Final = 600.0
 
-# The zones of one region, and the jitter of a busy machine, must stay within these.
+# A member is *distant* if its round trip to a majority exceeds another voter's by this factor plus this
+# margin. Differences between the zones of one region, and jitter, must stay below that.
 DISTANT_FACTOR: Final = 2
 DISTANT_MARGIN_MS: Final = 20.0
 
@@ -77,14 +83,14 @@ def could_serve_all(candidate: MemberRecord, records: Sequence[MemberRecord]) ->
 
 
 class PreferredVoters:
-    """A leader's record of the voters that outrank it. Only its attempts outlast its term."""
+    """A leader's record of the voters that outrank it. Past transfer attempts are remembered across terms."""
 
     def __init__(self) -> None:
         self._steady_since: dict[str, float] = {}
         self._attempts: list[tuple[str, float]] = []  # to whom it has tried to hand over, and when
 
     def observe(self, able: Iterable[str], now: float) -> None:
-        """`able` are those that could take over now. Any other starts again from nothing."""
+        """`able` are those that could take over now. For any other voter, the waiting period restarts."""
         self._steady_since = {name: self._steady_since.get(name, now) for name in able}
 
     def reconnected(self, name: str) -> None:

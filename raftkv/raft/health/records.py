@@ -13,6 +13,9 @@ the log, and while its memory runs out. So whatever depends on another member re
 
 `monitor.py` keeps the records, from the leader's measurements and each member's own reports. No rule
 of Raft reads them, so a wrong record can't lose a write.
+
+The *mirror* is a second backup store that holds a copy of the first. A *drill* is a test restore of the
+backup.
 """
 
 from __future__ import annotations
@@ -89,7 +92,8 @@ class MemberRecord:
 
     @property
     def has_reported(self) -> bool:
-        """Whether its readiness, links and alarms are known. A node before level 8 does not share them."""
+        """Whether its readiness, links and alarms are known. A node before release 0.5.0 does not share
+        them."""
         return self.unreached is not None
 
     @property

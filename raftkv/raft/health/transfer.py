@@ -6,6 +6,10 @@ The leader appends no new writes until its successor has caught up and campaigne
 
 `_SuccessorRank` chooses the successor for every kind of transfer. Only an operator who names a target
 overrides it.
+
+A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
+and is not stopping. Its *defects* (`unfit`) are problems such as a slow disk. A *preferred* voter has a
+higher `Rank` than the leader: a higher leader priority, or else a much shorter round trip to a majority.
 """
 
 from __future__ import annotations
@@ -113,7 +117,8 @@ class Transfer:
             self._hand_over_if_disk_hangs()
 
     def hand_over_if_outranked(self) -> None:
-        """Starts a transfer if a preferred voter has proved itself. Call it on every tick."""
+        """Starts a transfer if a preferred voter has been able to lead for long enough. Call it on every
+        tick."""
         core, preferred = self._core, self._health.preferred
         due = preferred.due(self._clock())
         # A new leader would cut off a removed member, which is still finishing its requests.

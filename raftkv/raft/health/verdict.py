@@ -6,6 +6,9 @@
 
 Every node serves the result of `judge` in its status and its metrics, which the console and the alert rules
 present. The command line calls it with the same records, after adding what each node has told it directly.
+
+A record holds what a member has reported about itself, and what the leader has measured. A `Phrase` is a
+string that also carries a second wording for terminals.
 """
 
 from __future__ import annotations
@@ -152,7 +155,8 @@ def _broken_links(
     members: Sequence[MemberRecord], addresses: Mapping[str, str], known_down: Collection[str]
 ) -> Iterator[Problem]:
     """Blames a member if nobody reaches it, and otherwise the links that fail. A split has one cause, so
-    the links between its groups are not listed. A lone member's are, since its address may be wrong."""
+    the links between its groups are not listed. The links of a single isolated member are listed, since its
+    address may be wrong."""
     groups = _groups(members)
     if len(groups) > 1:
         listed = " and ".join(f"({', '.join(each.name for each in group)})" for group in groups)

@@ -1,10 +1,14 @@
 """The commands that a new leader logs ahead of every client's write. No I/O.
 
-The first one sets the history's window, the leader's clock and the cluster's level. If the state was restored
-from another cluster, the leader then **adopts** it: revisions jump ahead (`kv/history/bounds.py`), and every
-lease that holds a lock or waits for one is revoked. The restore may have rolled back the release of that
-lock, and a former holder must not get it back. No linearizable read is served until the adoption is
-applied.
+The first one records the limits of the revision history (its *window*), the leader's wall clock and the
+protocol level. If the state was restored from another cluster, the leader then **adopts** it: revisions jump
+past any that the old cluster issued (`kv/history/bounds.py`), and every lease that holds a lock or waits for
+one is revoked. The restore may have rolled back the release of that lock, and a former holder must not get it
+back. No linearizable read is served until the adoption is applied.
+
+The *lasting* window is a larger one that applies once an etcd client appears. Each `WITH_*` constant is the
+first protocol *level* (like etcd's cluster version) that has a feature. `open_history` is the revision
+history, accessed without first adding the latest log entry's changes to it.
 """
 
 from __future__ import annotations
@@ -117,6 +121,8 @@ def first_command(level: int, cluster: str, time_ms: int, window: Window, lastin
         *window,
         time_ms,
         lasting=lasting,
+        # These two enable newer state machine rules. They hold the cluster's id, so that the rules don't
+        # carry over into a restored cluster, whose members may be older.
         hashes_ranges_in=cluster if level >= WITH_HASHED_RANGES else "",
         isolates_in=cluster if level >= WITH_ISOLATION else "",
     )

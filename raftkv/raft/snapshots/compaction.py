@@ -8,6 +8,12 @@ A snapshot is taken before it is due if the disk is nearly full (`save_space`), 
 (`prepare_offer`), if the latest one is damaged (`replace`), or on `request`.
 
 At most one is written at a time. After a failure there is a pause, which only a request cuts short.
+
+*Headroom* is the disk space that would be left after the next snapshot. A *manifest* describes a snapshot and
+lists the *chunks* into which its data is split. `open_history` is the revision history, accessed without
+first adding the latest log entry's changes to it. Its `unsaved_writes` counts the writes since the last
+snapshot. A `Layout` says whether a snapshot stores a recent value once, or both with its key and in the
+history.
 """
 
 from __future__ import annotations
@@ -178,7 +184,8 @@ class Compaction:
         """Starts a snapshot if one may start, would cover new entries, and is not bound to fail."""
         applied, failure = self._core.last_applied, self._last_failure
         if failure is not None and failure.log_index == applied and self._full_journal.waits:
-            # The same snapshot would fail again, and the journal would take the reserve that it had released.
+            # The same snapshot would fail again, and the journal would use up the reserved disk space that
+            # the attempt releases.
             return
         if self._may_start_unrequested() and applied > self._trimmer.snapshot_end().index:
             self._start()
@@ -209,7 +216,7 @@ class Compaction:
         if is_latest and self._attempt is not None:
             self._attempt.is_needed = True
 
-    def adopt_foreign(self, manifest: Manifest) -> None:
+    def adopt_received(self, manifest: Manifest) -> None:
         """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
         if self.manifest is None or manifest.index > self.manifest.index:
             self._snapshots.set_latest(manifest)

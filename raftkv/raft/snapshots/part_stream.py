@@ -4,6 +4,9 @@ The member responds to requests in their order, and a connection loses nothing w
 lost only if a later one arrives first, and only then is it requested again. If nothing arrives at all, the
 newest request is repeated as a probe, like TCP's tail loss probe. Its response shows which parts are missing.
 If the member was merely slow, that has cost one part.
+
+A *manifest* describes a snapshot and lists the *chunks* into which its data is split. Each chunk is
+transferred in smaller *parts*.
 """
 
 from __future__ import annotations
@@ -101,7 +104,7 @@ class PartStream:
             self._ask_for(next(reversed(self._requested)))
 
     def reconnected(self) -> None:
-        """The silence so far is explained, and is no reason to wait longer."""
+        """Resets the probe's backoff, because the lost connection explains why nothing has arrived."""
         self._probe_s = PROBE_S_MIN
         self._probe_at = min(self._probe_at, self._clock() + PROBE_S_MIN)
 

@@ -14,6 +14,8 @@ again.
                               <- SnapshotFetch(id, chunk, offset), several at a time
       SnapshotPart(bytes)     ->   … until every chunk is verified and durable
                               <- SnapshotInstalled(index), once the journal is aligned and synced
+
+A *manifest* describes a snapshot and lists the *chunks* into which its data is split.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class _Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _Acknowledgement:
-    """The `SnapshotInstalled` for a snapshot, which waits in the durability gate at first."""
+    """The `SnapshotInstalled` for a snapshot, which is held back until the journal is synced."""
 
     position: int  # It leaves once the journal is durable up to here.
     held_at: float  # When it was last known not to have left.
@@ -145,7 +147,7 @@ class CatchUp:
         if peer not in core.connected:
             return  # The leader keeps no log for a member that it can't hear, so this offer may go stale.
         if self._may_have_crossed_acknowledgement(peer):
-            return  # If the leader's log won't do after all, it repeats the offer.
+            return  # If this member does need another snapshot, the leader repeats the offer.
         if self._fetch is not None:
             # A leader that takes snapshots quickly must not keep restarting its own transfer.
             if self._fetch.peer == peer or not self._fetch.can_abandon:
@@ -273,7 +275,7 @@ class CatchUp:
     def _adopt(self, fetch: _Fetch) -> None:
         """Ends a transfer whose snapshot is durable. A restart may begin from it, installed or not."""
         self._end(fetch)
-        self._compaction.adopt_foreign(fetch.manifest)
+        self._compaction.adopt_received(fetch.manifest)
 
     def _replace_state(self, machine: Machine, manifest: Manifest) -> None:
         self._owner.replace_state(machine, manifest)

@@ -8,6 +8,9 @@ writing during the transfer.
 Otherwise it offers a snapshot (`SnapshotSender`); `receiving.py` shows the messages. The follower drives that
 transfer, so the leader keeps no position in it. It only repeats its offer until the follower reacts, responds
 to each request for a part, and tells `LocalSnapshots` not to delete the snapshot meanwhile.
+
+A *manifest* describes a snapshot and lists the *chunks* into which its data is split. An *echo* is a
+follower's immediate confirmation that a message has arrived, sent without waiting for its disk.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ OFFER_RETRY_S_MAX = 2.0
 
 
 class LogCatchUp:
-    """Sends a follower ordinary entries, which it reads from the journal. `handle` is `Engine.handle`."""
+    """Sends a follower ordinary entries, which it reads from the journal. `handle` runs a callback as an
+    input of the engine."""
 
     def __init__(
         self, core: Core, wal: Wal, ports: Ports, handle: Callable[[Callable[[], None]], None]
@@ -145,7 +149,7 @@ class SnapshotSender:
         self.forget_offer(peer)
         self._snapshots.end_fetch(peer)
 
-    def rescue_if_full(self, peer: str, report: HealthReport, image_bytes: int) -> None:
+    def offer_if_disk_full(self, peer: str, report: HealthReport, image_bytes: int) -> None:
         """Offers a snapshot to a follower that reports a disk too full for the log, if one fits there.
 
         With it, the follower skips the values that were written and deleted since it stopped. If only a new

@@ -284,7 +284,7 @@ def test_an_older_snapshot_never_replaces_a_newer_one() -> None:
     solo.write()
     [new] = solo.request()
     solo.snapshots._adopt_own(old, LogPoint(old.index, offset=0))
-    solo.snapshots.adopt_foreign(old)
+    solo.snapshots.adopt_received(old)
     solo.snapshots.replace(old.id)
     assert (solo.snapshots.manifest, solo.snapshots.running) == (new, False)
 

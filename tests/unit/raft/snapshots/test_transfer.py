@@ -328,9 +328,9 @@ def test_the_next_offer_is_due_at_once_if_the_last_one_is_used_or_gone() -> None
 def test_only_a_leader_rescues_a_full_disk_and_only_a_members() -> None:
     leader, full = Leader(), HealthReport((), space_bytes=9)
     leader.sent.clear()
-    leader.sender.rescue_if_full("stranger", full, 0)
+    leader.sender.offer_if_disk_full("stranger", full, 0)
     leader.core.step_down(2)
-    leader.sender.rescue_if_full("n2", full, 0)
+    leader.sender.offer_if_disk_full("n2", full, 0)
     assert leader.sent == []
 
 
