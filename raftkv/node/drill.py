@@ -1,4 +1,4 @@
-"""Runs one restore drill in a separate process, which `drill_schedule.py` starts.
+"""Runs one drill (a test restore of the backup) in a separate process, which `drill_schedule.py` starts.
 
 It reads a request from stdin, restores that state from the backup store into memory, and compares the SHA-256
 of its records with that of the node's own snapshot. It also reads every value that the state has in the
@@ -74,7 +74,9 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 def _difference(expected: Manifest, restored: Manifest) -> str:
     """Describes how the restored state differs from the node's own, or returns an empty string."""
     compared = ["keys", "state_hash"]
-    if restored.cutting == expected.cutting:  # It differs if an older release made the node's snapshot.
+    # `cutting` is the rule that splits a snapshot into chunks. It differs if an older release made the node's
+    # snapshot, and then the checksums are not comparable.
+    if restored.cutting == expected.cutting:
         compared.append("sha256")
     for attribute in compared:
         expected_value, actual_value = getattr(expected, attribute), getattr(restored, attribute)

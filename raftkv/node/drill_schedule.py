@@ -1,7 +1,8 @@
 """Restores the backup periodically, to find out that it works before it is needed.
 
-One follower runs the drills: the leader is the busiest member, and a follower's state is an independent check
-on what the leader uploads. `is_due_here` selects it from what every member knows, without coordination.
+Such a test restore is called a *drill*. One follower runs the drills: the leader is the busiest member, and a
+follower's state is an independent check on what the leader uploads. `is_due_here` selects it from what every
+member knows, without coordination.
 
 The follower takes a snapshot, as compaction does. `drill.py` then restores the same log index from the backup
 store in a separate process, and compares the two.
@@ -102,7 +103,8 @@ class Drills:
         if problem:
             log.error("drill_failed node=%s seconds=%.1f error=%s", self._engine.name, seconds, problem)
             self._status = replace(before, failures=before.failures + 1, seconds_last=seconds, error=problem)
-            # The alarm must not outlast its cause by a whole interval. A long drill gets as long a pause.
+            # Retry early, so that the alarm clears soon after a repair. But pause for at least as long as
+            # this drill took.
             self._due_at = min(self._due_at, time.monotonic() + max(self._first_delay_s, seconds))
             return
         log.info("drill_succeeded node=%s seconds=%.1f", self._engine.name, seconds)

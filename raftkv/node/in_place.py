@@ -1,4 +1,4 @@
-"""Lets a recovery reuse the survivor's data directory, so that the node's settings can stay. Blocks.
+"""Lets `cluster recover` reuse a surviving member's data directory, so its settings stay valid. Blocks.
 
 That directory may be a mount point, so it can't be renamed. Instead:
 
@@ -69,7 +69,8 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def put_back(directory: Path) -> None:
-    """Undoes an interrupted recovery, if there is one. Its cluster has never run. Raises Fatal."""
+    """Undoes an interrupted recovery, if there is one. This is safe because the new cluster has never run.
+    Raises Fatal."""
     if not os.path.exists(directory / identity.UNFINISHED) or not _last_number(directory):
         return
     with locked(directory):

@@ -12,6 +12,10 @@ A node stops in steps, of which only the last is required:
     leave   finishes the accepted ones, and hands over leadership
     halt    stops taking part in consensus
     stop    ends the background jobs, and closes the sockets and files
+
+*Log time* is the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*`
+constant is the first protocol *level* (like etcd's cluster version) that has a feature. A *drill* is a test
+restore of the backup.
 """
 
 from __future__ import annotations
@@ -127,8 +131,8 @@ class RaftNode:
         """`remote` is the cluster's backup store, and `credentials` enable peer TLS.
 
         `on_fatal` is called when the node must stop. `on_removed` replaces it if the node was removed, but
-        can still finish its requests. `on_records` is called when the members' records were updated.
-        `external_condition` returns the part of the node's health that only the caller can observe.
+        can still finish its requests. `on_records` is called when the health records of the members were
+        updated. `external_condition` returns the part of the node's health that only the caller can observe.
         """
         self._settings = settings
         self._credentials = credentials
@@ -224,7 +228,8 @@ class RaftNode:
         finally:
             if kernel_sync is not None:  # It is closed before the journal, which it may still be syncing.
                 self._files.callback(kernel_sync.close)
-        # The journal keeps to its older format until the engine knows the cluster's protocol level.
+        # Spaced frames are the journal's newer format. They stay off until the engine knows the cluster's
+        # protocol level.
         disk.opened.wal.allow_spaced_frames(False)
         return disk
 
@@ -529,6 +534,7 @@ class RaftNode:
 
     @property
     def inherited_index(self) -> int:
+        """The index of the no-op with which this node began its latest term as leader, or 0."""
         return 0 if self.engine is None else self.engine.core.noop_index
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, deadline: Deadline) -> None:
@@ -617,6 +623,8 @@ class RaftNode:
         return completed(after, change)
 
     async def _await_promotion(self, engine: Engine, change: Substitute, deadline: Deadline) -> None:
+        """Waits until the learner that replaces a removed voter has become a voter. Raises CommitTimeout."""
+
         def votes() -> bool:
             return change.by in engine.core.committed_membership.voters
 
@@ -641,7 +649,8 @@ class RaftNode:
                     "could not commit without them. Check their disks, or increase the request timeout"
                 )
             await asyncio.sleep(LEADER_POLL_S)
-            engine.changes.plan(change)  # Leadership may have moved, or a record may show the cause by now.
+            # Leadership may have moved, or a health report may show the cause by now.
+            engine.changes.plan(change)
 
     async def transfer_leadership(self, to: str | None, among: Sequence[str] = ()) -> None:
         engine = self._running_engine()

@@ -5,16 +5,21 @@
                                                            journal/    reset to the snapshot's (index, term)
                                                            identity.json
 
-The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected,
-and stops (`succession.py`), unless the new cluster is a copy (`copies.py`).
-The members are already formed: their directories look like those of a cluster that has compacted its log at
-the snapshot's index. Instance ids derive from the cluster id and the member's name, so each machine can write
-its own directory. `backup/restore/restore_plan.py` coordinates such restores.
+The cluster id and every member's instance id (the id of its data directory) are new, so a returning member of
+the old cluster is rejected, and stops (`succession.py`), unless the new cluster is only a copy for testing
+(`copies.py`). The members need no bootstrap: their directories look like those of a cluster that has
+compacted its log at the snapshot's index. Instance ids derive from the cluster id and the member's name, so
+each machine can write its own directory. `backup/restore/restore_plan.py` coordinates such restores.
 
 - A directory that is not empty is rejected.
 - While a restore is under way each directory has a file `restore-unfinished`, and a node refuses to start on
   it. The markers are removed once all directories are durable. Removing the first is the commit point: a node
   that finds a sibling's marker gone knows that its own directory is complete as well.
+
+The new membership lists the clusters that the data came from as its *predecessors*. Each `WITH_*` constant is
+the first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol
+level whose rules the state machine follows, so that old entries replay unchanged. `open_history` is the
+revision history, accessed without first adding the latest log entry's changes to it.
 """
 
 from __future__ import annotations
@@ -89,9 +94,11 @@ def restore(
 ) -> Restored:
     """Creates `directories`, which maps the names of some or all members to paths.
 
-    `cluster` is the new cluster id, 32 hex digits, and is generated if empty. With `abandons`, the operator
-    has declared the old cluster lost, and with `copy_of`, that it continues. `claim(name, claimant)` is
-    called for each directory after all are complete and before any can be started.
+    `cluster` is the new cluster id, 32 hex digits, and is generated if empty. `abandons` means that the
+    operator has declared the old cluster lost. `copy_of` is set if the old cluster keeps running, and the new
+    one is only a copy. `claim(name, claimant)` is called for each directory after all are complete and before
+    any can be started. It gets the member's name and a random id of the directory. The caller can record the
+    pair in the backup store, and raise if another machine has already restored that member.
 
     If root calls this, the files get the owner of `owned_like`, or else of the place where they are created.
     Operators recover with sudo, but the service runs under an account of its own.
@@ -99,7 +106,8 @@ def restore(
     Raises BadRequest if a directory is not empty, Fatal on a disk error, and whatever `claim` raises.
     """
     membership = membership_of(cluster or generate_id(), members, level_of(recovered.machine))
-    # Members of earlier releases could not act on it, and a file of etcd's format names no cluster.
+    # The old cluster is recorded as a predecessor, so that its members stop if they return. That is skipped
+    # if their release doesn't support it, and for an etcd snapshot, which has no raftkv cluster id.
     if copy_of is None and recovered.source_level >= WITH_PREDECESSORS and recovered.cluster != ETCD_CLUSTER:
         earlier = () if recovered.snapshot is None else recovered.snapshot.membership.predecessors
         predecessors = (Predecessor(recovered.cluster, abandons), *earlier)
@@ -133,10 +141,11 @@ def restore(
 def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted: Revisions) -> None:
     """Lets the new cluster have short revisions, unless clients may have seen long ones.
 
-    Revisions jump ahead at a restore (`kv/history/bounds.py`), and earlier releases jumped to long ones, of
-    16 digits. Such a restore leaves no trace in the backup. So "auto" allows short revisions only if the
-    backup's level is too new for those releases. With "short", the operator vouches that there was no such
-    restore. "long" leaves the state exactly as it was saved.
+    A restored cluster skips ahead to a much higher revision, so that it reuses none that clients have seen
+    (`kv/history/bounds.py`). *Short* revisions have at most 14 digits. Releases up to 0.3.0 skipped to *long*
+    ones, of 16 digits. Such a restore leaves no trace in the backup. So "auto" allows short revisions only if
+    the backup's level is too new for those releases. With "short", the operator vouches that there was no
+    such restore. "long" leaves the state exactly as it was saved.
     """
     if wanted == "long":
         return
@@ -145,7 +154,8 @@ def choose_revisions(recovered: Recovered, report: Callable[[str], None], wanted
             report("WARNING: --short-revisions has no effect, because the old cluster has issued long ones")
     elif wanted == "short" or recovered.source_level >= WITH_SHORT_REVISIONS:
         recovered.machine.open_history.allow_short_revisions()
-    elif recovered.machine.history.cluster:  # A state without an owner makes no jump.
+    # Revisions skip ahead only if the data records the id of its cluster. Otherwise no note is needed.
+    elif recovered.machine.history.cluster:
         report(
             "note: revisions will have 16 digits, in case raftkv 0.3.0 or earlier has restored this data "
             "before. Lua programs such as APISIX can't use those. If no client has seen such revisions, "
@@ -165,10 +175,12 @@ def membership_of(cluster: str, members: Sequence[Member], level: int = FIRST_LE
 
 def level_of(machine: Machine) -> int:
     """Returns the lowest protocol level that can read this state. From level 5 on, the state records its
-    level. For the data of earlier releases, the features in use tell."""
+    level. For the data of earlier releases, the level is inferred from the features in use."""
     if levels := [OPTIONAL_SECTIONS[each] for each in machine.sections if each in OPTIONAL_SECTIONS]:
         return max(levels)
-    if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
+    # A restore can combine old data with the backup's latest users and roles, which may need a higher level
+    # than the data does.
+    if machine.tokens.state != AuthState():
         return max(machine.rules_level, AuthCommand.since)
     if machine.history.window is None:
         return FIRST_LEVEL

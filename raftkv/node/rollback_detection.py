@@ -19,6 +19,8 @@ is ignored if it is damaged. It is overwritten in place, which also works on a f
 counts:
 
     <CRC-32 of the rest of the line, 8 hex digits> {"cluster": <ID>, "marks": {<instance>: <index>}}
+
+An *instance* is the random ID of a member's data directory, which is also called its *disk*.
 """
 
 from __future__ import annotations
@@ -91,7 +93,7 @@ class RollbackDetector:
 
     def tell(self, peer: str) -> None:
         """Call it on each new connection, before any other message is sent."""
-        if self._watermarks:  # Only a cluster with the level for this message has any.
+        if self._watermarks:  # There are none until all members run a release that understands this message.
             self._send(peer, LogWatermarks(self._watermarks))
 
     def on_watermarks(self, message: LogWatermarks) -> None:
@@ -102,11 +104,13 @@ class RollbackDetector:
                 self._watermarks, self._core.name, self._core.members.instance, self._core.last_index
             )
         except JournalDamaged:
-            # The copy may predate all other members.
+            # Keep the watermarks of members that this outdated log doesn't know. Otherwise a restart could
+            # take this node for the only member, and skip the check.
             self._watermarks = message.watermarks | self._watermarks
             _write(self._directory, self._encoded())
             raise
-        if self._core.leader is not None:  # Only then may the next tick be far off.
+        # With a leader, ticks may be postponed, so don't wait for the next one.
+        if self._core.leader is not None:
             self._save_if_new()
 
     def _acknowledged(self) -> dict[str, int]:

@@ -42,7 +42,7 @@ class LogEnd(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Salvaged:
     """`last` is the position of the disk's last entry, by which disks are compared. `committed` is a
-    lower bound on the commit index. `stores` are the cluster's according to this disk.
+    lower bound on the commit index. `stores` are the cluster's backup stores according to this disk.
     """
 
     directory: Path
@@ -135,6 +135,7 @@ def _entries_after(
 
 
 def _founding(entries: list[LogEntry], directory: Path) -> Membership:
+    """Returns the cluster's initial membership, which is the first entry of its log."""
     if not entries:
         raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
     founding, _, _ = entries[0]

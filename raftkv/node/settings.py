@@ -24,7 +24,7 @@ class NodeSettings:
     name: str
     data_dir: Path
     members: tuple[Member, ...]
-    secrets: tuple[bytes, ...]  # see `Transport.set_secrets`
+    secrets: tuple[bytes, ...]  # the accepted cluster secrets, newest first
     listen: tuple[str, int]
     timing: Timing = Timing()  # noqa: RUF009 (frozen)
     compaction: CompactionLimits = CompactionLimits()  # noqa: RUF009 (frozen)
@@ -32,13 +32,16 @@ class NodeSettings:
     archive: ArchivePolicy = ArchivePolicy()  # noqa: RUF009 (frozen)
     archive_interval_s: float = 1.0  # 0: the log is not archived
     history: Window = HISTORY
-    lasting_history: Window | None = None  # for etcd clients, if it differs
+    lasting_history: Window | None = None  # larger history limits that apply once an etcd client appears
+    # The schedule of test restores of the backup, or None if they are turned off.
     drill: DrillSettings | None = None
     disk_keys: DiskKeys = NOT_ENCRYPTED
     joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
     fatal_join_rejections: tuple[str, ...] = ()  # the rejection codes that end that wait
-    legacy_secret: bytes | None = None  # see `Transport`
+    legacy_secret: bytes | None = None  # the cluster secret as older releases read it from the same file
     values_in_store: bool = False
+    # How the backup store is checked for damage and copied to a second store.
     maintenance: MaintenanceSettings = MaintenanceSettings()  # noqa: RUF009 (frozen)
     value_cache_bytes_max: int = 256 << 20
+    # The node's zone and leader priority.
     placement: Placement = Placement()  # noqa: RUF009 (frozen)

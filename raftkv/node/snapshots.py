@@ -2,6 +2,8 @@
 
 They use the backup store if there is one, or else the node's own disk. A client that is too old for a
 snapshot's format downloads a *conversion* to an older format, which the node makes on demand.
+
+A *manifest* describes a snapshot and lists the *chunks* into which its data is split.
 """
 
 from __future__ import annotations
@@ -173,7 +175,8 @@ class Snapshots:
         )
 
     async def verify(self, name: str) -> Manifest:
-        """Reads it back, with its values. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
+        """Reads the snapshot and its offloaded values to check that they are intact. Raises SnapshotMissing,
+        SnapshotDamaged or StoreUnavailable."""
         reader = self._reader()
 
         def progress(step: str, done: int, total: int) -> None:
@@ -188,8 +191,8 @@ class Snapshots:
         return self._verifying.get(name, 0.0)
 
     async def delete(self, name: str) -> None:
-        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned or the journal
-        depends on it.
+        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned (protected from
+        deletion) or the journal depends on it.
         """
         published, local = self.published(), self._local
         if published is not None:

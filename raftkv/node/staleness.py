@@ -8,12 +8,12 @@ leader does not show that, because a member that is catching up hears it all the
 - The member leads, and a majority has responded so recently that none can have elected another.
 
 The first assumes that the message was not old on arrival. After a silence it may be, since it may have waited
-behind a large one, in a partition, or while this process was paused. So then messages count again only once a
-linearizable read has made the round trip.
+behind a large one, in a partition, or while this process was paused. After a silence, messages are therefore
+trusted again only once a linearizable read has made the round trip.
 
 Writes can also form a queue without any silence: if a link becomes slow, those in transit trickle in for a
-long time. So while writes arrive, a read goes through the same queue now and then. Messages count only for an
-election timeout after such a read began, which limits how long they can have waited.
+long time. So while writes arrive, a read goes through the same queue now and then. Messages are trusted only
+for one election timeout after such a read began, which limits how long they can have been queued.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from raftkv.errors import RaftkvError
 from raftkv.raft.core.follower import LeaderCommit
 from raftkv.raft.engine import Engine
 
-# A member that is further behind than this many ticks forgets the oldest, and so overstates its staleness.
+# The most commit indexes that are remembered until they are applied. A member that is further behind forgets
+# the oldest, and so overstates its staleness.
 UNAPPLIED_MAX: Final = 1000
 READ_S_MAX: Final = 60.0  # Only a lost response takes this long.
 READS_PER_TIMEOUT: Final = 4  # Over a long distance too, the next read completes before the last one expires.

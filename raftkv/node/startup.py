@@ -133,8 +133,9 @@ def sync(wal: Wal) -> None:
 def configurations_of(
     wal: Wal, snapshot: Manifest | None, directory: str
 ) -> tuple[tuple[int, Membership], ...]:
-    """Returns `InitialState.configurations`. The membership at the snapshot's index comes from the snapshot,
-    because the log's first entry may be a placeholder with only an index and a term.
+    """Returns each membership in the snapshot and the log, with its index, oldest first. The membership at
+    the snapshot's index comes from the snapshot, because the log's first entry may be a placeholder with only
+    an index and a term.
     """
     if snapshot is None and len(wal) == 0:
         return ()

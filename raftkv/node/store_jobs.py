@@ -1,8 +1,13 @@
-"""What a node does for the cluster's store, if it was started with one.
+"""What a node does for the backup store, if it was started with one.
 
 Every node probes the store and its mirror, and follows how far the backup has come. The leader also writes
 the backup, and maintains the values there. `backup/` and `values/` do that work. This module connects them to
 the engine and the threads.
+
+The *mirror* is a second backup store that holds a copy of the first. The *scrub* checks the store for damage,
+and a *migration* moves the cluster to another store. The *supervisor* runs background jobs: each returns the
+seconds until its next run, or None when it is done. *Log time* is the monotonic clock, in milliseconds, that
+leaders write into log entries.
 """
 
 from __future__ import annotations
@@ -91,7 +96,7 @@ class StoreJobs:
 
     def start(self, engine: Engine, local: DirectoryStore, supervisor: Supervisor, copy_of: str = "") -> None:
         """Starts the background jobs. `local` has the node's own snapshots, which the backup uploads.
-        `copy_of` is the original's id if this cluster is a copy."""
+        `copy_of` is the original's id if this cluster was restored as a copy of one that still runs."""
         if copy_of:
             for role, store in (("store", self._remote), ("mirror", self._settings.maintenance.mirror)):
                 if store is not None:
@@ -130,13 +135,15 @@ class StoreJobs:
             if backup.snapshot_is_urgent:
                 engine.compaction.request(lambda _: None)
             else:
-                engine.compaction.start_if_useful()  # This one is slower, and leaves more to the clients.
+                # This snapshot is throttled, which leaves more CPU for clients.
+                engine.compaction.start_if_useful()
 
     async def flush(
         self, engine: Engine, local: DirectoryStore, deadline: float, after: Awaitable[None]
     ) -> None:
-        """Uploads the end of the log, while and `after` the node finishes its writes. Gives up with a warning
-        at the first failure, or at the `deadline` on the loop's clock."""
+        """Uploads the end of the log at shutdown. `after` completes once the node has finished its writes,
+        and the uploads start without waiting for it. Gives up with a warning at the first failure, or at the
+        `deadline` on the loop's clock."""
         backup, loop = self._ensure_backup(engine, local), asyncio.get_running_loop()
         backup.flush()
         before = backup.log_status()

@@ -4,19 +4,20 @@ A recovered or restored cluster has a new id, and its membership names its *pred
 predecessor come back, they may still be a majority of their own, and would serve data that was given up.
 
 A cluster that is known to be a copy names no predecessor (`copies.py`). But a restored cluster may be a copy
-that nobody has declared, for a drill or for staging, and that must not stop the original either. So
+that nobody has declared, for a test or for staging, and that must not stop the original either. So
 only one thing counts as evidence: this node dials one of its own members, and the new cluster responds at
-that address. A call from the new cluster proves nothing, since a copy may have the original's configuration.
+that address. An inbound connection from the new cluster proves nothing, since a copy may have the original's
+configuration.
 
     the new cluster was made by   this node                              verdict
     `cluster recover`                                                    replaced: the command found no leader
     a restore                     has just started                       none yet
-    a restore                     has listened for a leader in vain      replaced
+    a restore                     has waited and heard of no leader      replaced
     a restore                     has a leader                           a copy, at the wrong address
     a restore                     has lost its leader                    none yet
 
-While it listens, a node takes no part in elections. Otherwise old machines that return together would elect a
-leader, and take that for proof that they are the original.
+While it waits to hear from a leader, a node takes no part in elections. Otherwise old machines that return
+together would elect a leader, and take that for proof that they are the original.
 
 An operator may also recover a second survivor while the first is down. Neither result has the other as a
 member, so a recovered cluster also dials its configured members that have not joined it. If two such clusters
@@ -123,7 +124,8 @@ class Succession:
         serving = found.membership if found.has_leader else None
         if expected and serving and not self.is_replaced and _is_superseded(own, serving):
             self._record(Verdict(found.cluster, expected.peer, is_replaced=True))
-        # A member without a recorded disk has never run, so nobody can have taken its place.
+        # A member whose data directory id (instance) is not recorded has never run, so nobody can have taken
+        # its place.
         if predecessor is None or member is None or not own.instance(name):
             return
         copies = () if self._verdict is None else (self._verdict.cluster, *self._verdict.earlier_copies)
@@ -169,7 +171,7 @@ class Succession:
 
     @property
     def running_predecessor(self) -> str:
-        """Names a member of a predecessor that has just called, or is empty."""
+        """Names a member of a predecessor that has recently dialed this node, or is empty."""
         return self._predecessor_call if now_s() - self._predecessor_called_at < CALL_REMEMBERED_S else ""
 
 
@@ -208,8 +210,9 @@ def _is_superseded(own: Membership, other: Membership) -> bool:
         return False
     if _was_recovered(other):
         return own.cluster in other_ancestors or _precedence(own) < _precedence(other)
-    # A restored cluster may be an undeclared copy, so it never prevails over its own source. Otherwise it
-    # does only if the recovery has a single voter, at whose address it expects a member of its own.
+    # A restored cluster may be an undeclared copy, so it never prevails over its own source. It prevails over
+    # another recovered cluster only if that has a single voter, at an address where the restored cluster
+    # expects one of its own members.
     if own.cluster in other_ancestors:
         return False
     voters = [member for member in own.members if member.name in own.voters]

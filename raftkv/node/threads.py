@@ -1,7 +1,7 @@
 """Executor threads for blocking work. Each runs its jobs in order, and returns their results to the event
 loop as callbacks.
 
-    journal         opens the data directory, and writes the group commits that `Wal.begin_write` declines
+    journal         opens the data directory, and writes the group commits that need a thread
     snapshot        creates, receives and prunes snapshots, applies long entries, and frees replaced states
     snapshot-read   reads snapshots and entries for followers, checks the data directory, saves watermarks
     snapshot-store  reads the leader's snapshot from the backup store
@@ -12,6 +12,9 @@ loop as callbacks.
 
 A call to the backup store can block for as long as the store is unreachable. Unlike those of
 ThreadPoolExecutor, these are daemon threads, so such a call can't keep the process from exiting.
+
+A *long entry* is a log entry that touches very many keys. *Watermarks* record how far each member's log has
+reached. The *mirror* is a second backup store that holds a copy of the first.
 """
 
 from __future__ import annotations
