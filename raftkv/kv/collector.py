@@ -1,10 +1,10 @@
 """Sets up Python's garbage collector so that it never blocks the event loop for long.
 
-A full collection walks through every tracked object. Most of a node's data is not tracked: the state
-machine's blocks and segments are `untracked`, and the first young collection drops the journal's tuples of
-bytes and integers. What remains is the program itself (about 100,000 functions, classes and constants, 20 ms
-for each walk) and the connections. So the program's objects are frozen once it has started, and full
-collections walk only through the connections.
+A full collection walks through every tracked object. Most of a node's data is not tracked: the containers
+that hold the keys and their history are `untracked`, and the first young collection drops the journal's
+tuples of bytes and integers. What remains is the program itself (about 100,000 functions, classes and
+constants, 20 ms for each walk) and the connections. So the program's objects are frozen once it has started,
+and full collections walk only through the connections.
 
 Why not turn the collector off? Exceptions with tracebacks can form cycles, also in libraries, and a node runs
 for months. Why not freeze repeatedly? Frozen objects that later die in a cycle are never freed.
@@ -60,8 +60,9 @@ def _empty(parts: list[Any], step: int) -> None:
 
 
 class Releaser:
-    """Keeps parts alive that many objects hold one each of, and calls `release` once all of those are gone.
-    Each of them must also refer to this object. So it does not matter who drops them, or how many at once."""
+    """Frees a large data set in steps, although its parts belong to many objects. It holds an extra reference
+    to each part, and calls `release` once all of those objects are gone. Each of them must also refer to this
+    object. So it does not matter who drops them, or how many at once."""
 
     __slots__ = ("_keys", "_parts")
 

@@ -6,9 +6,9 @@ that key is rejected.
 
 There are three kinds of keys:
 
-- A *long-lived* key is kept as long as its request says, and is never a sequence (`long_lived.py`).
-- For `<client>/<n>`, the last 1,024 outcomes of each client are kept, counted from the highest n. They are
-  forgotten once the client has written nothing for 120 to 240 s of log time.
+- A *long-lived* key is kept as long as its request says, and is never of the next kind (`long_lived.py`).
+- For a *sequence* key, `<client>/<n>`, the last 1,024 outcomes of each client are kept, counted from the
+  highest n. They are forgotten once the client has written nothing for 120 to 240 s of log time.
 - Any other key is kept for at least 120 s of log time.
 
 The first request under a key decides its kind. A retry finds the outcome whichever lifetime it names.
@@ -82,6 +82,7 @@ from raftkv.kv.record import Items
 from raftkv.kv.table import Table
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Rejected, Result
 
+# This is in log time, the monotonic clock that leaders write into log entries.
 KEEP_MS: Final = 120_000
 WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
 STEPS_PER_COMMAND: Final = 4  # Expiry must remove outcomes faster than commands add them.

@@ -18,6 +18,9 @@ releases. A node does not know the noted owners of the leases that it has loaded
 
 A lock is a prefix. Each client that wants it creates a *claim*: a key with that prefix and a lease. The
 oldest claim holds the lock, and its create revision is the *fencing token*.
+
+*Log time* is the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*`
+constant is the first protocol *level* (like etcd's cluster version) that has a feature.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ from raftkv.kv.table import Table
 
 NO_LEASE: Final = 0  # in place of an id
 LEASES_MAX: Final = 1_000_000
-RESERVE_DIVISOR: Final = 10  # `operations/leases.py` keeps two such shares beyond that limit
+# Two reserves, each a tenth of `LEASES_MAX`, allow further leases when one tenant has used up the limit.
+RESERVE_DIVISOR: Final = 10
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
 LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced write scans them all
 LONG_QUEUE_MIN: Final = 8  # The claims of a shorter queue are scanned each time.

@@ -23,6 +23,11 @@ operation runs within an entry, so it must use `open_history` instead. A test ch
 
 The backup store holds large and offloaded values (`values/`). The machine has only references to
 those values, and a table of the objects that hold them (`objects.py`).
+
+A *record* is a key's value and metadata, encoded as bytes. A *block* is a dict of a few hundred neighboring
+keys, the unit in which a table stores them. A *run* is a group of blocks from a deleted range. *Log time* is
+the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*` constant is the first
+protocol *level* (like etcd's cluster version) that has a feature.
 """
 
 from __future__ import annotations
@@ -52,7 +57,8 @@ from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Rejected, Result
 
 _ENCODING_BYTES = 10  # the lengths of a key and its record in a snapshot
-# A block's sum of `extras` tells whether it has leases or references, and how much of it is content types.
+# A record's `extras` is the length of its content type, plus flags for a lease and a reference. The table
+# sums them for each block, so that blocks without either flag need not be scanned.
 _EXTRAS = Weights(record.extras_of, record.total_extras)
 
 
@@ -356,8 +362,8 @@ class Machine:
 
     @property
     def rules_level(self) -> int:
-        """The level whose rules apply to entries, as `BeginTerm` has announced it. It is 0 before that, so
-        that older entries have the results that the releases which wrote them gave.
+        """The protocol level whose rules apply to entries, as a leader has logged it with `BeginTerm`. It is
+        0 before that, so that older entries have the results that the releases which wrote them gave.
 
         This is not the cluster's level, which may be higher: see `BeginTerm.cluster_level`."""
         return self.open_history.rules_level

@@ -6,11 +6,12 @@ empty prefix. It covers every limit, including low disk space, so one team can't
 
 The allowance can't be used to store data:
 
-- Only claims, fences and attempt counts are borrowed, and the state machine chooses their values.
+- Only a job's claim (which marks it as taken), its lock and its attempt count are borrowed, and the state
+  machine chooses their values.
 - A key counts as borrowed for as long as it exists, even if its job or its lease is taken away.
 - Deleting or shrinking a borrowed key makes no space for the other writes of a transaction.
 
-A write may use only a share of the allowance, which is smaller the longer its keys may last. So there is
+The longer a write's keys may exist, the smaller the share of the allowance that it may use. So there is
 always space to run jobs, however many have failed.
 """
 

@@ -16,6 +16,10 @@ The prefixes cut the keys into *segments*, so one bisection finds all quotas of 
 
     bounds      ""    "a/"    "a/x/"        "a/x0"    "a0"
     accounts    ()    (a/,)   (a/, a/x/)    (a/,)     ()
+
+An *allowance* lets work queues *borrow* a few keys beyond a quota, so that a full queue can still be drained.
+A transaction's changes are *singles*, of one key each, and *runs*, which are groups of keys from a deleted
+range.
 """
 
 from __future__ import annotations
@@ -209,7 +213,8 @@ class QuotaTable:
         return [(self.accounts_of(key), growth_of(key, old, new)) for _, key, old, new in changes]
 
     def _repayments(self, changes: Changes) -> list[_SegmentGrowth]:
-        """Returns what the changes free of borrowed keys, as a growth that cancels it."""
+        """Returns growths that cancel out the space freed from borrowed keys, so that the transaction's other
+        writes can't use that space."""
         freed = [(at, key, old, new) for at, key, old, new in changes.singles if self.is_borrowed(key, old)]
         for _, run in changes.runs:
             lenders = (

@@ -6,8 +6,9 @@
                 of the next log entry that changed anything; little endian
 
 `parts` are the keys and new values of every change in the entry, in order: items, outcomes under idempotency
-keys, tokens, leases, objects and quotas. An empty value is a deletion. Of the history's bounds, only a
-rise of the floor is hashed. From level 8 on, a deleted range counts as three parts, however many keys it had:
+keys, tokens, leases, objects and quotas. An empty value is a deletion. Of the revision history, only
+compactions are hashed. From protocol level 8 (release 0.5.0) on, a deleted range counts as three parts,
+however many keys it had:
 
     start | end, or empty if there is none | the number of keys u64, and their size with their records u64
 

@@ -4,7 +4,7 @@
     "~" and a role's name      -> msgpack of `Role` or `RangeRole`, the same
     0x7f                       -> msgpack of `AuthState`, the same
 
-`User`, `RangeRole` and `AuthState` exist from level 5 on.
+`User`, `RangeRole` and `AuthState` exist from release 0.2.0 on.
 
 The node that creates a token hashes its secret with scrypt before it proposes the record. A later release may
 append fields; missing ones get their defaults.

@@ -4,6 +4,9 @@ A key's size is its own length plus that of its value, wherever the value is. So
 value moves to the backup store or back, and a client can work it out. Quotas count the same size.
 
 A *folder* is a prefix that ends with a slash.
+
+A *block* is a dict of a few hundred neighboring keys, the unit in which a table stores them. A *record* is a
+key's value and metadata, encoded as bytes.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ def usage_of(keys: Collection[Key], records: Collection[Record]) -> Usage:
 
 
 def usage_of_block(block: Block) -> Usage:
-    """Measures a block of a machine's items. The totals of a whole one usually tell, without its keys."""
+    """Measures a block, if possible from its stored totals. Unless a record has a lease or an offloaded value
+    (`may_have_flags`), the block's `weight` is the total length of its content types."""
     if isinstance(block, StoredBlock) and not may_have_flags(block.weight):
         return Usage(len(block), block.size_bytes - HEAD_BYTES * len(block) - block.weight)
     return usage_of(block, block.values())

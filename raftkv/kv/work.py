@@ -1,8 +1,9 @@
 """Counts the keys that a transaction would visit, for `--transaction-keys-max`. PURE.
 
-`range_keys` is cheap, but it is the worst case. A transaction may do far less: its comparisons end at the
-first that is false, only one branch runs, and a range that it has deleted is empty afterwards. So before a
-transaction is rejected, a dry run compares and deletes on a copy of the keys. It only counts the reads.
+An operation's own estimate, `range_keys`, is cheap but assumes the worst case. A transaction may do far less:
+its comparisons end at the first that is false, only one branch runs, and a range that it has deleted is empty
+afterwards. So before a transaction is rejected, a dry run compares and deletes on a copy of the keys. Reads
+are counted without being run.
 """
 
 from __future__ import annotations

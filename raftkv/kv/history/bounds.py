@@ -9,7 +9,7 @@ All of it is replicated, and is stored in one small table. The first three rows 
     "gaps"       -> msgpack of a `Gap` for each restore, oldest first
     "compacted"  -> present if a client has compacted the history up to its first revision
 
-From level 5 on, there are three more:
+From protocol level 5 on (a level is like etcd's cluster version), there are three more:
 
     "level"      -> msgpack [protocol level, log time at which all leases last restarted]
     "compaction" -> msgpack of the `_Compaction` that clients have requested
@@ -21,7 +21,7 @@ From level 8 on, there is one more:
 
 From level 9 on, there are also the rows of `summaries.py`, and:
 
-    "isolates"   -> the id of the cluster that keeps those summaries, and a reserve of leases
+    "isolates"   -> the id of the cluster that keeps those summaries, and allows extra leases
 
 Of all this, only the rises of the floor enter the state hash. A restored cluster has the same state as the
 old one, although it has another id and other leaders.
@@ -55,7 +55,7 @@ _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
 _RANGES, _ISOLATES = b"ranges", b"isolates"
 _SHORT: Final = "short"  # in place of a cluster's id
-# A client that has not compacted for three of Kubernetes' intervals is presumed to have stopped.
+# A client that has not compacted for three of Kubernetes' compaction intervals is presumed to have stopped.
 _COMPACTOR_MS = 15 * 60_000
 _U64 = struct.Struct("<Q")
 _encode = msgspec.msgpack.Encoder().encode
@@ -66,7 +66,7 @@ _SKIPPED_POINTS: Final = 1 << 26  # as many revisions as a month at 25,000 write
 
 
 class Window(NamedTuple):
-    """The limits of the history. `age_ms` is in log time."""
+    """The limits of the history. `age_ms` is in log time, the clock that leaders write into log entries."""
 
     changes: int
     bytes: int
@@ -120,7 +120,7 @@ class Bounds:
         self._summaries = Summaries(self.table)
         self.window: Window | None = None  # None until the log has enabled the history
         self.lasts = False  # the window for etcd clients is in use
-        self.rules_level = 0  # see `Machine.rules_level`
+        self.rules_level = 0  # the protocol level whose rules the state machine follows
         self.leases_since_ms = 0  # Every lease counts as renewed at this log time, if not later.
         self.floor = 0  # the oldest revision that can be read; it never falls
         self.gaps: tuple[Gap, ...] = ()  # oldest first
@@ -177,14 +177,16 @@ class Bounds:
 
     @property
     def isolates(self) -> bool:
-        """Whether the rules of `WITH_ISOLATION` apply. It belongs to one cluster, as `hashes_ranges` does."""
+        """Whether the rules that protect tenants from each other apply: summaries of compacted changes, and
+        extra leases beyond the limit. Like `hashes_ranges`, this holds only in the cluster that enabled
+        it."""
         return self.table.get(_ISOLATES) == self.cluster.encode()
 
     def allow_short_revisions(self) -> None:
-        """Tells the cluster that adopts this restored state that no other copy of it has long revisions.
-
-        The mark replaces the old owner's id, which only has to differ from the new one. So every release
-        can read the state, and the adoption removes the mark."""
+        """Marks a restored state as free to continue with *short* revisions, of at most 14 digits, because no
+        client has seen the 16-digit ones of older restores. The mark replaces the old cluster's id, which
+        only has to differ from the new one. So every release can read the state, and the adoption removes the
+        mark."""
         if self.cluster:
             self.table.set(_CLUSTER, _SHORT.encode())
 
@@ -252,7 +254,8 @@ class Bounds:
 
     def complete_after(self, start: Key, end: Key | None) -> int:
         """Returns the oldest revision after which every change in [start, end) is known to be here. That is
-        the floor, unless the summaries tell more. They never reach behind a client's compaction."""
+        the floor, unless the summaries, which list the keys of compacted changes, show that the range was not
+        affected. The result is never below a compaction that a client requested."""
         last = self._summaries.last_within(start, end) if self.isolates else None
         return self.floor if last is None else min(max(last, self.compacted_to), self.floor)
 

@@ -1,4 +1,4 @@
-"""Holds the recent changes, and decides which of them leave.
+"""Holds the recent changes, and decides which of them are compacted.
 
 A change is `(revision, key, old record, new record)`. It shares its records with the table of items, and
 keeps alive what was replaced or deleted. Changes are stored by column, in segments.
@@ -18,6 +18,10 @@ holds on to them for a moment (`overflow`), so that watchers that were up to dat
 
 No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
 `raft/protocol.py`.
+
+A *record* is a key's value and metadata, encoded as bytes. *Log time* is the monotonic clock, in
+milliseconds, that leaders write into log entries. A *run* is a group of consecutive keys from a deleted
+range. A *clock mark* pairs a log time with the leader's wall clock.
 """
 
 from __future__ import annotations
@@ -43,7 +47,8 @@ EXPIRED: Final = b"x"  # in place of a change's new record, if the key's lease e
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
 SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
-_SEGMENTS_FREED_PER_SEAL: Final = 2  # A replay has no ticks, and must still free more than it adds.
+# No timer frees segments while a log is replayed, so each new segment frees more than one old one.
+_SEGMENTS_FREED_PER_SEAL: Final = 2
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
 
 OVERHEAD_BYTES: Final = 100  # per change, in addition to its key and records
@@ -122,7 +127,7 @@ class History(Bounds):
 
     def begin(self, revision: int, window: Window, log_time_ms: int, time_ms: int) -> None:
         """Starts recording after `revision`. A later call updates the window and the leader's clock."""
-        if self.window is None:  # Earlier changes were never here, so no summary can vouch for them.
+        if self.window is None:  # Earlier changes were never recorded, so the summaries must not cover them.
             self._dropped_to = revision
         self.set_window(window, revision)
         # A mark that dates no change is replaced, so that elections in an idle cluster add none.
@@ -152,6 +157,7 @@ class History(Bounds):
             if evicted is not None and evicted > self.floor:
                 self.raise_floor(evicted)
         if self._dropped_to < self.floor:
+            # Summaries are kept only once all members support them.
             if self.isolates:
                 self._summarize(intervals)
             self._drop_to(self.floor)

@@ -3,6 +3,9 @@
 Each such item is either unchanged, as its `mod_revision` shows, or is in the history as the old record of the
 change that replaced it. The work is done in steps, and writes may happen between them. A write only moves a
 record from the table to the history, and the history is read last, so nothing is missed.
+
+A *record* is a key's value and metadata, encoded as bytes. A *segment* is a batch of consecutive changes in
+the history.
 """
 
 from __future__ import annotations

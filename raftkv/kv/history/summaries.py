@@ -1,12 +1,12 @@
-"""Remembers which keys the dropped changes had, so that a reader who has missed none of its own can continue.
+"""Remembers the keys of compacted ("dropped") changes, so that a watch of other keys can continue.
 
-The history is one window for all clients, and one of them can fill it in a second. But a watch of other keys
-does not need those changes. It only needs proof that none of them was its own.
+All clients share one revision history of limited size, and one of them can fill it in a second. But a watch
+of other keys does not need those changes. It only needs proof that none of them was its own.
 
 The prefixes with a quota divide the keyspace into *intervals*; without quotas, there is only one. Each
 interval has a *summary*: the last few keys whose changes were dropped, with the revision of the latest one.
-When a key no longer fits, the summary's own floor rises. Repeated changes to one key therefore take one slot,
-and changes to many keys affect only their own interval.
+When a key no longer fits, the summary's *floor* rises: the revision after which it is complete. Repeated
+changes to one key therefore take one slot, and changes to many keys affect only their own interval.
 
     "trace:" | the interval's lowest key   -> msgpack of its `Summary`
 

@@ -22,7 +22,8 @@ needs, and how much it can grow the data.
 
 To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. One in
 `KeyWrites` is then available on its own, in transactions and in batches, and appears in the OpenAPI document.
-Finally, add a method to the client. Older releases stop at an unknown log entry: see `Operation.since`.
+Finally, add a method to the client. Older releases stop at an unknown log entry: set `Operation.since` to the
+new protocol level, so that the operation is rejected until all members are upgraded.
 """
 
 from raftkv.kv.operations.append import Append, ExpiringAppend

@@ -1,4 +1,10 @@
-"""`delete`: deletes one key, or the first keys of a range, in one revision."""
+"""`delete`: deletes one key, or the first keys of a range, in one revision.
+
+`range_keys` estimates a command's cost as the number of keys that it visits. `as_requested` clears the fields
+that the node filled in, so that a retry matches its idempotency key on any node. Each `WITH_*` constant is
+the first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol
+level whose rules the state machine follows, so that old entries replay unchanged.
+"""
 
 from __future__ import annotations
 
@@ -150,8 +156,8 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
             caller.check_between("read", self.start, self.end)
 
     def growth(self, sizes: Sizes) -> int:
-        """Lets a transaction replace a range while the cluster is full. A delete that may stop early gets no
-        credit."""
+        """Returns the bytes that the delete frees, as a negative number, so that a transaction can replace a
+        range while the cluster is full. A delete that may stop early counts as freeing nothing."""
         count = CREDITED_KEYS_MAX - len(sizes)
         if self.limit < ALL_KEYS or self.return_previous or count <= 0:
             return 0

@@ -2,6 +2,11 @@
 
 Every replica must keep the same history, whatever its own flags say. So the history's limits, its **window**,
 are those of the leader, and reach the state machine through the log.
+
+The history's *floor* is the oldest revision that has not been compacted. `open_history` is the revision
+history, accessed without first adding the latest log entry's changes to it. Each `WITH_*` constant is the
+first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol level
+whose rules the state machine follows, so that old entries replay unchanged.
 """
 
 from __future__ import annotations
@@ -53,8 +58,10 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
     `cluster_level` becomes `Machine.rules_level`. Leaders leave it at its default, even in a cluster of a
     higher level, because a later rule must not outlast a restore into a cluster of a lower level.
 
-    From level 8 on, `hashes_ranges_in` is the cluster's id: see `Bounds.hashes_ranges`. Earlier releases skip
-    that field, so they can still restore the log. From level 9 on, the same goes for `isolates_in`.
+    From level 8 on, `hashes_ranges_in` is the cluster's id, and makes the state hash cover a deleted range as
+    a whole instead of key by key. Earlier releases skip that field, so they can still restore the log. From
+    level 9 on, the same goes for `isolates_in`, which keeps one tenant from using up the history or the
+    leases that others need.
     """
 
     since: ClassVar[int] = WITH_ANNOUNCEMENTS
@@ -101,7 +108,7 @@ class Adopt(ClusterOperation, frozen=True, tag="C"):
     since: ClassVar[int] = WITH_HISTORY
 
     cluster: str
-    point: int  # from `History.adoption_point`
+    point: int  # the revision to jump to, in thousands
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept:

@@ -1,4 +1,8 @@
-"""`incr`: adds to a value that is a 64-bit decimal integer. An absent key counts as 0."""
+"""`incr`: adds to a value that is a 64-bit decimal integer. An absent key counts as 0.
+
+`needs` lists the offloaded values that must be fetched before the command can be applied. An operation's
+`since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +99,8 @@ class Increment(KeyWrite, frozen=True, tag="i"):
 
 
 class ExpiringIncrement(Increment, frozen=True, tag="it"):
-    """Gives a key that it creates a time to live. An existing key keeps its own, so a window never slides."""
+    """Gives a key that it creates a time to live. An existing key keeps its own, so that increments don't
+    extend a rate limiter's time window."""
 
     name: ClassVar[str] = ""  # requested as incr
     since: ClassVar[int] = WITH_EXPIRING_COUNTERS

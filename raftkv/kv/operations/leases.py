@@ -1,4 +1,12 @@
-"""Granting, renewing and ending leases. `kv/leases.py` describes how they are stored."""
+"""Granting, renewing and ending leases. `kv/leases.py` describes how they are stored.
+
+An *own* lease was created for one key's TTL, and ends with that key. A *charged* lease counts towards its
+token's quota. *Log time* is the monotonic clock, in milliseconds, that leaders write into log entries. Each
+`WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a feature.
+`rules_level` is the protocol level whose rules the state machine follows, so that old entries replay
+unchanged. `open_history` is the revision history, accessed without first adding the latest log entry's
+changes to it.
+"""
 
 from __future__ import annotations
 
@@ -65,8 +73,9 @@ def rejection(machine: Machine, lease: int, key: Key) -> LeaseRefused | None:
 
 
 def _reserve(machine: Machine) -> int:
-    """One team's keys with a TTL can reach `LEASES_MAX`. So there are two reserves of this size beyond it.
-    The first is open to such keys of other teams. The second is only for granted leases, which locks need."""
+    """Returns the size of each of two reserves of leases beyond `LEASES_MAX`, or 0 until all members support
+    them (`isolates`). They exist because one team's keys with a TTL can use up that limit. The first is open
+    to such keys of other teams. The second is only for granted leases, which locks need."""
     return LEASES_MAX // RESERVE_DIVISOR if machine.open_history.isolates else 0
 
 

@@ -10,6 +10,10 @@ different times:
 
 The estimates for a transaction must account for its earlier steps without applying them. `Sizes` and
 `PendingWrites` carry those effects from one step's estimate to the next.
+
+A *record* is a key's value and metadata, encoded as bytes. Each `WITH_*` constant is the first protocol
+*level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol level whose rules the
+state machine follows, so that old entries replay unchanged.
 """
 
 from __future__ import annotations
@@ -78,7 +82,9 @@ class Sizes(dict[Key, int | None]):
             return self._outer[key]
         stored, quotas = self.machine.lookup(key), self.machine.quotas
         if quotas.allowances and quotas.is_borrowed(key, stored):
-            stored = None  # Deleting it must not make space for data: see `kv/queue_allowance.py`.
+            # A work queue created this key beyond the limits, so deleting it must not make space for data:
+            # see `kv/queue_allowance.py`.
+            stored = None
         self[key] = size = None if stored is None else len(key) + len(stored) - record.HEAD_BYTES
         return size
 

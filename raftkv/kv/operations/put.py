@@ -1,4 +1,9 @@
-"""`put`: writes a key, optionally with a lease or a time to live."""
+"""`put`: writes a key, optionally with a lease or a time to live.
+
+A *record* is a key's value and metadata, encoded as bytes. `write` gets the key's `old` record and the
+`block` of the table that holds it, which saves a second lookup. An operation's `since` is the lowest protocol
+*level* (like etcd's cluster version) at which it may be logged.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ class Put(KeyWrite, frozen=True, tag="p"):
     def write(
         self, machine: Machine, block: StoredBlock, old: Record | None, revision: int
     ) -> Written | Rejected:
-        # This is `record.successor`, spelled out to save the most common write a call.
+        # This inlines `record.successor`, which builds a key's next record, because puts are the hot path.
         key = self.key
         if old is None:
             new = record.pack(revision, revision, 1, self.content_type, self.value)

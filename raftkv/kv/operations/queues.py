@@ -14,6 +14,10 @@ a dead letter: the next claim finds that it has no attempts left (`api/queues.py
 
 An attempt begins and ends even if there is no space. Each command tries to record everything, and then less
 and less, until that fits into the limits or into the allowance (`kv/queue_allowance.py`).
+
+The *allowance* is a small number of keys that queues may create beyond a quota or a space limit. Such keys
+are *borrowed*. A *claim* is the leased key that marks a job as taken. Its *fence* is a lock key on the same
+lease, whose create revision is the worker's fencing token.
 """
 
 from __future__ import annotations
@@ -47,7 +51,9 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Rejected, Result, Unsigned
 
 ERROR_BYTES_MAX: Final = 6_000  # Workers store 1,000 characters, and an escape has up to six bytes.
 DELAY_MS_MIN: Final = 100  # the shortest TTL
-UNCOUNTED_DELAY_MS_MAX: Final = 1_000  # Such a backoff occupies the share of running jobs.
+# The longest backoff if there was no space to count the attempt. It is short, because its key uses the part
+# of the allowance that running jobs need.
+UNCOUNTED_DELAY_MS_MAX: Final = 1_000
 
 _BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
 _REPEATED: Final = b"repeated"  # marks a claim, in its lease's list of keys, that a retry has returned
@@ -98,7 +104,8 @@ class QueueOperation(Operation, frozen=True):
 
 
 class AddJob(QueueOperation, frozen=True, tag="J+"):
-    """Appends a job. `NAME/last` may be too low, for example after a revert, so it is only a lower bound."""
+    """Appends a job. `NAME/last` may be too low, for example after keys were reverted to an earlier revision,
+    so it is only a lower bound."""
 
     value: bytes
     idempotency: Idempotency | None = None
@@ -273,7 +280,8 @@ class ClaimJob(WorkerOperation, frozen=True, tag="J>"):
         return JobClaimed(job, attempt, revision, self.ttl_ms, error)
 
     def _claim_uncounted(self, machine: Machine, revision: int, oldest: bytes) -> JobClaimed | None:
-        """Claims the ready jobs round robin, for the reason that `Allowance` gives."""
+        """Claims a job when there is no space to count the attempt. Such a job never becomes a dead letter,
+        so the ready jobs are claimed round robin, or one that always fails would block the rest."""
         _, allowance = machine.quotas.allowance_of(self.queue)
         cursor = allowance.cursors.get(self.queue, b"")
         (number,) = machine.ready_jobs.find(machine.items, self.queue, after=cursor) or [oldest]

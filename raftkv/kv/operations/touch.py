@@ -1,4 +1,8 @@
-"""`touch`: changes a key's time to live without changing its value."""
+"""`touch`: changes a key's time to live without changing its value.
+
+A *reference* is the location of a value in the backup store, which is kept in place of that value. An
+operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
+"""
 
 from __future__ import annotations
 
@@ -53,8 +57,9 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     ) -> Written | PreconditionFailed | LeaseRefused:
         if old is None:
             return PreconditionFailed(current=0)
-        # At the limit of leases, releases before `WITH_ISOLATION` also reject a touch that only removes the
-        # TTL. That is needless, but all members must reach the same result.
+        # At the limit of leases, releases before 0.6.0 also reject a touch that only removes the
+        # TTL. That is needless, but all members must reach the same result. `open_history.isolates` is set
+        # once all of them run the newer rule.
         rejected = rejection(machine, self.lease, self.key)
         if rejected is not None and (self.lease or self.ttl_ms or not machine.open_history.isolates):
             return rejected

@@ -2,6 +2,10 @@
 
 They change the table of tokens and roles (`kv/tokens.py`). As in etcd, they advance the auth revision and not
 the store's, and check their conditions in etcd's order.
+
+A user is stored as a kind of token. A *grant* gives access to a prefix, and a *permission* to an etcd key
+range. `growth` estimates the bytes that a command adds, so that a full node can reject it. An operation's
+`since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
 """
 
 from __future__ import annotations
@@ -153,8 +157,9 @@ class SetPassword(AuthCommand, frozen=True, tag="Up"):
 
 
 class CompletePassword(AuthCommand, frozen=True, tag="Uc"):
-    """Stores the secret that a node derived at the first sign-in of a user from etcd. It does nothing if
-    another sign-in or a new password came first, and never advances the auth revision."""
+    """Stores the secret that a node derived at the first sign-in of a user who was imported from etcd, and so
+    had only a bcrypt hash. It does nothing if another sign-in or a new password came first, and never
+    advances the auth revision."""
 
     source: User
     idempotency: Idempotency | None = None
