@@ -1,7 +1,11 @@
 """The background job that measures disk and memory, and passes the result to those who act on it.
 
-`Capacity` rejects writes that add data while either is low. `HistoryTrim` and `OutcomeExpiry` free space, and
-compaction is told when memory is tight. The job runs ten times as often while a limit is near.
+`Capacity` rejects writes that add data while either is low. `HistoryTrim` compacts the revision history to
+free disk space, and `OutcomeExpiry` deletes the expired results of idempotency keys. The snapshot writer is
+told when memory is tight. The job runs ten times as often while a limit is near.
+
+*Headroom* is the disk space that would be left after the next snapshot. A *stage* says how severe a disk
+shortage is. `memory_crowded_out` is the part of this node's memory that other processes have taken.
 """
 
 from __future__ import annotations
@@ -22,7 +26,8 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.resources import Reading
 
 CAPACITY_POLL_S: Final = 1.0
-TIGHT_POLL_S: Final = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
+# One second of bulk writes can take 20 MB, which is all the memory that a small node keeps free.
+TIGHT_POLL_S: Final = 0.1
 # Tiny keys fill the memory long before the quota. A full node still accepts overwrites and deletes, whose old
 # records stay in the history and in a running snapshot, so `--memory-bytes-max` leaves headroom for those.
 RESERVED_BYTES_PER_KEY: Final = 16
@@ -84,19 +89,22 @@ class CapacityCheck:
                 headroom = await space.measure(capacity.disks.headroom_bytes_min)
                 reading = _with_others(reading_with(headroom=headroom, space=space), space)
                 self._measured_space = space
-        finally:  # a reserve that can't be kept must not turn off the other checks
+        # Measuring also maintains the files that reserve disk space. If that fails, the other checks must
+        # still run.
+        finally:
             capacity.read(reading, memory_of(service.machine))
             self.data_bytes_max = capacity.data_bytes_max(state_bytes)
             service.writes.keys.long_lived.read_memory(capacity.spare_memory_bytes())
 
     def read_followers(self) -> None:
-        """Call this when the members' records were updated. A leader with ample disk space checks only once a
-        second, in which its followers could fill up."""
+        """Call this when the members' health records were updated. A leader with ample disk space checks only
+        once a second, in which its followers could fill up."""
         capacity, machine, engine = self._service.capacity, self._service.machine, self._raft.engine
         if engine is None:
             return
         records = engine.health.records if engine.core.is_leader else ()
         followers = [each for each in records if each.name != engine.name]
+        # A voter is dispensable if a majority has space for more data without it.
         capacity.read_majority(is_dispensable=is_dispensable(engine.name, engine.health.records))
         capacity.read_voter(voter_with_least_memory(followers), machine.bytes)
         self._service.writes.keys.read_followers(followers)

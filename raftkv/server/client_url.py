@@ -78,7 +78,7 @@ def _check_response(response: str, member: Member, cluster_id: str) -> None:
         raise ProbeFailed(f"it points to {served_by[1]}; each member needs its own URL")
     # This is in the second response, while the status line is that of the first.
     cluster = re.search(r'"name":"cluster","ok":true,"detail":"(\w*)"', response)
-    if cluster is None:  # The stand-in of `preflight.py` has responded, which knows no cluster.
+    if cluster is None:  # The temporary listener of `serve --check` has responded, which has no cluster.
         return
     if response.startswith("HTTP/1.1 404"):
         raise ProbeFailed("it points to the --ops-listen port, not to the --api port")

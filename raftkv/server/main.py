@@ -3,7 +3,7 @@
 It tunes the interpreter and the allocator, configures logging, handles signals and chooses the exit code.
 SIGTERM and SIGINT stop the node gracefully, with exit code 0, and SIGHUP reloads its files. A node that can't
 trust its data logs the reason and exits with 1 at once. One whose settings don't fit its host exits with
-`systemd.exit_code_for_retry()`.
+2, or with 75 under the systemd unit of `raftkv init`, which then retries.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ EXIT_OK, EXIT_FATAL = 0, 1
 def run(config: Config) -> int:
     """Runs a node until a signal or a fatal error, and returns the exit code."""
     sys.setswitchinterval(SWITCH_S)
+    # A lazy import must not load code from another release that was installed while the node runs.
     sys.meta_path.insert(0, SameVersionImports())
     allocator.configure()
     configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
@@ -83,6 +84,7 @@ def _memory_is_low(config: Config, *, only_own: bool = False) -> bool:
     """Whether the node is close to rejecting writes for lack of memory."""
     limits = config.limits
     reading = resources.read(config.data_dir, memory_bytes_max=limits.memory_bytes_max)
+    # With `only_own`, memory that other processes have taken counts as available.
     available, used_by_others = reading.memory_available, reading.memory_crowded_out if only_own else 0
     return available is not None and available + used_by_others < 2 * limits.memory_available_bytes_min
 
@@ -90,6 +92,7 @@ def _memory_is_low(config: Config, *, only_own: bool = False) -> bool:
 async def serve(config: Config) -> int:
     """Like `run`, but on the running loop and without configuring the log. Raises errors of startup."""
     if not (config.join or config.replace_lost):
+        # Don't bootstrap an empty cluster next to etcd data that has not been migrated.
         reject_unrestored(config.data_dir)
     server = NodeServer(
         config,

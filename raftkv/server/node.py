@@ -12,6 +12,10 @@ listening, and sends its clients to other nodes. Only then does it reject new wr
 it has accepted, and closes the API, the engine and the disk. The waits for clients and members have timeouts,
 but the one for running disk jobs has none. After a fatal error it skips all of that and drops its connections
 at once. A node that is removed from the cluster stops in order first.
+
+The *supervisor* runs background jobs, each of which returns the seconds until its next run. *Headroom* is the
+disk space that would be left after the next snapshot. The *mirror* is a second backup store that holds a copy
+of the first. A *drill* is a test restore of the backup.
 """
 
 from __future__ import annotations
@@ -117,7 +121,7 @@ class NodeServer:
         self._service: KVService | None = None
         self._capacity: CapacityCheck | None = None
         self._api: ApiServer | None = None
-        self._alarms: tuple[tuple[str, str], ...] = ()  # `_share_alarms` updates these two.
+        self._alarms: tuple[tuple[str, str], ...] = ()  # `_share_alarms` updates this and the next four.
         self._backup_lag_s: float | None = None
         self._mirror_lag_s: float | None = None
         self._drilled_at: float | None = None
@@ -208,6 +212,7 @@ class NodeServer:
         return SHARE_ALARMS_S
 
     def _external_condition(self) -> Condition:
+        """Returns the inputs to this node's health report that the consensus layer can't observe itself."""
         if self._service is None or self._capacity is None:
             return Condition()
         limits = self.config.limits
@@ -310,11 +315,13 @@ class NodeServer:
         """Shuts down gracefully. Writes are rejected only after clients have had time to move away."""
         api.announce_stop()
         await self.raft.hand_over()
-        # Kubernetes takes a pod out of its Service when it sends SIGTERM, but only a probe notices a removal.
+        # Kubernetes takes a pod out of its Service when it sends SIGTERM, but a removed member gets no
+        # signal. It keeps serving for a while, so that its readiness probe can fail first.
         with suppress(TimeoutError):
             async with asyncio.timeout(self.config.drain_removed_seconds):
                 await self._stop_requested.wait()
         await asyncio.sleep(self.config.drain_seconds)
+        # Stop listening, and ask the connected clients to move to other nodes.
         await api.see_off(CLIENT_MIGRATION_S)
         service.drain()
         await self.raft.leave(timeout_s=LEAVE_S)
@@ -354,7 +361,8 @@ async def _create_first_token(text: str, service: KVService, api: ApiServer, aud
     timeout_s = float(api.limits.timeout_seconds)
 
     async def request_leadership() -> None:
-        # `to` would count as an operator's choice, and outlast priorities and distance.
+        # `to` would mark this node as an operator's choice, which would delay or prevent the automatic
+        # transfer to a preferred leader. `among` does not.
         is_supported = service.leadership.level >= WITH_TRANSFER_CANDIDATES
         body = encode_json({"among": [service.name]} if is_supported else {"to": service.name})
         await api.pipeline.relay.call("POST", "/v1/cluster/leader", {"Content-Type": JSON}, body)

@@ -28,7 +28,8 @@ def notify(*assignments: str) -> None:
 
 
 def host_is_booting() -> bool:
-    """Whether the boot waits for this start. The unit of `raftkv init` says so with a file."""
+    """Whether the boot waits for this start. If so, the systemd unit that `raftkv init` generates has created
+    a marker file."""
     directory = _start_directory()
     return directory is not None and os.path.exists(directory / "booting")
 

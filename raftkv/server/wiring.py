@@ -3,6 +3,10 @@
 Those parts take plain values and never see the `Config`. This module translates for them: it converts
 units, derives one setting from another, and returns None for a part that is turned off. `node.py` decides
 when each part starts.
+
+The *mirror* is a second backup store that holds a copy of the first. The *scrub* checks the backup store for
+damage. A *drill* is a test restore of the backup. The *lasting history* is the longer revision history that
+is kept once an etcd client appears.
 """
 
 from __future__ import annotations
@@ -108,7 +112,8 @@ def _transport_limits(config: Config) -> TransportLimits:
         handshake_seconds_max=config.limits.raft_handshake_seconds_max,
         # Two election timeouts: a connection that is silent for this long is considered dead.
         peer_timeout_ms=2 * config.election_timeout_ms_max,
-        # Unlike its kernel, a busy process responds late, so short timeouts don't apply to pings.
+        # A busy process answers pings later than its kernel acknowledges packets, so a short election timeout
+        # does not shorten the ping interval.
         ping_seconds=max(TransportLimits().ping_seconds, election_timeout_s / 2),
     )
 
@@ -280,7 +285,8 @@ def issuers_of(config: Config) -> Issuers | None:
 
 
 def notes_of(config: Config) -> Attestations | None:
-    """Returns None unless client certificates are required."""
+    """Returns what signs a client's certificate identity when its request is relayed to another member, or
+    None unless client certificates are required."""
     return None if config.tls_client_ca is None else Attestations(config.secrets)
 
 
