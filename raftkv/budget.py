@@ -69,7 +69,8 @@ class Allocation:
         self.caller = caller
         self.holder = holder
         self.use = use
-        self.is_provisional = use == CONNECTION  # Its caller is uncertain until it presents a token.
+        # A connection's caller is uncertain until it presents a token.
+        self.is_provisional = use == CONNECTION
         self.size = 0
 
     def resize(self, size: int) -> bool:

@@ -27,7 +27,8 @@ from typing import ClassVar, Literal, Self
 
 Outcome = Literal["not_applied", "unknown"]
 
-# What to do about a member whose data can't be used. The others would reject an empty directory alone.
+# What to do about a member whose data can't be used. Emptying its directory is not enough, because the other
+# members would reject it.
 READMIT = (
     "re-admit the node: move its data directory aside, run `raftkv member replace` with its name, and start "
     "it with --join"
@@ -183,7 +184,8 @@ class NotReady(Unavailable):
 
 
 class ReservationEnded(NotReady):
-    """An upload can no longer use its object. A retry gets another one."""
+    """The object that was reserved in the backup store for a large value can no longer be used. A retry gets
+    another one."""
 
     def __init__(self, message: str = "") -> None:
         super().__init__(
@@ -400,7 +402,7 @@ class SnapshotMissing(RaftkvError):
 
 
 class StoreFenced(RaftkvError):
-    """A later leader publishes to the backup store. This one's unfinished uploads no longer count."""
+    """A newer leader has taken over the backup store. This node's unfinished uploads no longer count."""
 
     code = "store_fenced"
 

@@ -1,13 +1,15 @@
 """The protocol level that each feature needs. `raft/protocol.py` explains how a cluster's level rises.
 
-Code compares a level with one of these names, never with a number, so a search for a name finds what is kept
-for older members. A command names its level as `since`. The values are stored, and must never change.
+Like etcd's cluster version, the level rises once all members support it. Code compares a level with one of
+these names, never with a number, so a search for a name finds what is kept for older members. A command names
+its level as `since`. The values are stored, and must never change.
 
 Compare these names with the membership's level, which says what may be sent and logged now. The state
 machine's `rules_level` says under which rules an entry is applied, and does not rise with the cluster's.
 
-Formats on disk follow the level too: journal frame 2, store 2 and log range 2 from level 2, and store 3 from
-level 4. Snapshots have format 1 (2 with tokens), and from levels 2, 4, 5, 7, 8 and 9 the formats 3 to 8.
+Formats on disk follow the level too. From level 2, journal frames, the backup store and its log files have
+format 2. From level 4, the backup store has format 3. Snapshots have format 1 (2 with tokens), and from
+levels 2, 4, 5, 7, 8 and 9 the formats 3 to 8.
 """
 
 from typing import Final
@@ -43,7 +45,7 @@ WITH_UNLIMITED_KEYS: Final = 5  # transactions and leases may have any number of
 WITH_LASTING_HISTORY: Final = 5  # the history lasts longer for etcd clients (`kv.history`)
 WITH_PLACEHOLDERS: Final = 5  # members that are added by their address alone (`raft.membership`)
 WITH_USERS: Final = 5  # users, key ranges in roles, and `auth enable` (`kv.tokens`)
-WITH_OPTIONAL_ECHO: Final = 5  # entries that ask for no echo (`raft.messages.AppendEntries`)
+WITH_OPTIONAL_ECHO: Final = 5  # appends that need no reply before the sync (`raft.messages.AppendEntries`)
 WITH_STORED_VALUES: Final = 5  # values in the backup store (`kv.objects`)
 WITH_DECODED_SECRET: Final = 5  # no member reads the secret file the old way (`node.links`)
 

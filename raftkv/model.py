@@ -68,8 +68,8 @@ def key_fields(key: bytes, name: str = "key") -> dict[str, str]:
 class Result(msgspec.Struct, frozen=True, gc=False):
     """What `Machine.apply` returns for a command. Even a rejection is a result, never an exception.
 
-    Each node creates two per write, and a struct costs a fifth of a frozen dataclass. Stored outcomes
-    identify their type by its `tag`, so a tag must never change.
+    Each node creates two per write, and a struct costs a fifth of a frozen dataclass. Results that are stored
+    under idempotency keys identify their type by its `tag`, so a tag must never change.
     """
 
     final: ClassVar[bool] = True  # if False, it is not stored under an idempotency key
@@ -82,7 +82,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_fenced_off(self) -> bool:
-        """Whether the sender has lost its lock or lease, so that its successor may repeat the write."""
+        """Whether the sender has lost its lock or lease, so that the next holder may repeat the write."""
         return False
 
 
@@ -105,8 +105,8 @@ class IdempotencyMismatch(Result, frozen=True, gc=False):
 
 
 class IdempotencyExpired(Result, frozen=True, gc=False):
-    """The sequence number is below the client's window of stored outcomes, which starts at `lowest`. With
-    `is_acknowledged`, the client has moved that start itself."""
+    """The idempotency key is `<client>/<n>`, and that client's results are kept only from n = `lowest` on.
+    With `is_acknowledged`, the client has released the earlier results itself."""
 
     failed: ClassVar[bool] = True
 
@@ -156,7 +156,7 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A node's identity. `instance` is generated once, when the disk is empty."""
+    """A node's identity. `instance` is the random id of its data directory, generated while that is empty."""
 
     name: str
     instance: str  # 32 hex digits
