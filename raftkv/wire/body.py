@@ -351,7 +351,7 @@ class Body:
 
     @property
     def is_idle(self) -> bool:
-        """With `evict`, this makes the body a `budget.Holder`."""
+        """Whether the connection is only waiting for its client. A full budget evicts such bodies first."""
         return self._connection.is_idle
 
     def evict(self) -> bool:

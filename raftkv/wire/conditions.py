@@ -39,7 +39,8 @@ class WriteConditions:
 
     @property
     def fingerprint(self) -> bytes:
-        """The part of the conditions that is not in the command, for the idempotency key."""
+        """The part of the conditions that is not in the command, for the digest by which a retry under an
+        idempotency key is recognized."""
         return repr(self.revisions).encode() if self.revisions else b""
 
 

@@ -136,8 +136,8 @@ def parse_idempotency_key(headers: Mapping[str, str]) -> bytes | None:
 
 
 def parse_acknowledged(headers: Mapping[str, str], key: bytes) -> int:
-    """Returns the number up to which the client acknowledges the sequence of `key`, or 0. Raises
-    BadRequest."""
+    """For idempotency keys of the form `NAME/NUMBER`, returns the number up to which the client will not
+    retry, or 0. Raises BadRequest."""
     value = headers.get("Raftkv-Acknowledged")
     if value is None:
         return 0
@@ -201,7 +201,7 @@ def check_expect(headers: Mapping[str, str]) -> None:
 
 def route_of(headers: Mapping[str, str]) -> Routing | None:
     """Returns what a follower is to do if the request needs the leader: `forward`, `redirect`, `local`, or
-    None for the node's default. A request that has been relayed once is always `local`."""
+    None for the node's default. A request that a follower has already proxied is always `local`."""
     value = headers.get("Raftkv-Route")
     if value is not None and value not in ("forward", "redirect", "local"):
         raise BadRequest(f"header Raftkv-Route: must be forward, redirect or local, not {quoted(value)}")

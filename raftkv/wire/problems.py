@@ -321,7 +321,8 @@ def rejection(result: Result) -> RaftkvError | None:
     """Returns the error for a result, or None if the command succeeded.
 
     The error is *settled* if every attempt with the same idempotency key has this outcome. A result that is
-    not `final` is not stored, so it settles nothing. Neither does a mismatch, which concerns another request.
+    not `final` is not stored under the key, so a retry may get a different one. A mismatch is not settled
+    either, because the stored outcome belongs to another request.
     """
     error = _rejection(result)
     if error is not None:

@@ -70,7 +70,8 @@ class Head:
     """The parsed headers of a request. Requests with the same header bytes may share one (`Heads`), so all
     that depends only on those bytes is worked out here, once.
 
-    For the same reason, `headers` must not be changed: `under_key` and `without_token` return copies.
+    For the same reason, `headers` must not be changed: `with_idempotency_key` and `without_token` return
+    copies.
     """
 
     __slots__ = (
@@ -124,7 +125,8 @@ class Head:
         self.read_conditions: ReadConditions | None = None
         self.write_conditions: WriteConditions | None = None
         self.content_type: str | None = None
-        # Whether these headers allow the fast path (`api/pipeline.py`), which makes none of these checks.
+        # Whether these headers allow the fast path (`api/pipeline.py`), which serves a request without an
+        # asyncio task, and makes none of these checks.
         self.plain = (
             rejection is None
             and ending is PERSISTENT
@@ -155,9 +157,10 @@ class Head:
         if not sites.always_accepts(self.host, self.headers):
             self.plain = False
 
-    def under_key(self, key: str) -> Head:
-        """Returns a copy with an idempotency key that the client did not send, so that a retry is safe. The
-        key's sequence belongs to this node, so the client can acknowledge nothing in it."""
+    def with_idempotency_key(self, key: str) -> Head:
+        """Returns a copy with an idempotency key that the client did not send, so that a retry is safe.
+        Raftkv-Acknowledged is dropped, because it refers to the client's own numbered keys, and would discard
+        responses that are stored under this node's."""
         headers = {**self.headers, "Idempotency-Key": key}
         headers.pop("Raftkv-Acknowledged", None)
         return self._with_headers(headers)

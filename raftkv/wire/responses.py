@@ -3,6 +3,9 @@ I/O).
 
 `http/response_heads.py` adds the lines that every response has. All lines are in the syntax of HTTP/1.1, and
 are converted if the connection speaks HTTP/2.
+
+A *large value* exceeds `--value-bytes-max`, and is streamed directly to and from the backup store. A *record*
+is the stored form of a key's value and metadata.
 """
 
 from __future__ import annotations
@@ -174,6 +177,7 @@ def envelopes(rows: Iterable[tuple[bytes, record.Record]], *, keys_only: bool = 
     add, unpack_head, head_bytes = rendered.append, record.unpack_head, record.HEAD_BYTES
     for key, stored in rows:
         created, modified, version, extras = unpack_head(stored)
+        # `extras` is the length of the content type, unless it has flags for a lease or an offloaded value.
         if not (extras and record.may_have_flags(extras)):
             value_at = head_bytes + extras
             try:

@@ -1,11 +1,13 @@
-"""Relays a request, and retries it until its outcome is certain or its deadline has passed.
+"""Relays (proxies) a request to the leader, and retries it until its outcome is certain or its deadline has
+passed.
 
 - A relayed write carries an idempotency key, the client's or a generated one. So it can be retried after a
   lost response, even at a new leader, and is still applied once.
 - The node acts as a client of the leader. `client/retry.py` decides on retries and on the final response.
 - Some requests, such as membership changes, take no idempotency key. They are retried only if they certainly
   were not applied.
-- Clients share the slots for requests fairly (`raftkv/budget.py`). An evicted request is retried.
+- Clients share the slots for requests fairly (`raftkv/budget.py`). A request that loses its slot to another
+  client is *evicted*, and retried.
 
 A batch is the exception: its response arrives while its body is being sent, so it is sent only once. The body
 waits for the leader's 100 Continue. A leader that is shutting down may close the connection before that, and
@@ -87,7 +89,7 @@ class Relay:
             if "Idempotency-Key" in request.headers or not _takes_idempotency_key(request):
                 return await self._retry_until_settled(request, body)
             with self._keys.new_key() as key:
-                request.head = request.head.under_key(key)
+                request.head = request.head.with_idempotency_key(key)
                 return await self._retry_until_settled(request, body)
         finally:
             if _may_wait_for_lock(request) and request.went_to_leader:
@@ -235,8 +237,8 @@ class _Attempt:
 class KeyGenerator:
     """Generates idempotency keys of the form `<client>/<n>`, for writes that came without one.
 
-    The store keeps one window of outcomes per client id. The ids are random for each process, and there are
-    only as many as the writes in flight need."""
+    For each client id, the cluster keeps the results of a limited window of the highest numbers. The ids are
+    random for each process, and there are only as many as the writes in flight need."""
 
     def __init__(self, node: str) -> None:
         safe = "".join(char if char.isalnum() and char.isascii() else "-" for char in node)[:32]

@@ -94,7 +94,8 @@ async def take_lock(request: Request) -> Response:
 
 
 def _open_as_contender(request: Request, prefix: bytes) -> LockView:
-    """Rejects a read-only caller early. The claim's own key is authorized once it is known."""
+    """Authorizes a caller that wants to acquire or release the lock, and returns a view of its claims. This
+    rejects a read-only caller early. The claim's own key is authorized once it is known."""
     request.caller.check_key("write", prefix)
     return Reader(request).lock(prefix)
 
@@ -122,16 +123,17 @@ async def _check_connected(request: Request) -> None:
 def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, ResumePolicy]:
     """Returns the claim's lease, and when the client can come back to the claim.
 
-    It also gives the request what the relay needs if the leader changes: an idempotency key, under which the
-    new leader finds the claim, and the lease to revoke if the client leaves permanently.
+    It also prepares the request for being proxied to the leader, which may change meanwhile. That takes an
+    idempotency key, under which the new leader finds the claim, and the lease to revoke if the client leaves
+    permanently.
     """
     has_key = "Idempotency-Key" in request.headers
     if not has_key:
-        request.head = request.head.under_key(secrets.token_hex(16))
+        request.head = request.head.with_idempotency_key(secrets.token_hex(16))
     if not isinstance(body.lease, UnsetType):
         return lease_of(body.lease, "body.lease"), ResumePolicy.ALWAYS
     lease = implicit_lease(request, prefix)
-    # If so, an earlier call has generated the idempotency key.
+    # If the handler has run before for this request, the idempotency key is ours and not the client's.
     is_served_again = request.lease_to_revoke is not None
     if has_key and not is_served_again:
         return lease, ResumePolicy.AFTER_ERRORS

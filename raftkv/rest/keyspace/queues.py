@@ -1,4 +1,11 @@
-"""`/v1/queues`. `api/queues.py` does the waiting."""
+"""The handlers of work queues, `/v1/queues`. `api/queues.py` waits for jobs.
+
+A worker *claims* a job under a lease, and gets a fencing token. With both, it then completes, fails or
+releases the job. A job that has used up its attempts becomes a *dead letter*, and is no longer delivered.
+
+Adding and completing are `Planned` handlers: one function receives the body, and another decodes it to a
+`Write`, which can then be executed without an asyncio task.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +115,7 @@ def _plan(request: Request, command: AddJob | CompleteJob, status: int) -> Reque
 
 
 async def _execute_if_upgraded(request: Request, plan: Write) -> Response | Streamed:
+    """Catches up with the leader, and runs the write if all members turn out to support queues."""
     await require_queues(request)
     return await request.pipeline.execute(request, plan)
 
@@ -151,12 +159,14 @@ async def claim_job(request: Request) -> Response:
 
 
 def _lease_for(request: Request, body: ClaimJobBody, queue: bytes) -> int:
+    """Returns the claim's lease ID: the client's choice, or else one derived from the idempotency key, so
+    that a retry finds its earlier claim. A request without such a key gets a random one."""
     if not isinstance(body.lease, UnsetType):
         return lease_of(body.lease, "body.lease")
     if (
         "Idempotency-Key" not in request.headers
-    ):  # If the request is relayed, the leader needs the same lease.
-        request.head = request.head.under_key(secrets.token_hex(16))
+    ):  # If the request is proxied, the leader needs the same lease.
+        request.head = request.head.with_idempotency_key(secrets.token_hex(16))
     return implicit_lease(request, JobKeys(queue).claim)
 
 
@@ -221,4 +231,5 @@ def _required(request: Request, name: str) -> Any:
 
 
 def _check_name(request: Request, longest_key: bytes) -> None:
+    """Rejects a queue name that would make one of a job's keys exceed the key size limit."""
     check_key(longest_key, "query parameter queue, including the suffix of a job's keys", request.limits)

@@ -116,7 +116,7 @@ def header_frames(stream: int, block: bytes, *, ends: bool) -> bytes:
 
 
 def unpadded(flags: int, payload: bytes) -> bytes:
-    """Returns the payload of a DATA or HEADERS frame without its padding. Raises Broken."""
+    """Returns the payload of a DATA or HEADERS frame without its padding. Raises Http2Error."""
     if not flags & PADDED:
         return payload
     if not payload or payload[0] >= len(payload):

@@ -3,6 +3,8 @@
 Every request whose content type begins with `application/grpc` is a call. A task for each would be expensive,
 so there are three kinds of handlers (`Grpc`), of which only one needs a task. They all see HTTP's bodies,
 which include gRPC's framing (`wire/grpc.py`).
+
+A stream's `link` is its connection, and its `slot` counts it against the node's connection limit.
 """
 
 from __future__ import annotations

@@ -67,8 +67,8 @@ class HeaderBlocks:
         self._cache: dict[bytes, RequestHeaders] = {}  # The table has not changed since these were decoded.
 
     def request(self, block: bytes, stream: int) -> RequestHeaders:
-        """Returns the validated headers. Raises Broken: for `stream` if the request is malformed, and for the
-        whole connection if the block can't be decoded."""
+        """Returns the validated headers. Raises Http2Error: for `stream` if the request is malformed, and for
+        the whole connection if the block can't be decoded."""
         cached = self._cache.get(block)
         if cached is not None:
             return cached
@@ -84,7 +84,7 @@ class HeaderBlocks:
         return request
 
     def trailers(self, block: bytes) -> list[Field]:
-        """Decodes request trailers, which are ignored but can change the table. Raises Broken."""
+        """Decodes request trailers, which are ignored but can change the table. Raises Http2Error."""
         fields, _ = self._decode(block)
         return fields
 

@@ -65,8 +65,8 @@ class Table:
         self.changes = 0
 
     def decode(self, block: bytes) -> tuple[list[Field], int]:
-        """Returns the headers and their size. Raises Broken, after which the connection must end, since the
-        table may be wrong."""
+        """Returns the headers and their size. Raises Http2Error, after which the connection must end, since
+        the table may be wrong."""
         fields = self._fields
         decoded: list[Field] = []
         at, end, size = 0, len(block), 0

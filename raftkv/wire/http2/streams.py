@@ -11,6 +11,9 @@ what a client can make the node buffer.
 
 **Ending.** The two directions end independently. `client_ended` says that the request is complete, and
 `state` how far the response is.
+
+A *budget* is a limit that all clients share. When it is full, it makes space by *evicting* a holder, such as
+a connection, of the client that uses the most.
 """
 
 from __future__ import annotations
@@ -409,7 +412,8 @@ class Stream:
 
     def check_timeouts(self, now: float, limits: Limits) -> None:
         """Call this once a second. Resets the stream if the client has stopped reading for too long. While
-        the whole connection is paused, only that can tell a slow client from a stalled one."""
+        the whole connection is paused, only the connection's own check can tell a slow client from a stalled
+        one."""
         if self._unsent and not self.link.paused and now - self.moved_at > limits.write_stall_seconds_max:
             self.reset_and_notify(CANCEL)
 
