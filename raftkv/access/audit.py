@@ -7,8 +7,9 @@
 `what` is the route's template. Only `data_access` has keys, and only the audit file has that event. `target`
 is a token's id, a member's name or a snapshot's id.
 
-The node that serves or denies a request records it, so a relayed request is recorded by the leader. The first
-node to receive it can't be responsible, because a client can claim that another node sent its request.
+The node that serves or denies a request records it, so a request that a follower relays (proxies) to the
+leader is recorded by the leader. The first node to receive it can't be responsible, because a client can
+claim that another node sent its request.
 
 Every action is logged. Anyone can cause denials and fill the disk, so they are limited to
 `DENIALS_PER_SECOND` per token, and for all anonymous callers together. One caller therefore can't crowd out
@@ -175,7 +176,7 @@ class AccessedKeys:
         return True
 
     def may_all(self, role: KeyRole, prefix: bytes) -> bool:
-        """An operation asks this to skip a check, and the keys of that check must be recorded too."""
+        """Always False. After True, an operation would skip a check, whose keys would not be recorded."""
         return False
 
     def check_key(self, role: KeyRole, key: bytes) -> None:

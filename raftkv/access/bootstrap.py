@@ -30,7 +30,7 @@ log = logging.getLogger("raftkv.audit")
 
 NAME = "bootstrap"
 POLL_S = 0.25  # the polling interval, until the cluster has a token
-POLLS_BEFORE_TRANSFER = 20  # 5 s: a leader that was given a token creates it within one
+POLLS_BEFORE_TRANSFER = 20  # This is 5 s. A leader that was given a token creates it within 1 s.
 
 
 async def make_first_token(

@@ -1,8 +1,8 @@
 """Authenticates clients by their TLS certificate.
 
 Only the node that a client is connected to sees its certificate. So that node writes an **attestation** of
-it, which stands in for a token: it is verified and cached like one, and is sent to the leader with a relayed
-request. It is signed with the cluster secret.
+it, which stands in for a token: it is verified and cached like one, and accompanies a request that the node
+relays (proxies) to the leader. It is signed with the cluster secret.
 
     attestation = "rkc_" expires "_" names "_" mac+
 
@@ -48,7 +48,7 @@ class Certificate:
 
     @property
     def identities(self) -> list[tuple[str, str]]:
-        """The identities whose tokens it can stand for, in order of preference."""
+        """The (issuer, subject) pairs under which to look up a token for it, in order of preference."""
         return [(CERTIFICATE, name) for name in self.names if name]
 
 

@@ -14,9 +14,9 @@ Each kind of token is verified in its own way:
 
 The last two prove only an identity. They get the permissions of the cluster's token for that identity.
 
-This node may not have applied a new token yet, so it passes a read barrier before it calls one unknown.
-Ids are not secret, so an unknown one is rejected without scrypt. A known one goes to `hasher.py`, with a
-share of its queue for each address and id.
+This node may not have applied a new token yet, so it catches up with the leader (a *read barrier*) before it
+rejects one as unknown. Ids are not secret, so an unknown one is rejected without scrypt. A token with a known
+id waits in the queue of `hasher.py`, where each pair of client address and id has its own share.
 
 A node rejects a revoked token as soon as it has applied the revocation. A request that has waited, such as a
 watch or a linearizable read, asks for its token's `current_rights`. While no token has changed, that is one
@@ -90,7 +90,8 @@ class Guard:
         self._clock = clock
         self._cache = TokenCache(tokens)
         self._verifying: dict[bytes, asyncio.Task[None]] = {}  # the running checks, by the token's digest
-        # Brings the cache up to date, and returns the epoch. Every request calls it, so it has no wrapper.
+        # Brings the cache up to date, and returns the epoch: an object that is replaced whenever any token
+        # changes. Every request calls it, so it has no wrapper.
         self.current = self._cache.catch_up
 
     def caller(self, authorization: str | None) -> Caller:

@@ -1,11 +1,15 @@
 """Plans the handover of the tokens that one administrator has created to another, its *successor*.
 
-A handover changes no token's effective permissions or expiry. Losing any would be the outage that it is meant
-to avoid, and gaining any would undo a restriction. A token is limited by its creator as well as by its own
-record, so the plan writes the old creator's limits into the record. It then compares each token's permissions
-before and after, and rejects the handover if they still differ.
+Revoking an administrator normally revokes the tokens that it created: their `ends_with` has its id. The
+exception is a *permanent administrator* (`is_root`), a token that administers all keys, never expires and
+depends on no other. A handover lets the tokens outlive their creator. It changes no token's effective
+permissions or expiry. Losing any would be the outage that it is meant to avoid, and gaining any would undo a
+restriction. A token is limited by its creator as well as by its own record, so the plan writes the old
+creator's limits into the record. It then compares each token's permissions before and after, and rejects the
+handover if they still differ.
 
-Nobody may save a token from their own revocation by handing it to a peer.
+Unless the caller is a permanent administrator, the successor must be the caller or a token that depends on
+it. Otherwise an administrator could keep access after being revoked, by handing a token to a colleague.
 """
 
 from __future__ import annotations
@@ -66,17 +70,19 @@ def plan_handover(
         transfer = _transfer(before, predecessor, successor, roles)
         record = transfer.applied_to(token)
         if not record.grants:
-            continue  # It has nothing to preserve, and without a grant it would belong to every team.
+            # It has no permissions to preserve, and any administrator could manage a token without grants.
+            continue
         after = Caller(record, roles, creator=successor_caller if record.ends_with else None)
-        if before.expires_s > now_s:  # If it is unchanged, then so are the tokens that it has created.
+        # If a token's rights are unchanged, so are those of the tokens that it has created.
+        if before.expires_s > now_s:
             _check_unchanged(before, after, successor_caller)
         moves.append(Move(transfer, before, after))
     return moves
 
 
 def only_changes_creators(tokens: TokenTable, moves: list[Move], creator: Token, successor: Token) -> bool:
-    """Whether `HandOverTokens`, which members before protocol level 10 know, has the same effect as the
-    plan."""
+    """Whether the plan changes nothing but each token's creator. Only then can it be proposed as
+    `HandOverTokens`, the one handover command that releases before 0.7.0 support."""
     created = (token for token in tokens.dependents_of(creator.id) if token.ends_with == creator.id)
     return [move.after.token for move in moves] == [
         replace(token, created_by=successor.as_creator) for token in created
@@ -96,6 +102,8 @@ def _authorize(tokens: TokenTable, caller: Caller, creator: Token, successor: To
 
 
 def _transfer(before: Caller, creator: Caller, successor: Token, roles: Mapping[str, Role]) -> Transfer:
+    """Returns the token's new fields: it keeps its effective expiry, and loses the grants that no longer have
+    any effect under its old creator."""
     token = before.token
     withdrawn = tuple(
         at

@@ -35,8 +35,8 @@ SIGNATURES_PER_HASH = 16  # This many checks of a signature count as one slow ha
 
 
 class _Job:
-    """An entry in the queue for the scrypt thread. As a `budget.Holder`, it can be evicted until it
-    starts."""
+    """An entry in the queue for the scrypt thread. Until it starts, it can be evicted from a full queue in
+    favor of a client with fewer jobs."""
 
     is_idle = False
 

@@ -1,8 +1,8 @@
 """Tokens that a user gets by signing in, and that expire (`--sign-in-ttl`).
 
-A user's permanent token (`secret.py`) must not be part of one, or its holder could keep using it after the
-expiry. Instead, a node signs the token with the cluster secret. So it needs no write, and every node can
-verify it.
+A user also has a permanent token, which is derived from the password (`secret.py`). That must not be part of
+an expiring token, or its holder could keep using it after the expiry. Instead, a node signs the token with
+the cluster secret. So it needs no write, and every node can verify it.
 
     token = "rkv_" user "_" expires "-" nonce "-" mac+
 

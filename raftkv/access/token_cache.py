@@ -69,6 +69,7 @@ class TokenCache:
             if token is None or token_id in outdated:
                 return None
             outdated[token_id] = token
+            # Continue with the creator, if revoking that also revokes this token.
             token_id = token.ends_with
         for token in reversed(outdated.values()):
             caller = self._renew(token, creator=caller)
@@ -102,7 +103,8 @@ class TokenCache:
         roles = {role.name: role for role in map(table.role, names) if role is not None}
         validity = Validity(self._epoch, table.state.switches)
         caller, old = Caller(token, roles, creator=creator, validity=validity), self._callers.get(token.id)
-        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
+        # A stream may have begun a watch while authentication was off, so no caller is reused after
+        # authentication has been enabled or disabled.
         if old is not None and old.validity.switches == validity.switches:
             if old.is_equivalent(caller):
                 old.validity.epoch = self._epoch
@@ -140,7 +142,8 @@ class TokenCache:
         _remember(self._valid, digest, caller)
 
     def reject(self, digest: bytes, token: Token | None) -> None:
-        """`token` is the record with the presented id. If there is none, any change may bring one."""
+        """`token` is the record with the presented id. If there is none, the rejection is cached only until
+        the token table changes, because that change may add the token."""
         _remember(self._invalid, digest, self.catch_up() if token is None else token)
 
     def accepted(self, digest: bytes) -> Caller | None:
@@ -161,8 +164,8 @@ class TokenCache:
 
 
 def _has_same_secret(before: Token, after: Token) -> bool:
-    """Whether two records differ at most by a transfer to another creator or in a user's roles, which keeps a
-    verdict."""
+    """Whether a token that was verified against `before` is still valid for `after`. That is so if only a
+    user's roles have changed, or the token was transferred to another creator."""
     if isinstance(before, User) and isinstance(after, User):
         before = replace(before, roles=after.roles)
     return (
@@ -172,7 +175,7 @@ def _has_same_secret(before: Token, after: Token) -> bool:
 
 
 def _takes_certificate(token: Token) -> bool:
-    """A certificate's common name may be any user's."""
+    """Whether a client certificate can authenticate as this token. Any user can, by common name."""
     return isinstance(token, User) or (isinstance(token, IdentityToken) and token.issuer == CERTIFICATE)
 
 
