@@ -7,9 +7,9 @@ except on the last megabytes of the disk, because they too take space in the jou
 A *reading* is a periodic measurement of disk and memory (`resources.py`). From it, `disk/admission.py` and
 `Memory` decide whether either is short. `Capacity` applies those two and the `Quota` to writes.
 
-Every voter holds all the data, so the leader also stops for the one with the least memory. Each member says
-how much data it can hold (`data_bytes_max`). Unlike an amount of free memory, that figure does not go stale
-during a burst of writes, or while the member is behind.
+Every voter holds all the data, so the leader also rejects writes that would not fit on the voter with the
+least memory. Each member says how much data it can hold (`data_bytes_max`). Unlike an amount of free memory,
+that figure does not go stale during a burst of writes, or while the member is behind.
 
 Rejecting writes does not bring back memory that another program has taken. So while the other voters form a
 majority with free capacity, a node is *dispensable*, and it stops the data from growing only if it would be
@@ -19,6 +19,9 @@ leadership. At worst it is killed, which the cluster survives.
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
 quota.
+
+A disk's `Stage` says how short of space it is. At RECLAIMING, writes that add data are rejected briefly while
+the node frees space. From LOW on, an operator has to act.
 """
 
 from __future__ import annotations
@@ -73,6 +76,7 @@ class Capacity:
         self.quota = Quota(quota_bytes, has_margin=full_near_quota)
         self.disks = Disks(disk_free_bytes_min)
         self._memory = Memory()
+        # Like `_memory`, but counts memory that other programs have taken as available.
         self._own_memory = Memory()
         self._limiting_memory = self._memory  # the one of these two that the data must fit into
         self.memory_available_bytes_min = memory_available_bytes_min
@@ -113,8 +117,9 @@ class Capacity:
         """Returns how much data this node's memory can hold, or None if that is unknown or unchecked.
         `state_bytes` is the size of the data at the latest reading.
 
-        The figure includes half of the minimum, so it stops only a burst that outruns the readings. Otherwise
-        the memory becomes low first, at the same point as on a leader.
+        The figure counts half of `--memory-available-bytes-min` as usable. So it stops only a burst of writes
+        between two readings. With slower growth, a reading first finds the memory below that minimum, as it
+        would on a leader.
         """
         memory = self._limiting_memory
         if memory.is_low:
@@ -234,7 +239,8 @@ class Capacity:
             growth = command.growth(sizes)
             if only_deletes and _stores_bytes(command, sizes):
                 return number
-            if is_low and is_long_lived(command):  # Its stored response adds data, even if no key grows.
+            # With `idempotency_ttl`, the stored response adds data even if no key grows.
+            if is_low and is_long_lived(command):
                 return number
             if growth > 0 and (is_low or self._exceeds_a_limit(used_bytes + growth)):
                 return number

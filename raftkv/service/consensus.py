@@ -114,7 +114,7 @@ class Consensus(Protocol):
         ...
 
     def holds_read_lease(self) -> bool:
-        """Whether the machine's state is linearizable at this moment."""
+        """Whether the local state can be read linearizably right now, without contacting other members."""
         ...
 
     async def wait_revision(self, revision: int, *, deadline: Deadline) -> None:
@@ -138,8 +138,9 @@ class Consensus(Protocol):
 
     def status(self) -> NodeStatus: ...
     def keep_lease(self, lease: int) -> int | None:
-        """Renews a lease in the leader's memory, below protocol level 5. Returns its TTL in ms, or None if it
-        has ended or its end was proposed. The caller must confirm afterwards that this node still leads."""
+        """Renews a lease in the leader's memory. This is used only while a member may run a release before
+        0.2.0, which does not log renewals. Returns its TTL in ms, or None if it has ended or its end was
+        proposed. The caller must confirm afterwards that this node still leads."""
         ...
 
     def lease_left_ms(self, lease: int) -> int | None:

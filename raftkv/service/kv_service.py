@@ -104,6 +104,7 @@ class KVService:
         self.stored_values: StoredValues = StoredValues(
             consensus, self.writes, self.capacity, values, name=name, marks=marks
         )
+        # Keeps offloaded values in the backup store for as long as readers on this node need them.
         self.holds = self.stored_values.holds
         self.reads = Reads(consensus, in_flight_max=reads_in_flight_max)
         self.queries = Queries(consensus, self.admission, self.writes.offloaded, self.resolver)
@@ -197,6 +198,7 @@ class KVService:
     def extend_history_retention(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
         history = self.consensus.machine.open_history
+        # Skip this if the longer retention is in effect, is not supported yet, or has been proposed.
         if history.lasts or history.rules_level < WITH_LASTING_HISTORY or self._extends_history:
             return
 
@@ -207,7 +209,8 @@ class KVService:
         self.writes.write_own(MakeHistoryLast(), ended)
 
     def has_long_value(self, key: Key) -> bool:
-        """Whether the value is so large that reading it must wait for a time slice on the event loop."""
+        """Whether the value is so large that reading it must wait for its turn among the expensive
+        requests."""
         stored = self.machine.lookup(key)
         return stored is not None and len(stored) + offloaded_bytes(stored) > LONG_BYTES
 

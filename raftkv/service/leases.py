@@ -4,6 +4,9 @@ Renewals that reach a node in one iteration of its loop, with about the same dea
 to `RENEWALS_PER_COMMAND` leases. So ten thousand keepalives cost a few log entries and no round trip of their
 own. Any node can renew, since it forwards the command like any other write.
 `raft/requests/lease_deadlines.py` explains why a renewed lease never ends early.
+
+`machine.rules_level` is the protocol version under whose rules the state machine applies entries. A `WITH_…`
+constant is the version that introduced a feature.
 """
 
 from __future__ import annotations
@@ -94,8 +97,8 @@ class Leases:
         return ttls_ms
 
     async def _renew_in_memory(self, ids: Sequence[int], deadline: Deadline) -> list[int] | None:
-        """Below protocol level 5, renewals are not logged, and only the leader renews. Returns None if the
-        level has risen meanwhile, so that only the log counts.
+        """Renews in the leader's memory, as releases before 0.2.0 do. Returns None if the cluster has begun
+        to log renewals meanwhile, so that the caller must renew through the log.
 
         It renews before the read barrier, so that no lease ends during it. It renews again afterwards,
         because only then is it certain that this node still led when the request arrived.

@@ -60,6 +60,7 @@ class LockSearch:
     async def _leased(self, start: Key, end: Key | None) -> AsyncIterator[list[tuple[Key, Record]]]:
         """Yields the keys of the range that have a lease, block by block."""
         for block in self._items.blocks(start, end):
+            # A block's `weight` summarizes its records, and shows whether any of them can have a lease.
             if isinstance(block, StoredBlock) and not record.may_have_flags(block.weight):
                 self._examined += 1
             else:

@@ -10,6 +10,10 @@ Each of these keys is a *claim*. It belongs to a lease and is named after its id
 counts too if it has a lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The oldest
 key holds the lock. Each waiting client watches only its own key and the one before it, so the end of a holder
 wakes one client. An election is a lock whose holder announces the value of its key.
+
+In this file, a `token` is always a fencing token. The revision history is stored in *segments* of consecutive
+changes. The history's `floor` is the oldest revision at which all keys can still be read. Its `gaps` are the
+ranges of revisions that restores have skipped.
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ If the node has granted the lease for this request, it also renews the lease dur
 A claim that nobody waits for would get the lock and keep it for as long as its lease lives. So when a request
 fails or its client leaves, the node removes the claim, unless another request will take it over (see
 `ResumePolicy`). It retries until that succeeds or the node shuts down.
+
+`leadership.level` is the highest protocol version that all members support, and a command's `since` is the
+version that introduced it. `machine.rules_level` is the version under whose rules entries are applied. Level
+5 came with release 0.2.0.
 """
 
 from __future__ import annotations
@@ -375,7 +379,8 @@ class Claim:
 
     @property
     def _retries_removal(self) -> bool:
-        """Whether a late removal is harmless. It is, because it names this request."""
+        """Whether a late removal is harmless. It is, because the command identifies this request, and so
+        cannot remove the claim of a later one."""
         return True
 
     async def write(self) -> int:
@@ -435,7 +440,7 @@ class Claim:
         return AbandonLock(request.key, request.lease, self._waiter_id, revokes=request.manages_lease)
 
     async def _send(self, command: Command) -> Result:
-        """Writes the command. The claim is then IN_DOUBT, unless the write was certainly not applied."""
+        """Writes the command. The claim is then UNKNOWN, unless the write was certainly not applied."""
         request = self._request
         before = self.state
         self.state = ClaimState.UNKNOWN  # It is set first, because the request may be cancelled meanwhile.
@@ -503,7 +508,7 @@ class _Removal:
 class _OlderClaim(Claim):
     """A claim in a cluster that has members of an earlier release.
 
-    Protocol level 5 has `ClaimLock`, which does not recognize its own repetition. Below that there is no
+    Protocol level 5 has `ClaimLock`, which cannot tell a retry from a new request. Below that there is no
     command for locks at all, so a claim is built from a lease and a conditional write. The level may rise
     while a request waits, so each step checks it again.
     """

@@ -4,12 +4,13 @@ Workers wait on the node that they are connected to, first come, first served. W
 worker that disconnects leaves nothing behind. A queue has one watcher and one timer on each node, however
 many workers wait.
 
-Nothing is reserved for a worker that is woken: the log decides who gets which job. The node only counts the
-claims that it has in flight, and wakes a further worker whenever more jobs than that are ready.
+Nothing is reserved for a worker that is woken: the log decides who gets which job. A worker takes a job with
+a write called a *claim*. The node only counts the claims that it has in flight, and wakes a further worker
+whenever more jobs than that are ready.
 
-A waiting worker may be paused, and the attempt that it gets is then wasted. So a worker can be *invited*
-instead: its request ends without a job, and it proves that it is running by sending another. Until then, or
-for at most `INVITATION_S`, it still counts as a claim in flight.
+The process of a waiting worker may be suspended. Giving it a job would then waste one of the job's limited
+attempts. So a worker can be *invited* instead: its request ends without a job, and it proves that it is
+running by sending another. Until then, or for at most `INVITATION_S`, it still counts as a claim in flight.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ class Worker:
         return self._queue.count_ready(1) > 0
 
     def may_get_attempt(self, attempt: int) -> bool:
-        """Whether a claim may now begin this attempt of a job."""
+        """Whether one of the jobs that are about to be claimed would get this attempt number."""
         return attempt in self._queue.next_attempts()
 
     async def wait(self, seconds: float, hangup: asyncio.Future[None]) -> None:
@@ -191,7 +192,8 @@ class _Queue:
             self._timer.cancel()
 
     def take(self, *, last: bool) -> TakeResult:
-        """Reads the state instead of the changes, so it needs no history."""
+        """Called when a job or a claim has changed. It reads the current state instead of the changes, so it
+        needs no history."""
         self.position = self._machine().revision
         self.dispatch()
         return TakeResult.CAUGHT_UP

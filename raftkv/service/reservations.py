@@ -1,7 +1,8 @@
 """Reserves an object in the backup store for the upload of a large value. Any node can do so, via the log.
 
-The garbage collector deletes an unused object up to its reserved size, without a listing. So an uploader must
-write neither past that size nor after the reservation has expired.
+A large value is stored in parts. To delete an unused object, the garbage collector works out its parts from
+the reserved size, instead of listing the backup store. So an uploader must write neither past that size nor
+after the reservation has expired.
 """
 
 from __future__ import annotations
@@ -79,6 +80,7 @@ async def reserve(service: KVService, size: int, *, deadline: Deadline) -> Async
         was_used = entry is not None and entry.first_index > 0
         if not was_used:
             abandon: AbandonObject
+            # Use the newer command only if all members support it.
             if service.leadership.level >= AbandonUpload.since:
                 abandon = AbandonUpload(reservation.object, reservation.received)
             else:

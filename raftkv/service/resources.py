@@ -2,9 +2,10 @@
 
 Free memory is the smaller of the system's and what is left below the process's cgroup limits.
 
-A node's **own** memory tells a node that is too small for its data from one whose neighbour has taken the
-memory. It is what would be free if other programs used at most half of the machine and of each cgroup. They
-can't be ignored altogether, because the operating system needs a good part of a small machine.
+Memory can be low because the data is too large, or because other programs have taken it. To tell these apart,
+a reading includes the node's **own** memory: what would be free if other programs used at most half of the
+machine and of each cgroup. They can't be ignored altogether, because the operating system needs a good part
+of a small machine.
 """
 
 from __future__ import annotations

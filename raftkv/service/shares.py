@@ -28,8 +28,8 @@ class Shares:
     """How much of `limit` each owner holds. An owner is the id of a token, or a name for the node itself. The
     fair share is `limit // divisor`, divided by the number of owners.
 
-    The user keeps the total, which includes the requests without an owner. Those can't be told apart, so they
-    get no share, and need not be added here.
+    The calling code tracks the total, which includes the requests without an owner. Those can't be told
+    apart, so they get no share, and need not be added here.
     """
 
     __slots__ = ("_held", "_shared", "limit")

@@ -1,8 +1,12 @@
 """Enables and disables tiered storage, and runs its jobs, such as offloading and garbage collection.
 
-The mode is replicated. The first member that runs with `--values-in-store` and reaches the backup store turns
-it on, and every member follows it from then on, with or without the flag. Once an administrator has turned it
-off, only an administrator turns it on again.
+*Tiered storage* offloads values from memory to the backup store. Its mode is replicated: on, off, or draining
+while values return to memory. The first member that runs with `--values-in-store` and reaches the backup
+store turns it on, and every member follows it from then on, with or without the flag. Once an administrator
+has turned it off, only an administrator turns it on again.
+
+`machine.rules_level` is the protocol version under whose rules the state machine applies entries. A `WITH_…`
+constant is the version that introduced a feature.
 """
 
 from __future__ import annotations
@@ -201,6 +205,7 @@ class StoredValues:
     async def _collect(self, collector: Collector, offloader: Offloader) -> float:
         if self._is_responsible():
             await self._collecting.attempt(collector.collect)
+            # A pack is an object with many offloaded values. It is sparse if few of them are still in use.
             await offloader.find_sparse_packs()
         return COLLECT_S
 
@@ -229,9 +234,11 @@ class _Announcements:
         """Announces `--snapshots`, `--mirror` and the retention. Returns the seconds until the next round."""
         store, machine = self._store, self._machine()
         can_announce = store.level >= NominateStore.since and machine.rules_level >= WITH_STORED_VALUES
+        # `store.recorded` identifies the backup store that the cluster uses, once that is known.
         if store.recorded is None or not can_announce:
             return ANNOUNCE_S
         stores = store.stores
+        # Each member votes for the store in its `--snapshots`, which lets the cluster move to a new one.
         votes = Votes(self._name, stores.own.url, store.recorded, store.members, machine.objects)
         if not votes.is_announced(stores.own_id, uses_own_store=stores.of(store.recorded) is stores.own):
             await self._announce(NominateStore(self._name, stores.own.url, stores.own_id))

@@ -11,6 +11,9 @@ watcher from one position to a later one. One revision can change millions of ke
 For example, 1,000 clients watch `app/` from position 57, and revisions 58 and 60 change keys under it. The
 first watcher calls `feed.after(57)`, which encodes both changes and returns a batch with position 60. The
 other 999 get the same bytes from the feed's cache.
+
+The revision history is stored in *segments* of consecutive changes. A *sealed* segment gets no more changes,
+so its keys can be indexed.
 """
 
 from __future__ import annotations
@@ -230,7 +233,8 @@ class Feed:
     def _matching(
         self, glob: Glob, changes: Iterable[Change]
     ) -> Generator[Sequence[Reference], Values, list[Change]]:
-        """Returns the changes whose keys match. A segment of long keys takes a second, and so many steps."""
+        """Returns the changes whose keys match. Matching a segment of long keys can take a second, so this
+        yields between steps."""
         matching = []
         for change in changes:
             if self.work >= self._step_work_max:

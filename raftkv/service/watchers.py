@@ -11,6 +11,9 @@ From `Watches.follow` to `Watches.leave`, a watcher is in exactly one state, at 
     BLOCKED   the values have arrived                    DUE
               they can't be fetched, so the watch fails  PAUSED
     PAUSED    it calls `resume`                          DUE
+
+A *feed* encodes the changes for all watchers of the same keys, in messages called *batches*. A watcher's
+*position* is the revision up to which it has every change.
 """
 
 from __future__ import annotations
@@ -43,7 +46,8 @@ class Watcher(Protocol):
     position: int
 
     def take(self, *, last: bool) -> TakeResult:
-        """Takes one batch from the feed. With `last`, the watcher must end once it has caught up."""
+        """Takes one batch from the feed. `last` means that the node is shutting down, so the watcher must end
+        once it has caught up."""
 
     def progress(self, revision: int) -> None:
         """Tells the client that it has every change up to `revision`, and that this node is up to date."""

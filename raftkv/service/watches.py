@@ -4,14 +4,16 @@ A watcher is a cursor into the history (`kv/history/`). It holds no changes, so 
 here; it gets Compacted once the history has dropped its changes. A watcher that has caught up *waits* until
 one of its keys changes, and is then *due* to run. `watchers.py` has all states and their transitions.
 
-**Scheduling.** Each time it runs, a watcher takes one batch from its feed (`watch_feeds.py`). Watchers that
-are due run round robin. After a bounded amount of work the scheduler yields to the event loop, so that a
-write with thousands of watchers delays no heartbeat.
+**Scheduling.** Each time it runs, a watcher takes one batch of changes from its *feed*, which encodes them
+once for all watchers of the same keys (`watch_feeds.py`). Watchers that are due run round robin. After a
+bounded amount of work the scheduler yields to the event loop, so that a write with thousands of watchers
+delays no heartbeat.
 
-**Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
-proves that the node is up to date, and some of the watchers then report their progress. If none succeeds
-for `STALE_S`, the node may be missing changes, and its waiting watchers fail so that clients move to another
-node. This covers partitions, deposed leaders and followers whose disk hangs alike.
+**Progress.** While there are watchers, the node runs a read barrier (the check behind a linearizable read)
+every second. Each barrier that succeeds proves that the node is up to date, and some of the watchers then
+report their progress. If none succeeds for `STALE_S`, the node may be missing changes, and its waiting
+watchers fail so that clients move to another node. This covers partitions, deposed leaders and followers
+whose disk hangs alike.
 """
 
 from __future__ import annotations
@@ -249,7 +251,7 @@ class Watches:
     def check_freshness(self) -> None:
         """Starts the read barrier that is due at every tick."""
         if self._machine().awaits_swap:
-            return  # every node is busy with the same long entry, so no other one is further ahead
+            return  # A thread is applying a slow entry. Every node has to apply it, so none is further ahead.
         self._unconfirmed_ticks += 1
         try:
             self._read_barrier(self._barrier_ended, STALE_S)

@@ -19,9 +19,9 @@ from raftkv.values.garbage import Holds
 class Exports:
     """The exports in progress on one node. Each takes one of `count_max` slots.
 
-    An export counts toward the share of its `caller`. Its `holder` is evicted if another caller needs the
-    slot. While it runs, `holds` keeps the garbage collector from deleting the offloaded values that it refers
-    to.
+    An export counts toward the share of its `caller`. Its `holder`, the connection that serves it, is closed
+    if another caller needs the slot. While it runs, `holds` keeps the garbage collector from deleting the
+    offloaded values that it refers to.
     """
 
     def __init__(self, machine: Callable[[], Machine], holds: Holds, *, count_max: int) -> None:

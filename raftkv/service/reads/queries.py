@@ -2,8 +2,11 @@
 thread.
 
 They don't go through the log, and they don't check how fresh the state is. So the caller first passes a read
-barrier (`barrier.py`). A snapshot can replace the state machine during any wait, which is why it is looked up
-again after each.
+barrier (`barrier.py`), which waits until the state is recent enough. A snapshot can replace the state machine
+during any wait, which is why it is looked up again after each.
+
+A *record* is the stored form of a key's value and metadata. `machine.objects.count` is 0 if no value is
+offloaded. An `owner` is the id of the caller's token, and is empty if there is none.
 """
 
 from __future__ import annotations
@@ -55,6 +58,8 @@ class Queries:
     async def run(self, command: Command, deadline: Deadline, owner: str = "") -> Result:
         """Runs a command that only reads on this node's state, without the log."""
         machine = self._consensus.machine
+        # A read of few keys runs on the event loop. So does any read while the state machine applies the
+        # rules of an old protocol version (`rules_level`), which limit the keys of a transaction.
         if machine.rules_level < WITH_UNLIMITED_KEYS or command.range_keys(machine) <= RANGE_KEYS_MAX:
             self._admission.check_response_size(command, bytes_read(command, machine))
             command = await self._with_offloaded_values(command, deadline, owner)
@@ -75,7 +80,8 @@ class Queries:
     async def visited_keys(
         self, transaction: Transaction, limit: int, deadline: Deadline, owner: str = ""
     ) -> int:
-        """Runs `work.visited_keys` on this node's state, in a thread."""
+        """Counts the keys that the transaction would visit in this node's state, so that the caller can
+        compare them with `limit`. The counting runs in a thread."""
         async with self._long_read:
             command = await self._with_offloaded_values(transaction, deadline, owner)
             copy = copy_of_items(self._consensus.machine)

@@ -3,6 +3,9 @@
 `scan` serves the lists of both APIs, now and at an earlier revision. Its `Selection` shares keys and records
 with the store. That costs two pointers a key, so a protocol can encode even a very large one part by part
 without holding a copy of the data.
+
+A *record* is the stored form of a key's value and metadata. The record of an offloaded value holds only a
+*reference* to its location in the backup store. A table's `extra_bytes` is None if it has no such records.
 """
 
 from __future__ import annotations
@@ -276,6 +279,7 @@ def copy_of_items(machine: Machine) -> Machine:
     """Returns a machine for another thread that has the same items, but no history and no leases."""
     copy = Machine()
     copy.revision = machine.revision
+    # The copy must run commands under the rules of the same protocol version.
     copy.open_history.set_level(machine.rules_level, leases_since_ms=0)
     copy.items.copy_from(machine.items)
     return copy

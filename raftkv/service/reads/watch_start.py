@@ -1,8 +1,9 @@
 """Chooses where a linearizable watch begins if its client names no revision.
 
-It must not report a write that was acknowledged before its request, so it passes a read barrier. But it
-should report the write that its client sends next, without waiting for the watch's response. That write can
-be applied before the barrier ends. So the watch begins between the two:
+It must not report a write that was acknowledged before its request, so it first waits until this node has
+applied all such writes (the *read barrier*). But it should report the write that its client sends next,
+without waiting for the watch's response. That write can be applied before the barrier ends. So the watch
+begins between the two:
 
     leader     at the revision that it had when the request arrived, once the barrier has confirmed that
     follower   at the end of the barrier, but before the first write that it has forwarded since
@@ -19,6 +20,7 @@ class WatchStart:
     def __init__(self, service: KVService) -> None:
         self._service = service
         self._arrived_at = service.machine.revision
+        # A new leader is up to date once it has applied the first entry of its term, `inherited_index`.
         has_all_writes = service.leads and service.machine.applied_index >= service.consensus.inherited_index
         self._led_in_term = service.leadership.term if has_all_writes else None
         self._next_write = service.writes.next_forwarded()
@@ -32,4 +34,5 @@ class WatchStart:
             position = max(self._arrived_at, self._next_write.revision - 1)
         else:
             return machine.revision
+        # If changes after `position` have been compacted already, the watch begins now.
         return machine.history.position_for(position, [(start, end)]) or machine.revision

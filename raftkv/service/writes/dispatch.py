@@ -59,7 +59,8 @@ Authorize = Callable[[str, Command], None]  # raises unless the token with that 
 
 
 class Origin:
-    """Identifies forwarded commands: the follower's `session`, and the number that the `first` has in it."""
+    """Identifies forwarded commands: `session` identifies the follower's stream of forwarded commands, and
+    `first` is the sequence number of the first of these in that stream."""
 
     __slots__ = ("_first", "_session")
 

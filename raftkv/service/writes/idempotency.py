@@ -9,6 +9,11 @@
 For example, a client sends an increment with the key `k`, times out, and retries. While the first attempt may
 still commit, the retry is never reported as not applied. Once it has committed, the retry gets its stored
 *outcome*, which is the original result, so the counter increases only once.
+
+An `owner` is the id of the caller's token, and is empty if there is none. A key is *long-lived* if the
+request sets `idempotency_ttl`. Keys of the form `NAME/NUMBER` are a *sequence*, whose client can release
+earlier outcomes by *acknowledging* them. *Log time* is the replicated clock, which advances with the
+timestamps of applied entries.
 """
 
 from __future__ import annotations
@@ -56,8 +61,9 @@ SHARE_STEP_MS: Final = 10_000  # the resolution at which outcomes' ages are trac
 DELETES_SHARE: Final = 1 / 8
 DELETES_CEILING: Final = 1.5  # At this multiple of the limits, deletes are rejected too.
 
-IGNORED_BYTES_MAX: Final = 256 << 10  # Less than this is not worth waking an idle cluster and its backup.
-OVERDUE_MS: Final = 1_000  # A cluster that takes writes is never this late.
+# Expiring fewer bytes is not worth the writes and backup uploads in an otherwise idle cluster.
+IGNORED_BYTES_MAX: Final = 256 << 10
+OVERDUE_MS: Final = 1_000  # If expiry is this late, no ordinary writes are being applied.
 COMMANDS_AT_ONCE: Final = 64
 
 
@@ -100,8 +106,8 @@ class IdempotencyKeys:
 
     A key is *in flight* from `begin` to `end`. If its write ends with an unknown outcome, the key is
     *unresolved* until the log decides. New keys are rejected once the stored outcomes exceed
-    `outcome_bytes_max` or `outcomes_max`. Every member stores them, so the first is the lowest limit of any
-    voter.
+    `outcome_bytes_max` or `outcomes_max`. Every member stores them, so `outcome_bytes_max` is the lowest
+    limit of any voter.
     """
 
     def __init__(self, consensus: Consensus, *, outcome_bytes_max: int, outcomes_max: int) -> None:
@@ -125,6 +131,7 @@ class IdempotencyKeys:
         """Records the limits of the other members. Only a leader passes any."""
         limits = [(self._own_bytes_max, "")]
         for each in followers:
+            # Only the limits of voters that are storing the log count.
             if each.limits_memory and each.idempotency_bytes_max is not None:
                 limits.append((each.idempotency_bytes_max, each.name))
         self.outcome_bytes_max, self._limited_by = min(limits)
@@ -382,6 +389,7 @@ class OutcomeExpiry:
         machine = self._consensus.machine
         if (
             self._consensus.leadership.role != "leader"
+            # The command that is proposed below needs the rules of this protocol version.
             or machine.rules_level < WITH_LOGGED_LEASES
             or machine.idempotency.memory_bytes <= min(IGNORED_BYTES_MAX, self._keys.outcome_bytes_max // 4)
         ):

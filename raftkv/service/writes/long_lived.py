@@ -2,11 +2,15 @@
 enforces both, and `kv/long_lived.py` stores the keys.
 
 Their outcomes, the stored responses, stay for days, and none may be dropped early. So they don't compete with
-other outcomes, but have the same amount of memory for themselves. A token may hold as much as remains free.
-So the largest holder is always the first to be rejected, and whoever holds little still finds space.
+other outcomes, but have a separate allowance of the same size, `--idempotency-bytes-max`. A token may hold as
+much as remains free. So the largest holder is always the first to be rejected, and whoever holds little still
+finds space.
 
 That amount is not set aside, and nobody can delete an outcome. If they made a node's memory low, all writes
 would stop for days. So they also stay within the memory that the voters can really spare, by the same rule.
+
+An `owner` is the id of the caller's token, and is empty if there is none. *Log time* is the replicated clock,
+which advances with the timestamps of applied entries.
 """
 
 from __future__ import annotations
@@ -52,7 +56,8 @@ class LongLivedCapacity:
         self._memory_bytes: int | None = None  # how much the outcomes may use before a voter is low on memory
 
     def read_memory(self, spare_bytes: int | None) -> None:
-        """Call this after each new reading, with `Capacity.spare_memory_bytes`."""
+        """Call this after each measurement of memory. `spare_bytes` is how much more every voter can use
+        before writes are rejected, or None if that is unknown."""
         stored_bytes = self._consensus.machine.idempotency.long_lived.memory_bytes
         self._memory_bytes = None if spare_bytes is None else stored_bytes + spare_bytes
 
@@ -124,7 +129,8 @@ def _steps(operation: object) -> int:
 
 class LongLivedExpiry:
     """Proposes one small `ExpireOutcomes` after another while outcomes are due. So a client's write waits for
-    at most one of them, however many outcomes end together. `write` is `Writes.write_own`."""
+    at most one of them, however many outcomes end together. `write` proposes a command on the node's own
+    behalf."""
 
     def __init__(self, consensus: Consensus, write: Callable[[Command, Done], None]) -> None:
         self._consensus = consensus

@@ -39,8 +39,8 @@ Outcome = Sequence[Applied] | RaftkvError
 def may_be_overtaken(command: Command, machine: Machine) -> bool:
     """Whether the command may have to be proposed twice, so that the caller's next write must wait for it.
 
-    That includes a value that is still in memory, but old enough to move before the command is applied. If
-    the guess is wrong, the command fails as not applied."""
+    That includes a value that is still in memory, but old enough to be offloaded before the command is
+    applied. If the guess is wrong, the command fails as not applied."""
     if machine.objects.mode == "off" or not may_need_values(command):
         return False
     if not isinstance(command, KeyWrite):
@@ -48,7 +48,8 @@ def may_be_overtaken(command: Command, machine: Machine) -> bool:
     stored = machine.lookup(command.key)
     if stored is None or record.value_length(stored) < offload.VALUE_BYTES_MIN:
         return False
-    # The value was written before the middle of the history.
+    # A value is old if it was written before the midpoint between the oldest retained revision (`floor`) and
+    # the current one.
     is_old = 2 * record.mod_revision(stored) <= machine.open_history.floor + machine.revision
     return is_old or record.is_reference(stored)
 
@@ -85,7 +86,7 @@ class OffloadedWrites:
         """Returns the command with the values that it needs in the current state. Raises StoreUnavailable,
         ValueLost, ValueNotInline, BadRequest or Overloaded."""
         values: dict[bytes, bytes] = {}
-        while True:  # Another value may move while this waits for the backup store.
+        while True:  # Another value may be offloaded while this waits for the backup store.
             needed = {reference.digest: reference for reference in command.needs(self._machine())}
             missing = [reference for digest, reference in needed.items() if digest not in values]
             if not missing:
