@@ -1,4 +1,8 @@
-"""The parts of etcd's responses: headers, items and IDs."""
+"""The parts of etcd's responses: headers, items and IDs.
+
+The history's `floor` is the oldest revision at which all keys can still be read. A *large value* exceeds
+`--value-bytes-max`, and is streamed directly to and from the backup store.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def member_id(service: KVService, name: str) -> int:
 
 @lru_cache
 def _member_id(cluster: str, name: str, placeholders: Placeholders) -> int:
-    """the etcd API adds a member by its address, and returns its ID before its name is known. Until then the
+    """The etcd API adds a member by its address, and returns its ID before its name is known. Until then the
     member has a placeholder for a name, and its ID is always derived from that."""
     return _number(f"{cluster}/{dict(placeholders).get(name, name)}")
 
@@ -55,7 +59,7 @@ def _number(text: str) -> int:
 
 
 def inline_value(item: Item) -> bytes:
-    """Raises ValueNotInline."""
+    """Returns the item's value. Raises ValueNotInline for a large value, which etcd's API can't return."""
     if item.reference is not None:
         raise not_inline(item)
     return item.value
@@ -102,8 +106,9 @@ def check_readable(machine: Machine, revision: int, keys: tuple[bytes, bytes | N
 
 
 def is_retained(machine: Machine, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
-    """Whether a range can still be read at a revision below `compacted`. As in etcd, a client's compaction
-    ends all earlier reads. The history's own limits end only those whose changes were dropped."""
+    """Whether a range can still be read at a revision below `compacted`. As in etcd, nothing before a
+    client's explicit compaction can be read. After automatic compaction, a range remains readable if none of
+    the dropped changes affect it. `history.isolates` says whether the cluster tracks that."""
     history = machine.history
     return (
         history.isolates

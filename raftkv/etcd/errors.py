@@ -1,10 +1,10 @@
 """Maps raftkv's errors to etcd's codes and messages. Clients compare these strings exactly.
 
-`EtcdError` is for errors that only the etcd API has. All others arrive as problem documents, from this node
-or from the leader, and are mapped by their code.
+`EtcdError` is for errors that only the etcd API has. All others arrive as *problems*, the JSON error bodies
+of the native API (RFC 9457), from this node or from the leader, and are mapped by their code.
 
-The conversion starts from a response and not from an exception, because the error of a relayed call was
-raised on the leader.
+The conversion starts from a response and not from an exception, because the error of a call that a follower
+has relayed (proxied) was raised on the leader.
 """
 
 from __future__ import annotations

@@ -106,6 +106,7 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
         user = guard.user(message.name)
         if user is None:  # deleted meanwhile
             return None
+    # This token is derived from the password, and stays valid until that changes.
     permanent = await guard.hasher.sign_in(user, message.password, caller)
     if permanent is None:
         return None
@@ -269,7 +270,8 @@ def _check_name(name: str, if_empty: str) -> None:
 
 
 def _anonymous(request: Request) -> bool:
-    """Whether the request was admitted without a token. `users.AuthCommand` says why that is logged."""
+    """Whether the request was admitted without a token. The command carries this flag, so that it is rejected
+    if `auth enable` gets into the log first."""
     return request.caller is ANYONE
 
 

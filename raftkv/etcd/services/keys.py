@@ -1,11 +1,16 @@
 """Gets, puts and deletes, and compaction.
 
-Each `plan_` function serves the common form of its request without a task (`api/pipeline.py`). For any other
-form it returns None, and the method's coroutine takes over. For a put, that is `put_keeping`.
-The translation of a put or delete to an operation, and of its result to a response, also serves transactions.
+Each `plan_` function serves the common form of its request without an asyncio task, by returning a `Lookup`
+or a `Write` for `api/pipeline.py` to execute. For any other form it returns None, and the method's coroutine
+takes over. For a put, that is `put_keeping`. The translation of a put or delete to an operation, and of its
+result to a response, also serves transactions.
 
 With `ignore_value` or `ignore_lease`, etcd's put **keeps** the key's value or lease. The log has no such
 command. So the node reads the key, and writes a copy on the condition that the key has not changed since.
+
+The history's `floor` is the oldest revision at which all keys can still be read. `machine.rules_level` is the
+protocol version under whose rules the state machine applies entries. A `WITH_…` constant is the version that
+introduced a feature.
 """
 
 from __future__ import annotations
@@ -195,8 +200,8 @@ def _encode_delete(request: Request, result: Deleted) -> Response:
 
 
 async def delete_range(request: Request, message: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    """Below protocol level 5, a delete blocks every node's loop until it is done. So a large range is then
-    deleted in parts, each with its own revision, unless the request has `prev_kv`."""
+    """Under the rules of releases before 0.2.0, a delete blocks every node's loop until it is done. So a
+    large range is then deleted in parts, each with its own revision, unless the request has `prev_kv`."""
     command = delete_of(message)
     if isinstance(command, DeleteRange) and request.service.machine.rules_level < WITH_UNLIMITED_KEYS:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
@@ -256,14 +261,16 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     if message.revision > service.machine.revision:
         raise EtcdError(FUTURE_REVISION)
     history = service.machine.history
-    if message.revision == 0 and history.is_whole:  # Nothing lies before it.
+    # Nothing was compacted yet, and nothing precedes revision 0.
+    if message.revision == 0 and history.is_whole:
         return pb.CompactionResponse(header=header(service))
     if 1 < message.revision == history.floor == service.machine.revision:  # A restore has left no history.
         return pb.CompactionResponse(header=header(service))
     if message.revision <= compacted(service.machine):
         is_below_floor = 0 < message.revision <= history.floor
         if is_below_floor and service.machine.rules_level >= WITH_LASTING_HISTORY:
-            # The command will fail, but the state machine notes the attempt for the alarm `history_cut`.
+            # The command will fail, but the state machine notes the attempt for the alarm `history_cut`,
+            # which reports that automatic compaction got ahead of the client's.
             with suppress(Compacted):
                 await write(request, Compact(message.revision - 1))
         raise Compacted(message.revision, oldest_revision=compacted(service.machine))

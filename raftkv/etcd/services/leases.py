@@ -1,4 +1,8 @@
-"""etcd's `Lease` service. Its TTLs are in seconds, and only the leader knows how much of one is left."""
+"""etcd's `Lease` service. Its TTLs are in seconds, and only the leader knows how much of one is left.
+
+On a follower, `leader_read` causes the request to be proxied to the leader. `signed` and `unsigned` convert
+between etcd's signed lease IDs and raftkv's unsigned ones.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +89,7 @@ async def list_leases(request: Request, message: pb.LeaseLeasesRequest) -> pb.Le
     by_expiry: list[tuple[float, int]] = []
     for at in range(0, len(visible), PER_STEP):
         if at:
+            # Let other requests run between the steps.
             await time_slices.take_next(request)
         # Time passes between the steps, so only absolute times can be compared.
         now_ms = asyncio.get_running_loop().time() * 1000

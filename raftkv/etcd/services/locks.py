@@ -1,8 +1,12 @@
 """etcd's `Lock` and `Election` services. `service/locks.py` does the waiting.
 
-Each contender writes a key `NAME/LEASE`, with its lease ID in hex, and the oldest such key holds the lock. An
-election is a lock whose holder publishes a value. etcd's client libraries and raftkv's own API use the same
-keys, so a lock excludes its contenders however they ask for it.
+Each contender writes a key `NAME/LEASE`, with its lease ID in hex. This key is its *claim*, and the oldest
+claim holds the lock. An election is a lock whose holder publishes a value. etcd's client libraries and
+raftkv's own API use the same keys, so a lock excludes its contenders however they ask for it.
+
+A follower *relays* a request that only the leader can serve: it proxies the whole request to the leader.
+Expensive work first waits for a *time slice*, its turn on the event loop, so that it does not starve other
+requests.
 """
 
 from __future__ import annotations
@@ -109,8 +113,8 @@ async def leader(request: Request, message: pb.LeaderRequest) -> pb.LeaderRespon
 
 
 def observe(request: Request, message: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
-    """Yields the current leader, and then each new leader and each new value, however briefly they last. Only
-    a client that is slower than the history skips some. Raises Forbidden immediately."""
+    """Yields the current leader, and then each new leader and each new value, however briefly they last. A
+    client skips some only if they are compacted before it reads them. Raises Forbidden immediately."""
     claims = Reader(request).prefix(lock_prefix(message.name))
     return _leaders(request, claims)
 
@@ -138,6 +142,7 @@ async def _leaders(request: Request, claims: PrefixView) -> AsyncGenerator[pb.Le
 
 
 def _recheck_observer(request: Request, prefix: bytes) -> None:
+    """Raises if the observer's credentials or permissions no longer allow it to continue."""
     try:
         request.recheck_rights()
     except Superseded as error:  # The client can sign in again and resume.

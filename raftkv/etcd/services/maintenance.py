@@ -1,7 +1,7 @@
 """etcd's `Maintenance` service and gRPC's health check: status, snapshots, hashes and alarms.
 
 In etcd an alarm is what rejects writes, until an operator clears it. raftkv rejects writes without one, so
-its alarms only inform, and those that a node raises itself end with their cause.
+its alarms only inform, and those that a node raises itself clear automatically once their cause is gone.
 """
 
 from __future__ import annotations
@@ -77,9 +77,10 @@ async def defragment(request: Request, message: pb.DefragmentRequest) -> pb.Defr
 async def save_snapshot(
     request: Request, message: pb.SnapshotRequest
 ) -> AsyncGenerator[pb.SnapshotResponse, None]:
-    """Streams this node's state, for `etcdctl snapshot save`. As in etcd it needs no quorum, so a last
-    survivor can still be saved."""
+    """Streams this node's state, for `etcdctl snapshot save`. As in etcd it needs no quorum, so it works even
+    on the only remaining member."""
     service = request.service
+    # The file records the highest protocol version that all members support.
     level = service.consensus.leadership.level
     with (
         service.exports.slot(request.client, request.connection),
@@ -127,6 +128,7 @@ async def _hash(request: Request, revision: int) -> tuple[int, int]:
     else:
         revision = service.machine.revision
     checksum = 0
+    # Keep offloaded values from being deleted from the backup store meanwhile.
     with service.holds.reading():
         for keys, records in _batches(items):
             if items.extra_bytes is not None:  # The hash must not change when a value is offloaded.

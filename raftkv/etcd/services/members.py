@@ -36,6 +36,7 @@ async def add(request: Request, message: pb.MemberAddRequest) -> pb.MemberAddRes
     service = request.service
     service.check_leads()
     peer = _free_address(service, message.peerURLs)
+    # etcd's request has no name, so `Reserve` adds the member by its address, under a placeholder name.
     await _change(request, Reserve(peer, promote=not message.isLearner))
     added = next((entry for entry in service.consensus.status().peers if entry.peer == peer), None)
     if added is None:  # another request has removed it already
@@ -50,6 +51,7 @@ async def update(request: Request, message: pb.MemberUpdateRequest) -> pb.Member
     member = _find_at_leader(service, message.ID)
     peer = _free_address(service, message.peerURLs, owner=member.name)
     if peer != member.peer:
+        # `Redirect` changes a member's Raft address.
         change = Redirect(member.name, peer)
         voters = [entry for entry in service.consensus.status().peers if entry.role != "learner"]
         if member.name == service.name and len(voters) > 1:

@@ -1,9 +1,11 @@
 """`Txn`: translates a transaction to one of ours, runs it, and encodes its response.
 
-Most transactions, such as the compare-and-put of Kubernetes, become a plain `Write`, which the pipeline
-serves without a task. The others need work before or after the log, and run in `_transact`:
+Most transactions, such as the compare-and-put of Kubernetes, become a plain `Write`: a single command, which
+`api/pipeline.py` serves without the cost of an asyncio task. The others need work before or after the log,
+and run in `_transact`:
 
-- A put that keeps a key's value or lease must read that key first (`keys.write_keeping`).
+- A put that *keeps* a key's value or lease (`ignore_value`, `ignore_lease`) must read that key first
+  (`keys.write_keeping`).
 - A range at a past revision is read from the history, outside of the transaction.
 - A response with many keys is encoded in a thread.
 - A transaction of serializable reads is answered from this node's state, without a leader.
@@ -237,8 +239,9 @@ class _Translator:
         self._find = find
         self._operations_left = operations_total_max(self._limits)  # This includes compares, at any depth.
         self._may_have_duplicates = False  # Some branch has two operations, so it may write a key twice.
-        # Operations on one key are cheaper than the equivalent ranges. But the fingerprint under an
-        # idempotency key must stay the one that earlier releases made, and they always used ranges.
+        # Operations on one key are cheaper than the equivalent ranges. But a retry under an idempotency key
+        # is recognized by a digest of its command. That must match the digest from earlier releases, which
+        # always used ranges.
         self._prefers_keys = "Idempotency-Key" not in request.head.headers
 
     def translate(self, message: TxnRequest) -> RangeTransaction:

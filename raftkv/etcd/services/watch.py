@@ -4,7 +4,10 @@ Requests create and cancel watches. Each watch is a watcher of `service/watches.
 takes events and when it reports progress. All responses pass through one queue, so progress never overtakes
 an event. While that queue is full, the watches take nothing and keep only their positions.
 
-A watch's **position** is the revision up to which all of its events are queued or sent.
+A watch's **position** is the revision up to which all of its events are queued or sent. Its **feed** encodes
+those events, once for all watches with the same keys and options. The history's `floor` is the oldest
+revision at which all keys can still be read. Its `gaps` are the ranges of revisions that restores have
+skipped.
 
 etcd's clients treat two kinds of failure differently. A watch that is cancelled is over permanently. If the
 whole stream ends with UNAVAILABLE, they open another and resume their watches. So the node cancels a watch on
@@ -85,8 +88,9 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
     client gives up on a watch that is cancelled. Watches are reopened exactly when a node stops or starts, so
     they often arrive between two leaders, or at a node that has not applied its log yet.
 
-    A node that keeps up does not wait. As in etcd, its watches begin when their requests arrive, so they
-    report the write that a client sends right after them. That write could overtake a read barrier.
+    A node that is ready and has caught up since its start does not wait. As in etcd, its watches begin when
+    their requests arrive, so they report the write that a client sends right after them. If the node first
+    confirmed with the leader that it is up to date (a *read barrier*), the watch could miss that write.
 
     As in etcd, a node without a leader still serves a stream that does not require one. Raises NoLeader, or
     an error after which the client tries another node.
@@ -118,10 +122,10 @@ def _has_history(service: KVService) -> bool:
 class WatchStream:
     """The watches of one stream. Pass its requests to `handle`, and send what `responses` yields.
 
-    `open_range` is `Reader.watch`. `recheck_token` raises if the caller's token is no longer valid.
-    If the token's rights have changed, `recheck_token` must pass them to `ranges.permit`.
-    Each running watch is added to `charge`. With `wants_leader`, which is etcd's metadata `hasleader`, the
-    stream ends when this node has no leader.
+    `open_range` authorizes the keys of a new watch. `recheck_token` raises if the caller's token is no longer
+    valid. If the token's rights have changed, `recheck_token` must pass them to `ranges.permit`. Each running
+    watch is added to `charge`, which counts it against the client's quota and memory. With `wants_leader`,
+    which is etcd's metadata `hasleader`, the stream ends when this node has no leader.
     """
 
     def __init__(
@@ -324,20 +328,23 @@ class WatchStream:
 
 
 class StreamPermissions:
-    """The rights that the watches of a stream need. It is a `Permitted` for the stream's request."""
+    """Checks that a caller may read the keys of all watches on a stream. The stream's request calls `permit`
+    whenever its token's permissions have changed."""
 
     def __init__(self, specs: Mapping[int, WatchSpec]) -> None:
         self._specs = specs
 
     def permit(self, caller: Caller) -> None:
-        """Raises Superseded unless every watch may continue with these new rights. The whole stream has to
-        end, because its queue may hold events that the client must no longer see."""
+        """Raises Superseded, the error for outdated credentials, unless every watch may continue with these
+        new rights. The whole stream has to end, because its queue may hold events that the client must no
+        longer see."""
         if not all(caller.may_between("read", *spec.watched.keys) for spec in self._specs.values()):
             raise Superseded(caller)
 
 
 class Watch:
-    """A running watch, which moves events from its feed to its stream's queue. It is a `Watcher`."""
+    """A running watch, which moves events from its feed to its stream's queue. `service/watches.py` calls
+    `take`, `progress` and `fail`."""
 
     __slots__ = ("_id_field", "_stream", "feed", "position", "spec")
 
@@ -349,8 +356,9 @@ class Watch:
         self.feed: Feed = spec.watched.follow(watches, self, spec.format)
 
     def take(self, *, last: bool) -> TakeResult:
-        """Queues the next batch of events. `last` only reports progress, since the stream ends all watches
-        together."""
+        """Queues the next batch of events. `last` means that the node is shutting down. A watch without
+        events then reports its progress, so that the client can resume from there. It does not end itself,
+        because the stream ends all watches together."""
         stream, spec = self._stream, self.spec
         if not stream.begin_batch(self):
             return TakeResult.NOT_READING
@@ -543,7 +551,8 @@ class WatchQueue:
 
     def add_rejected(self, error: RaftkvError) -> None:
         """etcd reports a rejected watch as one that was created and cancelled at once."""
-        # etcd's "too many requests" would send the client looking for a flood instead of its leak.
+        # etcd's "too many requests" would suggest a high request rate, when the client has too many open
+        # watches.
         reason = str(error) if isinstance(error, Overloaded) else grpc_status(error.code, str(error)).message
         self._add(
             WatchResponse(

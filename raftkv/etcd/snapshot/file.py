@@ -11,6 +11,11 @@ The file is a bbolt database, followed by its SHA-256. These buckets matter:
 
 A file from raftkv is compacted at its revision: it has the current version of each key, and no history.
 Content types and idempotency keys have no place in it.
+
+The *protocol level* is the highest protocol version that all members support. A *record* is the stored form
+of a key's value and metadata. The record of an offloaded value holds only a *reference* to its location in
+the backup store. A *large value* exceeds `--value-bytes-max`, and is streamed directly to and from the backup
+store.
 """
 
 from __future__ import annotations
@@ -55,7 +60,8 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, ETCD_CLUSTER
 from raftkv.values.resolver import Resolver, blank, stream_deadline
 from raftkv.wire.parsing import quoted
 
-# A backup whose log begins at entry 2 is taken to begin with an empty state, so this must be higher than 1.
+# The log index of a state that is loaded from a file. It must be higher than 1, because a backup whose log
+# begins at entry 2 is assumed to start from an empty state.
 _RESTORED_INDEX: Final = 2
 _DIGEST_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512  # divides every page size
@@ -255,8 +261,8 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
         machine.leases.add(lease, ttl_s * 1000, _RESTORED_INDEX, now_ms=machine.log_time_ms)
     for key in keys:
         machine.leases.move(key, before=0, after=record.lease(records[key]))
-    # The first leader sets its own history retention. It sees from `ETCD_CLUSTER` that the state was
-    # restored.
+    # The first leader sets its own history retention. The state gets the placeholder cluster ID
+    # `ETCD_CLUSTER`, from which that leader sees that it was restored.
     machine.keep_history(Window(changes=0, bytes=0, age_ms=0), time_ms=0)
     machine.open_history.adopt(ETCD_CLUSTER, revision, point=0)
     # At a lower level the keys of a lease are limited, while etcd's may have any number.
@@ -288,7 +294,8 @@ def _newest_records(
             records.pop(item.key, None)
         elif item.key:  # `etcdutl snapshot restore --bump-revision` leaves an empty record
             lease = unsigned(item.lease) if unsigned(item.lease) in leases else 0
-            revision = max(revision, item.mod_revision)  # No item may be newer than the history's floor.
+            # No item may be newer than the revision at which the history begins.
+            revision = max(revision, item.mod_revision)
             revisions = item.create_revision, item.mod_revision, item.version
             records[item.key] = record.pack(*revisions, DEFAULT_CONTENT_TYPE, item.value, lease)
     return records, revision

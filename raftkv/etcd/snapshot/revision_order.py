@@ -8,6 +8,10 @@ sample sort, in short steps:
 2. `sorted_batches` sorts one partition, and cuts it into **batches**, each of which is encoded in one step.
 
 Keys of the same revision stay in key order. They may span several batches, but are always in one partition.
+
+A *record* is the stored form of a key's value and metadata. The table of items consists of *blocks* of
+adjacent keys. `untracked` hides a container from Python's garbage collector, which would otherwise walk
+through it.
 """
 
 from __future__ import annotations

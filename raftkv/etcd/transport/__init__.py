@@ -1,7 +1,7 @@
 """Carries etcd's calls to the methods of `etcd/methods.py`, and their responses back.
 
-Whichever way a call arrives, it becomes a request for the pipeline, so it is authenticated, limited and
-measured like one of the native API.
+Whichever way a call arrives, it becomes a request for the pipeline that both APIs share (`api/pipeline.py`),
+so it is authenticated, limited and measured like one of the native API.
 
     grpc.py           gRPC calls with one request, and keepalives that arrive one at a time
     grpc_streams.py   gRPC streams that stay open: watches, keepalives and an election's observers

@@ -1,4 +1,8 @@
-"""Turns one call of a method into a plan for the pipeline, whether it came over gRPC or as JSON."""
+"""Turns one call of a method into a plan for the pipeline, whether it came over gRPC or as JSON.
+
+The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. A *plan*
+tells it what to execute: one write, lookup or lease renewal, or else a coroutine that produces the response.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,8 @@ def decode(method: Method, request: Request) -> RequestPlan:
 
 
 def plan_call(method: Method, request: Request, message: Message) -> RequestPlan:
+    # etcd's clients expect revisions to remain until they compact them, so their writes switch the cluster to
+    # a longer retention.
     if method.keeps_history:
         request.pipeline.service.extend_history_retention()
     plan = None if method.plan is None else method.plan(request, message)

@@ -4,6 +4,9 @@
   other call, and its response is converted back. A stream of responses has one JSON object on each line.
 - Protobuf under the method's gRPC path. `grpc.py` sends its calls there, and so does a follower that relays a
   call to the leader over HTTP/1.1.
+
+The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. Expensive
+work first waits for a *time slice*, its turn on the event loop, so that it does not starve other requests.
 """
 
 from __future__ import annotations
@@ -70,7 +73,8 @@ def open_route(name: str, path: str, *parameters: Parameter) -> Route:
 
 def _message_handler(method: Method) -> Handler:
     planned = Planned(request_body, partial(calls.decode, method))
-    # The pipeline tries to serve a `Planned` without a task. It can't if the method has no plan.
+    # The pipeline tries to serve a `Planned` handler without an asyncio task. That needs `method.plan`, so
+    # any other method gets a plain coroutine function.
     return planned if method.plan is not None else planned.__call__
 
 
@@ -185,6 +189,7 @@ async def watch(request: Request) -> Streamed:
         charge=request.watch_charge(request.connection),
         wants_leader=needs_leader,
     )
+    # If the token's permissions change, the ranges of all watches are authorized again.
     request.permitted = watching.ranges
     watching.recheck_after(request.body.hangup())
     for message in messages:

@@ -1,8 +1,13 @@
 """etcd's methods over gRPC. `grpc_streams.py` has those that take a stream of requests.
 
 Each request message becomes a `Request` for the method's endpoint (`gateway.py`) and goes through the
-pipeline. A problem in its response becomes the status that etcd would send. Requests may be compressed with
-gzip; responses never are. The authority is not checked, since no web page can make a browser send gRPC.
+pipeline. An error response becomes the status that etcd would send. Requests may be compressed with gzip;
+responses never are. The authority is not checked, since no web page can make a browser send gRPC.
+
+The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. The *fast
+path* serves simple requests through callbacks, without the cost of an asyncio task. A *head* holds the parsed
+headers of a request. Expensive work first waits for a *time slice*, its turn on the event loop, so that it
+does not starve other requests.
 """
 
 from __future__ import annotations
@@ -55,7 +60,8 @@ class Server(BodyServer, Protocol):
 
 
 class Call:
-    """One call, in the role of the pipeline's `RequestConnection`.
+    """One gRPC call. The pipeline treats it as the connection of its request, and delivers the response to
+    it.
 
     Several methods have nothing to do. The body has already arrived, so there is no flow to control. And the
     call has a stream to itself, so its response never waits for another."""

@@ -1,7 +1,7 @@
 """The gRPC methods whose streams stay open: watches, keepalives and an election's observers.
 
-A stream opens with a request that goes through the pipeline like a unary call (`grpc.py`). That authenticates
-the caller and measures the call.
+A stream opens with a request that goes through the request pipeline (`api/pipeline.py`) like a unary call
+(`grpc.py`). That authenticates the caller and measures the call.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ class StreamingCalls:
 
     async def _keep_alive(self, stream: Stream) -> None:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
-        pipeline, which authenticates the caller and measures the call. If that one had to be relayed to the
-        leader, the next goes through the pipeline too."""
+        pipeline, which authenticates the caller and measures the call. If that one had to be relayed
+        (proxied) to the leader, the next goes through the pipeline too."""
         needs_leader = wants_leader(stream.headers.get("hasleader"))
         read = partial(self._read_requiring_leader, stream) if needs_leader else stream.read
         async for batch in _message_batches(stream, read):
@@ -135,6 +135,7 @@ class StreamingCalls:
 
         def open_range(start: bytes, end: bytes | None) -> WatchedRange:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
+            # `touched` collects the keys for the audit log.
             request.touched = request.admission.begin_audit(request.route, None, {})
             watched = Reader(request).watch(start, end)
             audit_keys(request, 200)
@@ -147,6 +148,7 @@ class StreamingCalls:
             charge=request.watch_charge(stream),
             wants_leader=needs_leader,
         )
+        # If the token's permissions change, the ranges of all watches are authorized again.
         request.permitted = watching.ranges
         # The task starts an iteration of the loop later, when the client's next write may have been applied.
         arrived_at = request.service.machine.revision if stream.has_unread else None
@@ -201,7 +203,7 @@ async def _send_responses(watching: WatchStream, stream: Stream) -> None:
 
 async def _renew_batch(request: Request, batch: list[bytes]) -> list[bytes]:
     """Returns a framed response for each request. Returns an empty list if the requests have to be relayed to
-    the leader one by one, because the cluster does not log renewals yet."""
+    the leader one by one, because a member runs an old release, in which only the leader can renew."""
     requests = [_decode(LeaseKeepAliveRequest, message) for message in batch]
     request.restart_deadline(request.timeout_s)
     try:
