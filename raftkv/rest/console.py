@@ -41,7 +41,7 @@ FORWARDING_PAGE = """<!doctype html>
 <script>location.replace("{target}" + location.hash.slice(1))</script>
 <a href="{target}">Continue to the console</a>
 """
-# The page needs only its script, but the header is part of the released responses.
+# The page needs only its script, but the other directives stay, because earlier releases sent them.
 FORWARDING_POLICY = (
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
 )

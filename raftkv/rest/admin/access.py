@@ -6,6 +6,10 @@ could return the token again. If the outcome is unknown, list the tokens and rev
 
 A *grant* is a built-in role on a prefix, such as write on `builds/`, or a role without one, such as operator.
 A custom role is a named list of grants. It can contain only built-in roles, so roles never nest.
+
+A *root token* administers all keys, never expires, and depends on no other token. Tokens that any other
+administrator creates are revoked together with it, unless a *handover* first transfers them to another
+administrator.
 """
 
 from __future__ import annotations
@@ -193,6 +197,9 @@ def _capped_expiry_ms(expires_ms: int, caller: Caller) -> int:
 
 
 def _check_token_count(request: Request, count: int) -> None:
+    """Raises TooManyTokens if the caller may not use one of the last `TOKENS_KEPT` tokens below the limit.
+    Half are reserved for cluster-wide administrators. Of the other half, the administrator of a prefix (a
+    team) gets one only if it administers fewer tokens than remain."""
     administers_every_key = b"" in request.caller.admins
     if count < TOKENS_MAX - TOKENS_KEPT or administers_every_key:
         return
@@ -246,8 +253,8 @@ async def get_own_token(request: Request) -> Response:
 
 def token_id_of(request: Request, text: str, among: Callable[[Token], bool] | None = None) -> str:
     """Returns the id of the token with this id, or else with this name. Names are looked up `among` some
-    tokens, by default those that the caller administers. Other text is returned as it is. Call it after a
-    read barrier. Raises BadRequest."""
+    tokens, by default those that the caller administers. Other text is returned as it is. Call it once this
+    node's state is up to date. Raises BadRequest."""
     among = among or request.caller.administers
     tokens = request.service.machine.tokens
     if tokens.get(text) is not None:
@@ -272,8 +279,10 @@ async def hand_over_tokens(request: Request) -> Response:
         )
     request.audit_target = f"{creator.id}>{successor.id}" + (":dry_run" if body.dry_run else "")
     moves = plan_handover(tokens, request.caller, creator, successor, time.time())
-    requested = HandOverTokens(creator.id, successor.id)  # A retry has the same request, but another plan.
+    # A retry is recognized by this command, because its list of moves may differ.
+    requested = HandOverTokens(creator.id, successor.id)
     command: HandOverTokens | TransferTokens = requested
+    # Use the newer command only if all members support it.
     if request.service.leadership.level >= TransferTokens.since:
         command = TransferTokens(creator.id, successor.id, tuple(move.transfer for move in moves))
     elif not only_changes_creators(tokens, moves, creator, successor):

@@ -30,8 +30,8 @@ CONTACT_POLL_S = 0.1
 async def livez(request: Request) -> Response:
     if not request.query.get("verbose", False):
         return _healthy(request, {})
-    # The ID reveals a URL that leads to another cluster. `cluster recover`, which may have no token, compares
-    # the end of the log with that of its disk.
+    # The cluster ID lets a caller detect a URL that leads to another cluster. `cluster recover`, which may
+    # have no token, compares this node's last log entry with the one on the disk that it recovers.
     status = request.service.consensus.status()
     log_end = schemas.LogEnd(term=status.journal.last_term, index=status.journal.last_index)
     return _healthy(request, {"loop": "it responds", "cluster": status.cluster_id}, log_end)

@@ -1,7 +1,7 @@
 """Handlers that describe the node: its status, limits, members, metrics and API docs.
 
-They read local state without a read barrier, so they respond even if there is no leader. Only
-`/v1/cluster?view=leader` is served by the leader.
+They read local state without confirming that it is up to date, so they respond even if there is no leader.
+Only `/v1/cluster?view=leader` is served by the leader.
 """
 
 from __future__ import annotations
@@ -105,6 +105,7 @@ class NodeHandlers:
             "health": health,
             "problem_groups": group_problems(problems_of(node_status), node_status.members),
             "cluster_name": self._cluster_name,
+            # The free capacity. `refusing` lists the exhausted resources, which cause rejected writes.
             "room": {
                 "refusing": list(cast(Iterable[schemas.Resource], shortages)),
                 "quota_bytes": capacity.quota.limit_bytes,

@@ -1,6 +1,10 @@
 """`/v1/usage`, which shows who uses what, and `/v1/quotas`, which limits it. See `kv/quotas.py`.
 
 Only a cluster-wide administrator changes quotas, so that no team can lift its own.
+
+A lease is *charged* to its token, in the replicated state, if the token has a lease quota. Otherwise its
+owner is only *noted* in this node's memory. Expensive work first waits for a *time slice*, its turn on the
+event loop, so that it does not starve other requests.
 """
 
 from __future__ import annotations
@@ -127,8 +131,9 @@ async def list_quotas(request: Request) -> Response:
 
 
 def _headroom_of(service: KVService) -> schemas.Headroom | None:
-    """Reports only what is certain, because clients rely on it to reject their own writes. How much a disk
-    takes before it is low is not certain, and neither is the free memory while values can be offloaded."""
+    """Returns how much more data the cluster accepts, or None. It reports only what is certain, because
+    clients rely on it to reject their own writes. How much a disk takes before it is low is not certain, and
+    neither is the free memory while values can be offloaded."""
     capacity, used_bytes = service.capacity, service.machine.bytes
     if (reason := capacity.shortages(used_bytes).get("disk")) is not None:
         return schemas.Headroom(bytes=0, code=DiskSpaceLow.code, detail=reason)
@@ -153,7 +158,7 @@ async def delete_prefix_quota(request: Request) -> Response:
 
 
 def _prefix_of(request: Request) -> bytes:
-    """A forgotten parameter must not limit every key."""
+    """Returns the prefix. It is required, so that omitting it can't put a quota on all keys."""
     prefix: bytes | None = request.query.get("prefix")
     if prefix is None:
         raise BadRequest("query parameter prefix: missing; an empty prefix matches all keys")
@@ -178,6 +183,7 @@ async def _token_in_path(request: Request) -> str:
 
 
 async def _uncharged_leases(request: Request, token_id: str) -> tuple[int, ...]:
+    """Returns the token's existing leases that a new quota must begin to count."""
     noted = request.service.machine.leases.noted
     if token_id not in noted.counts:
         return ()

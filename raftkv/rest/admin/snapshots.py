@@ -1,7 +1,9 @@
 """`/v1/snapshots`, `/v1/backups`, and `/v1/operations`, which reports on snapshots being taken or verified.
 
-Those two may take longer than a request should, so they respond with 202 and a URL to poll. An operation
-exists only in the memory of the node that runs it.
+Taking or verifying a snapshot may take longer than a request should, so they respond with 202 and a URL to
+poll. An operation exists only in the memory of the node that runs it.
+
+A snapshot consists of *chunks* of data, and a *manifest* that lists them.
 """
 
 from __future__ import annotations
@@ -102,12 +104,14 @@ class Operations:
         await no_body(request)
         service, snapshots = request.service, _snapshots(request)
         base_url = ""  # A relative Location leads back to this node.
+        # Only the leader takes snapshots that are uploaded to the backup store.
         if snapshots.publishes:
             service.check_leads()  # a follower relays this, so the operation may run on another node
             base_url = service.leadership.leader_url or ""
 
         async def create() -> schemas.Snapshot:
             manifest = await snapshots.create()
+            # The scrub is the background check of the backup store, which finds lost offloaded values.
             scrub = service.consensus.status().scrub
             return describe_snapshot(manifest, LOST_VALUES if scrub is not None and scrub.lost else "")
 

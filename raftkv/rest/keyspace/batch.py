@@ -9,6 +9,10 @@ Lines that arrive together are parsed, admitted and proposed together, because a
 much as a request. Each still has its own status, code and outcome, and an error in one doesn't affect the
 others. They share one `timeout`, however often they wait for earlier lines. A batch's `Idempotency-Key` and
 lock apply to each line that has none of its own.
+
+A write that names a lock is *fenced*: it applies only while the given fencing token holds that lock.
+Expensive work first waits for a *time slice*, its turn on the event loop, so that it does not starve other
+requests.
 """
 
 from __future__ import annotations
@@ -78,8 +82,8 @@ async def batch(request: Request) -> Streamed:
 
 
 class BatchRunner:
-    """Executes one batch. A task reads the lines and starts them, their outcomes go to the window, and
-    `responses` yields what leaves the window."""
+    """Executes one batch. A task reads the lines and starts them, their outcomes go to the *window*, a
+    bounded queue of the lines in progress, and `responses` yields what leaves the window."""
 
     def __init__(self, request: Request) -> None:
         self._request = request
@@ -130,7 +134,9 @@ class BatchRunner:
     async def _start_all(self, lines: Sequence[RawLine]) -> None:
         lines_max = min(self._request.limits.batch_in_flight_max, PART_LINES_MAX)
         for number, part in enumerate(cut_into_parts(lines, lines_max)):
-            if number:  # A wide window makes no part wait, and heartbeats must not wait for all of them.
+            # If the window has space for all parts, nothing else yields, and Raft's heartbeats would be
+            # delayed.
+            if number:
                 await asyncio.sleep(0)
             await self._start(part)
 

@@ -219,7 +219,7 @@ def parse_line(line: bytes, limits: Limits) -> Line:
 
 
 def _fenced(operation: KeyWrites, body: Any, limits: Limits) -> KeyWrites | Fenced:
-    """Limits the write to the holder of a lock, if the line names one."""
+    """If the line names a lock, makes the write apply only while its fencing token holds that lock."""
     if body.lock is UNSET and body.token is UNSET:
         return operation
     if body.lock is UNSET or body.token is UNSET:

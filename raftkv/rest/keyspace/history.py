@@ -22,8 +22,8 @@ from raftkv.wire.responses import Response, envelope, json_response
 
 
 def open_range(request: Request) -> RangeView:
-    """Opens the request's key, prefix or range. The default is all keys. For a glob, it is the prefix that
-    all matches have."""
+    """Authorizes the request's key, prefix or range, and returns a view for reading it. The default is all
+    keys. For a glob, it is the prefix that all matches have."""
     query = request.query
     present = [name for name in ("key", "prefix", "start") if name in query]
     if len(present) > 1 or ("end" in query and "start" not in query):
@@ -61,6 +61,7 @@ async def get_history(request: Request) -> Response:
     await read_barrier(request)
     machine = request.service.machine
     check_has_history(machine)
+    # `floor` is the oldest revision that has not been compacted.
     revision, oldest = machine.revision, machine.history.floor
     after, bytes_max = request.query.get("after"), request.service.list_bytes_max
     if after is not None:
@@ -69,6 +70,7 @@ async def get_history(request: Request) -> Response:
     latest = await keys.latest_changes(limit, request.query.get("before"), after)
     resolve = request.service.resolver.changes
     resolved = await resolve([change for _, change in latest], request.deadline, previous=previous)
+    # The caller's permissions may have changed while offloaded values were fetched.
     keys.recheck()
     changes = [
         {"revision": change.revision, "time": text_of(unix_ms), **change_body(change, previous=previous)}

@@ -3,8 +3,8 @@
 Any node serves a transfer itself, so the bytes never pass between members. An upload has these steps:
 
 1. The pipeline has authorized the key. Whatever else can be rejected without the body is rejected now.
-2. The node reserves an object through the log, and writes the body into it, in the backup store and the
-   mirror.
+2. The node reserves an object through the log, and writes the body into it, in the backup store and in its
+   mirror (a second store), if there is one.
 3. It commits a reference to the object, with the client's condition and idempotency key.
 
 Only the last step changes the key, so after any earlier failure the outcome is `not_applied`. The request's
@@ -92,8 +92,9 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> Upl
         request.exclude_from_latency(monotonic() - request.arrived_at - request.excluded_s)
     if request.routing != "forward":
         return await _upload(request, put, conditions)
-    # An upload is never relayed to the leader, which would buffer its body. A token that this node doesn't
-    # check would cause that, and so would NotLeader.
+    # An upload must not be proxied to the leader, because that would buffer its body. A request is proxied if
+    # it has a token while authentication is off here, or if it raises NotLeader. So the token is dropped, and
+    # that error is converted.
     if not request.may_forward:
         request.head = request.head.without_token()
     try:
@@ -122,8 +123,8 @@ class _Attempt:
         self._put = put
         self._conditions = conditions
         self._client_key = parse_idempotency_key(request.headers)
-        # None without an idempotency key. Its fingerprint is not used, since the real one depends on the
-        # body's digest.
+        # None without an idempotency key. Its fingerprint, the digest that identifies the request, is not
+        # used, since the real one depends on the body's digest.
         self._idempotency = writes.prepare(request, put, self._client_key).idempotency
         self._earlier: writes.StoredOutcome | None = None
 
@@ -308,8 +309,8 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
 
 
 class _Transfer:
-    """A holder of memory. Repeating a transfer is expensive, so it never counts as idle: it is evicted only
-    for a caller that holds less."""
+    """Represents a transfer in the memory budget, which aborts (evicts) requests when it is full. Repeating a
+    transfer is expensive, so it never counts as idle: it is evicted only for a caller that holds less."""
 
     is_idle = False
 

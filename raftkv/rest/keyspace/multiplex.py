@@ -1,8 +1,9 @@
 """`POST /v1/multiplex`: carries independent single-key requests, for clients to which HTTP is expensive.
 
-Each one becomes a `Request` of its own on the fast path (`api/pipeline.py`). So it is authorized, rate
-limited, audited and measured exactly as if it had arrived alone. Unlike the lines of a batch, the requests
-have no order, and each response is sent as soon as it is ready.
+Each one becomes a `Request` of its own on the *fast path*, which serves simple requests without an asyncio
+task (`api/pipeline.py`). So it is authorized, rate limited, audited and measured exactly as if it had arrived
+alone. Unlike the lines of a batch, the requests have no order, and each response is sent as soon as it is
+ready.
 
 A request that the fast path can't serve, or whose response would delay the others, is *declined*: it has no
 effect, and the client sends it alone. That includes invalid requests, so errors are reported in one place.
@@ -37,6 +38,7 @@ BYTES_MAX: Final = 512 << 10  # This limits the body, and separately the values 
 HeaderName = Literal[
     "Accept-Encoding", "Content-Type", "Idempotency-Key", "If-Match", "If-None-Match", "Raftkv-Acknowledged"
 ]
+# Inner requests don't inherit these. `CLAIMS` are the digest and range headers of the outer body.
 _NOT_INHERITED: Final = frozenset({*get_args(HeaderName), *CLAIMS, "Content-Encoding", "Expect"})
 
 
@@ -92,8 +94,9 @@ async def multiplex(server: Server, request: Request) -> Response | Streamed:
 
 
 def _reject_ignored_headers(outer: Request, requests: list[InnerRequest]) -> None:
-    """Rejects a header that promises protection, because inner requests don't inherit it. Deriving their
-    idempotency keys would not help: a declined request is sent again alone, without that key."""
+    """Rejects a condition or an idempotency key on the outer request, because inner requests don't inherit
+    it. Deriving their idempotency keys would not help: a declined request is sent again alone, without that
+    key."""
     needs_key = (each.method != "GET" and "Idempotency-Key" not in each.headers for each in requests)
     for name in (*CONDITION_HEADERS, "Idempotency-Key"):
         if name in outer.headers and (name in CONDITION_HEADERS or any(needs_key)):
@@ -110,7 +113,7 @@ def _too_large(limits: Limits, size: int | None) -> RaftkvError:
 
 
 class _InnerConnection:
-    """The `RequestConnection` of the inner requests. It collects their responses."""
+    """Stands in for the connection of the inner requests, and collects their responses."""
 
     def __init__(self, server: Server, outer: Request) -> None:
         self._api = server

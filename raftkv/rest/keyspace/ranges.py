@@ -3,6 +3,10 @@
 A list is one page at one revision, and its cursor leads to the next. An export has all keys at
 one revision, however long the client takes to read it. Both are built in small steps, between which other
 requests run.
+
+With a delimiter, keys that share a prefix up to it are *folded* into one row, like a directory. A *read
+barrier* waits until this node's state is recent enough for a read, like etcd's ReadIndex. Expensive work
+first waits for a *time slice*, its turn on the event loop, so that it does not starve other requests.
 """
 
 from __future__ import annotations
@@ -239,7 +243,8 @@ async def _delete_prefix(request: Request) -> Deleted:
         raise BadRequest("query parameter all: cannot be combined with prefix")
     limit = bounded(request, "limit", "delete_keys_max")
     await no_body(request)
-    # A retry must have the same fingerprint on a node that has another limit.
+    # A retry under an idempotency key is recognized by a digest of `requested`, its fingerprint. That must be
+    # the same on a node with another limit.
     requested = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
     result = await write(request, DeletePrefix(prefix, limit), requested=requested)
     assert isinstance(result, Deleted)

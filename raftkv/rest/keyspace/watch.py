@@ -1,8 +1,8 @@
 """`GET /v1/watch`: a stream of changes, as server-sent events or as NDJSON.
 
-The request is authorized and passes the read barrier like any other. Its task sends the current items, if the
-client wants them. Then the connection is handed to a `WatchStream`, which sends the changes after the
-revision of those items. So the client misses no change, and sees none twice.
+The request is authorized and waits until this node is up to date, like any other read. Its task sends the
+current items, if the client wants them. Then the connection is handed to a `WatchStream`, which sends the
+changes after the revision of those items. So the client misses no change, and sees none twice.
 
     text/event-stream                        application/x-ndjson: the same objects, one a line
       id: 58
@@ -102,7 +102,8 @@ async def watch(server: Server, request: Request) -> Streamed:
 
 
 def _check_capacity(request: Request, ranges: tuple[Range, ...]) -> None:
-    """Raises the error of `WatchCharge.add` now, while the response can still have its status."""
+    """Raises if the client's quota or the node has no capacity for another watch. Checking before the
+    response begins lets the error set the HTTP status."""
     charge = request.watch_charge(request.connection)
     charge.add(ranges)
     charge.release()
@@ -207,13 +208,14 @@ class _Opening:
 
 
 class WatchStream(asyncio.Protocol):
-    """One watch: a `Watcher` to its feed of changes, and a protocol to its transport.
+    """One watch. It writes the messages of its *feed*, which encodes changes once for all equal watches, to
+    the client's connection.
 
     It has no task, parser or timer, so an idle watch costs only its socket. It has no queue either, only a
     position in the history. `service/watches.py` calls `take` when there are changes after it. While the
     client does not read, the position stays where it is.
 
-    The watch is charged to the client of `request`, but does not keep that.
+    The watch is charged to the client of `request`, but keeps no reference to the request.
     """
 
     __slots__ = (
@@ -253,7 +255,8 @@ class WatchStream(asyncio.Protocol):
         # Charged while the client is not reading.
         self._memory = Allocation(server.memory, request.client, self)
         self._charge = request.watch_charge(self)
-        # Budgets evict idle holders first. Waiting is what a watch is for, so only EOF makes it idle.
+        # When connections or memory run out, idle connections are closed first. Waiting is what a watch is
+        # for, so only EOF makes it idle.
         self.is_idle = request.body.abandoned()
         self._share_bytes = 0  # its part of the last message, which all watchers of the feed share
         self._paused = False  # The transport's buffer is full. This may still change after the end.
@@ -307,7 +310,8 @@ class WatchStream(asyncio.Protocol):
             self._server.service.watches.resume(self._feed, self)
 
     def take(self, *, last: bool) -> TakeResult:
-        """Sends the next batch of changes. With `last`, the watch ends once it has caught up."""
+        """Sends the next batch of changes. `last` means that the node is shutting down, so the watch ends
+        once it has caught up."""
         if self._ended or self._paused:
             return TakeResult.NOT_READING
         try:
@@ -324,13 +328,15 @@ class WatchStream(asyncio.Protocol):
         if batch.message:
             self._write(batch.message)
         elif self.position > before and self._server.service.machine.history.was_rolled_back(before + 1):
-            # A client that resumes inside a transaction waits for that revision, which will never come.
+            # A restore has discarded the next revision. A client that had received part of it would wait for
+            # the rest forever, so it is told the new position.
             self._write(self.format.progress(self.position))
         if self._paused:
             return TakeResult.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
         caught_up = self._feed.is_caught_up(batch.position)
         if last and caught_up:
-            # An idle client's last progress is seconds old, and a history that drops changes may be past it.
+            # An idle client's last progress is seconds old, and that revision may be compacted by now, so it
+            # gets a newer one to resume from.
             can_resume = batch.message or self._server.service.machine.history.is_whole
             self._finish(b"" if can_resume else self.format.progress(self.position))
             return TakeResult.NOT_READING

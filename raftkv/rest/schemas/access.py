@@ -1,4 +1,8 @@
-"""The responses about tokens and roles."""
+"""The responses about tokens and roles.
+
+A token can depend on the token that created it, and is then revoked with it. A *handover* transfers such
+tokens to another administrator.
+"""
 
 from typing import Annotated, NotRequired, TypedDict
 

@@ -1,4 +1,4 @@
-"""The annotations and the types of fields that several families share."""
+"""The annotations and the types of fields that several modules of response types share."""
 
 from typing import Annotated, TypedDict
 

@@ -1,4 +1,7 @@
-"""The responses about keys, transactions and the history."""
+"""The responses about keys, transactions and the history.
+
+A *large value* exceeds `--value-bytes-max`, and is streamed directly to and from the backup store.
+"""
 
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
 

@@ -1,4 +1,8 @@
-"""The responses about a node and its cluster."""
+"""The responses about a node and its cluster.
+
+*Tiered storage* offloads values from memory to the backup store. A *large value* exceeds `--value-bytes-max`,
+and is streamed directly to and from the backup store.
+"""
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 

@@ -1,4 +1,8 @@
-"""The responses about work queues."""
+"""The responses about work queues.
+
+A worker *claims* a job under a lease. It can make its writes conditional on still holding the job (*fenced*)
+by naming the job's `lock` and `token`. A *dead letter* is a job that has used up its attempts.
+"""
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
