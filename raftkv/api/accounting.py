@@ -116,7 +116,7 @@ class ClientAccounting:
 
 class WatchCharge:
     """The watches of one connection or stream, which is their `holder`. If another owner needs their
-    capacity, the holder is evicted with all of them. Call `release` when it ends."""
+    capacity, the holder is evicted: it is closed, which ends all of them. Call `release` when it ends."""
 
     __slots__ = ("_accounting", "_bytes", "_count", "_memory", "_owner", "_quota", "_slots")
 
@@ -204,7 +204,7 @@ class WatchCharge:
 
 
 def _bytes_of(ranges: Iterable[Range]) -> int:
-    """The start counts twice, because the index of feeds has a copy of it."""
+    """The start counts twice, because the index that finds a key's watches has a copy of it."""
     return WATCH_BYTES + sum(2 * len(start) + len(end or b"") for start, end in ranges)
 
 

@@ -12,6 +12,9 @@ for tokens.
 
 With `--auth off`, no request needs a token until etcd's `auth enable`. `check_site` still applies, and
 administrative actions are still audited.
+
+A `Head` holds the parsed headers of a request, and a `Caller` the permissions of a token. A follower *relays*
+a request that only the leader can serve: it proxies the whole request to the leader.
 """
 
 from __future__ import annotations

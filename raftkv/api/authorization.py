@@ -9,7 +9,8 @@ The two belong together, because authorization finds the keys that the audit log
 After a wait, `Request.recheck_rights` repeats the checks of the route and of the latest operation, if the
 token's rights have changed.
 
-A request that was relayed is audited by the leader. A denial is audited by `audit_denial`.
+A request that a follower has relayed (proxied) to the leader is audited by the leader. A denial is audited by
+`audit_denial`.
 
 Two checks depend on replicated state. A lease has no owner: whoever may write all of its keys may use it, so
 `permit_lease` looks those keys up. And a follower authorizes a write against its own state, which may be
@@ -50,7 +51,8 @@ def permit(request: Request, operation: KeyAccess) -> None:
 
 
 def permit_another(request: Request, operation: KeyAccess) -> None:
-    """Like `permit`, but `Request.permitted` stays what is checked again after a wait."""
+    """Like `permit`, but does not replace `Request.permitted`, the operation that is authorized again after a
+    wait."""
     if request.pipeline.admission.guard is not None:
         request.recheck_rights()
         operation.permit(request.caller)
@@ -59,7 +61,8 @@ def permit_another(request: Request, operation: KeyAccess) -> None:
 
 
 def permit_lookup(request: Request, lookup: Lookup) -> None:
-    """Like `permit`, for the fast path. It has only just identified the caller, whose rights are current."""
+    """Like `permit`, for a read that is served without an asyncio task. Its caller has only just been
+    authenticated, so the token need not be checked again."""
     request.permitted = lookup
     lookup.permit(request.caller)
     if request.touched is not None:

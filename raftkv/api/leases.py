@@ -28,8 +28,10 @@ def random_lease_id() -> int:
 async def grant(request: Request, ttl_ms: int, requested_id: int) -> LeaseGranted:
     """Grants a lease, with a random id if `requested_id` is 0."""
     lease, owner = requested_id or random_lease_id(), request.caller.id
+    # Record the token that owns the lease, if all members support that command.
     has_owner = owner and request.service.leadership.level >= GrantOwnedLease.since
     command = GrantOwnedLease(ttl_ms, lease, owner=owner) if has_owner else GrantLease(ttl_ms, lease)
+    # A retry is recognized by `requested`, which leaves out the random id.
     result = await write(request, command, requested=GrantLease(ttl_ms, requested_id))
     assert isinstance(result, LeaseGranted)
     return result
@@ -43,8 +45,9 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
         permit(request, requested)
         entry = (await leader_read(request)).leases.get(lease)
         permit_lease(request, lease, ends=True)
-        # Another team's write that is still in flight may create a lease with this id, which was not checked.
-        # The command is proposed even for a missing lease, because it may be a retry with a stored outcome.
+        # Another client's write in flight may create a new lease with this id, whose keys were not checked.
+        # So the command names the log index at which the checked lease was granted. The command is proposed
+        # even for a missing lease, because it may be a retry with a stored outcome.
         command = EndLease(lease, granted=NO_SUCH_INDEX if entry is None else entry.granted)
     result = await write(request, command, requested=requested)
     assert isinstance(result, LeaseEnded)
@@ -52,14 +55,15 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
 
 
 async def schedule_lock_scan(request: Request, prefix: bytes) -> None:
-    """Waits for a time slice in which to scan all keys under a lock's prefix."""
+    """Waits for the request's turn on the event loop if scanning the keys under a lock's prefix is expensive,
+    and charges the caller for that scan."""
     fenced_write = Fenced(lock=prefix, token=0, command=Put(prefix, b""))  # only measured, never proposed
     time_slices.charge(request, keys=await time_slices.take_for_range(request, fenced_write))
 
 
 async def acquire_lock(request: Request, lock: View, wanted: LockRequest) -> Acquired:
     """Authorizes the write of the caller's lock key, and returns once it holds the lock. Waiting reads the
-    other contenders' keys, so `lock` must be the view of their prefix. Raises like
+    other contenders' keys, so `lock` must be the authorized view (`reader.py`) of their prefix. Raises like
     `service.locks.acquire`."""
     if (lock.start, lock.end) != (wanted.prefix, prefix_end(wanted.prefix)):
         raise ValueError("the view belongs to another lock")

@@ -306,7 +306,8 @@ class Pipeline(RequestPipeline):
             is_short = plan.is_short or not (
                 command.only_reads or time_slices.many_range_keys(request, command)
             )
-            # Multiplex reveals which path a request takes, so that must not depend on forbidden keys.
+            # A client of `/v1/multiplex` can see whether a request took the fast path. That must not reveal
+            # how many keys a range has that the client may not access.
             return (is_short or is_forbidden(request, command)) and not _awaits_history(consensus)
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision  # It may have to wait until this is applied here.
@@ -586,6 +587,7 @@ def _instead_of_relay(request: Request, error: NotLeader) -> Response | None:
 def _awaits_history(consensus: Consensus) -> bool:
     """Whether the cluster has a history, but this node has yet to apply the entry that begins it. That is
     so just after a start, when the node would reject every write but a plain put."""
+    # `window` has the history's retention limits. `level` is the protocol version that all members support.
     return consensus.machine.open_history.window is None and consensus.leadership.level >= WITH_HISTORY
 
 

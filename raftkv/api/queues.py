@@ -1,7 +1,8 @@
 """The steps of requests to work queues. `kv/operations/queues.py` has the commands.
 
-A request for a job proposes a claim only once this node sees a ready job, so an idle worker writes nothing.
-If a claim through another node gets the job first, the request continues to wait.
+A worker takes a job with a write called a *claim*. A request for a job proposes one only once this node sees
+a ready job, so an idle worker writes nothing. If a claim through another node gets the job first, the request
+continues to wait.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ _Result = TypeVar("_Result")
 
 
 def has_queues(request: Request) -> bool:
+    """Whether all members run a release that supports queues, as far as this node knows."""
     return request.service.leadership.level >= WITH_QUEUES
 
 
@@ -68,6 +70,8 @@ async def finish(request: Request, command: FailJob | ReleaseJob) -> Result:
 
 
 async def _despite_shortage(send: Callable[[_Command], Awaitable[_Result]], command: _Command) -> _Result:
+    """Sends the command. If the cluster is out of space, sends it again in a form that stores only the
+    minimum and is admitted anyway, so that workers can still empty a queue."""
     try:
         return await send(command)
     except OutOfSpace:
@@ -76,8 +80,10 @@ async def _despite_shortage(send: Callable[[_Command], Awaitable[_Result]], comm
 
 class JobRequest:
     """One request for a job, which waits for up to `wait_s`. A job that has already had `attempts_max`
-    attempts becomes a dead letter instead, where 0 means no limit. With `protects_last_attempt`, a request
-    that has waited ends early instead of claiming a job's last attempt: see `service/queue_waiters.py`."""
+    attempts becomes a *dead letter* instead, and is no longer delivered. 0 means no limit. With
+    `protects_last_attempt`, a request that has waited ends early instead of claiming a job's last attempt.
+    Its worker may have been suspended meanwhile, so it is *invited* to prove that it is running by asking
+    again."""
 
     def __init__(
         self,
@@ -206,13 +212,14 @@ class JobRequest:
         writes.write_own(command, ended)
 
     def _undoing(self, claimed: JobClaimed) -> ReleaseJob:
+        """Returns the command that gives a claimed job back without counting the attempt."""
         return ReleaseJob(
             self._command.queue, claimed.token, claimed.previous_error, lease=self._command.lease
         )
 
     async def _with_value(self, claimed: JobClaimed) -> JobClaimed:
-        """An outage of the backup store costs the job no attempt. A lost value does, or it would block the
-        queue."""
+        """Fetches the job's value if it is offloaded. If the backup store is down, the attempt is not
+        counted. If the value is lost, it is counted, or the job would block the queue forever."""
         if claimed.job.reference is None:
             return claimed
         try:

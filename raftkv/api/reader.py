@@ -12,6 +12,10 @@ costs nothing. Every read checks again if the caller's permissions have changed 
 
 A read of one key that needs no task is a `Lookup` plan instead, which the pipeline authorizes and executes.
 `tests/unit/project/test_architecture.py` rejects any other access to keys from a handler.
+
+A *read barrier* waits until this node's state is recent enough for a read, like etcd's ReadIndex. A *claim*
+is the key that a holder or a waiter writes under a lock's prefix. Expensive work first waits for a *time
+slice*, its turn on the event loop, so that it does not starve other requests.
 """
 
 from __future__ import annotations
@@ -85,7 +89,8 @@ class Reader:
         return QueueView(self._request, _ReadReadyJobs(name), name + b"/", prefix_end(name + b"/"))
 
     def watch(self, start: Key, end: Key | None) -> WatchedRange:
-        """Opens one of the many watches of a stream. It leaves `Request.permitted` to the stream."""
+        """Opens one of the many watches of a stream. The stream itself must authorize its watches again if
+        the token's permissions change."""
         access = _ReadRange(start, end)
         try:
             permit_another(self._request, access)
@@ -117,9 +122,10 @@ class Reader:
         return None if entry is None else entry.ttl_ms
 
     def lease(self, lease: int) -> Lease | None:
-        """Returns the lease with its number of keys, unless all of those belong to others.
+        """Returns the lease, or None if it does not exist. Raises Forbidden if it has keys, the caller has
+        access to none of them, and it was not granted to the caller's token.
 
-        The owner alone can't decide that: a node forgets most owners when it restarts, and a program may
+        Checking only the owner would not do: a node forgets most owners when it restarts, and a program may
         have replaced its token."""
         self._request.recheck_rights()
         leases, caller = self._request.service.machine.leases, self._request.caller
@@ -161,6 +167,7 @@ class Reader:
                 ids = [lease.id for lease in leases.after(after, step)]
             else:
                 first = bisect_right(attached, after)
+                # Owners are recorded in `charged` if they have a lease quota, and otherwise in `noted`.
                 owned = (each.leases_of(caller.id, step, after) for each in (leases.charged, leases.noted))
                 ids = sorted(set(attached[first : first + step]).union(*owned))[:step]
             if not ids:
@@ -217,7 +224,8 @@ class View:
         self._authorized = request.caller
 
     def recheck(self) -> None:
-        """Like `Request.recheck_rights`, which by itself covers only what the request has opened last."""
+        """Raises if the caller may no longer read this view. `Request.recheck_rights` alone would check only
+        the view that the request opened last."""
         request = self._request
         request.recheck_rights()
         if request.caller is not self._authorized:
@@ -310,7 +318,8 @@ class RangeView(View):
     def changed(
         self, after: int, deadline: Deadline, within: Range = (b"", None), glob: Glob | None = None
     ) -> Awaitable[bool]:
-        """Waits like `Watches.changed`. `within` and `glob` narrow the view."""
+        """Waits for a change after that revision, and returns whether one came in time. `within` and `glob`
+        narrow the view."""
         self.recheck()
         ranges = (self._intersection(*within),)
         return self._request.service.watches.changed(ranges, after, deadline=deadline, glob=glob)
@@ -355,7 +364,8 @@ class PrefixView(RangeView):
         return self._request.service.lock_queues.claim(self.start)
 
     def next_holders(self) -> tuple[list[tuple[int, Item]], int]:
-        """Returns the result of `Holders.advance`, and the revision after which the next call continues."""
+        """Returns the lock's next holders with their revisions, and the revision after which the next call
+        continues."""
         holders = self._holders = self._holders or Holders(self.start)
         return holders.advance(self.machine), holders.revision
 
@@ -379,7 +389,7 @@ class QueueView(View):
     """Whether the queue with the prefix `start` has jobs that are ready."""
 
     def join(self, must_wake: Callable[[], bool]) -> AbstractContextManager[Worker]:
-        """See `QueueWaiters.join`."""
+        """Registers the request as a worker of this queue. `must_wake` is polled while it waits."""
         self.recheck()
         return self._request.service.queue_waiters.join(self.start[:-1], must_wake)
 

@@ -1,4 +1,8 @@
-"""The steps that all reads share: the read barrier and the long poll."""
+"""The steps that all reads share: the read barrier and the long poll.
+
+A *read barrier* waits until this node's state is recent enough for a read, like etcd's ReadIndex. Expensive
+work first waits for a *time slice*, its turn on the event loop, so that it does not starve other requests.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,8 @@ async def linearizable_read(request: Request) -> Machine:
 
 
 async def leader_read(request: Request) -> Machine:
-    """Like `linearizable_read`, on the leader. A follower raises NotLeader, which relays the request."""
+    """Like `linearizable_read`, on the leader. A follower raises NotLeader, which causes the request to be
+    proxied to the leader."""
     request.service.check_leads()
     return await linearizable_read(request)
 

@@ -14,6 +14,10 @@ Requests and plans are plain classes with `__slots__`, because compiled code cre
 dataclasses. For speed, too, their constructors are called without keywords.
 
 The functions at the end read the parts of a request for its handler, and reject those that it would ignore.
+
+The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. The *fast
+path* serves simple requests through callbacks, without the cost of an asyncio task. A follower *relays* a
+request that only the leader can serve: it proxies the whole request to the leader.
 """
 
 from __future__ import annotations
@@ -436,7 +440,8 @@ class Request:
         return self.caller.id or self.connection.who
 
     def watch_charge(self, holder: Holder) -> WatchCharge:
-        """Returns the charge for the watches that this request opens on `holder`."""
+        """Returns an object that counts this request's watches against its client's limits. `holder` is their
+        connection or stream."""
         service, client = self.service, self.client  # The charge must not keep the request.
         return WatchCharge(
             self.pipeline.accounting, client, holder, lambda: service.machine.quotas.of_token(client).watches
@@ -455,7 +460,8 @@ class Request:
     @property
     def may_forward(self) -> bool:
         """Whether a follower may forward this request's writes as operations. Administrators' requests are
-        relayed whole, so that the leader audits them. So are tokens that this node doesn't check."""
+        relayed whole, so that the leader audits them. So is a request with a token while authentication is
+        off on this node, because the leader may require it."""
         return (
             (self.head.routing or self.endpoint.routing) == "forward"  # `self.routing` would cost a call.
             and not self.endpoint.is_administrative
@@ -491,7 +497,7 @@ class Request:
         self.recheck_rights()
 
     def check_writable(self, *, keyed: bool = False) -> None:
-        """Raises the error of `Writes.check_leads` unless this node can propose or forward a write. `keyed`
+        """Raises NotLeader, NoLeader or Draining unless this node can propose or forward a write. `keyed`
         says that the write has an idempotency key."""
         service = self.pipeline.service
         will_forward = not service.leads and self.may_forward and service.accepts_writes

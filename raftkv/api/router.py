@@ -39,7 +39,7 @@ PROBE_PATHS: Final = frozenset({b"/livez", b"/readyz", b"/startupz", b"/health"}
 @dataclass(frozen=True, slots=True)
 class OtherApi:
     """A second API on the same port, which in practice is the etcd API. `render` converts a response, which
-    may be a problem, to the form that its clients expect."""
+    may be an error, to the form that its clients expect."""
 
     handlers: Sequence[tuple[Route, Handler]]
     render: Callable[[Request, Response], Response]
@@ -101,8 +101,8 @@ class Router:
         return endpoint
 
     def planned(self) -> dict[tuple[bytes, bytes | None], Endpoint]:
-        """Returns our API's endpoints that `Pipeline.start` can run, by method and path. The path is None
-        for `/v1/kv/{key}`."""
+        """Returns our API's endpoints that can be served without an asyncio task, by method and path. The
+        path is None for `/v1/kv/{key}`."""
         endpoints: dict[tuple[bytes, bytes | None], Endpoint] = {}
         for route in ROUTES:
             if isinstance(self._handlers[route.name], Planned):

@@ -1,13 +1,14 @@
 """Makes an expensive request wait for a time slice on the event loop.
 
-`Pipeline.turns` is the scheduler (`scheduler.py`) that decides the order.
+A *time slice* is a request's turn to block the loop. Taking turns keeps expensive requests from starving
+cheap ones and Raft's heartbeats. `Pipeline.turns` is the scheduler (`scheduler.py`) that decides the order.
 
 A time slice needs no release. It ends with the current iteration of the loop, so take it right before the
 work.
 
 A write is applied on every node, so a short request such as a range delete can stall the whole cluster. Its
 cost is estimated from this node's state before it is proposed. An expensive write waits for a time slice, and
-the caller is charged afterwards.
+the caller is charged afterwards, which delays its next expensive request while others are active.
 """
 
 from __future__ import annotations
@@ -114,6 +115,7 @@ async def take_for_range(request: Request, command: Command) -> int:
     keys = await check_work(request, command, keys)
     await take_for_write(request)
     request.recheck_rights()
+    # Hold other expensive requests back while the nodes apply this write.
     request.pipeline.turns.keep(keys * SECONDS_PER_KEY)
     return keys
 

@@ -1,8 +1,8 @@
 """Frees the slots of tokens that nobody can use any more, when a new token or user needs one.
 
-While the token limit is far away, an expired token stays in the list, so that its owner can see why it
-stopped working. Expiry is judged by a node's clock, which the state machine must not read. So the leader
-revokes such tokens with ordinary commands.
+A cluster has `TOKENS_MAX` *slots*, and each token or user takes one. While many are free, an expired token
+stays in the list, so that its owner can see why it stopped working. Expiry is judged by a node's clock, which
+the state machine must not read. So the leader revokes such tokens with ordinary commands.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from raftkv.api.request import Request
 from raftkv.kv.operations import RevokeToken
 from raftkv.kv.tokens import TOKENS_MAX, Token, TokenTable
 
-# These slots are reserved. Half are for teams with few tokens, and half for cluster-wide administrators.
+# These slots are reserved. Half are for teams (administrators of a prefix) with few tokens, and half for
+# cluster-wide administrators.
 TOKENS_KEPT: Final = TOKENS_MAX // 4
 REMOVED_MAX: Final = 32  # the limit per request, which keeps the request short
 
@@ -40,7 +41,8 @@ def slots_of_team(request: Request) -> int:
 
 
 async def free_identity(request: Request, issuer: str, subject: str) -> None:
-    """An identity has only one token, so one that has ended must go before it can get another."""
+    """Removes the token of an OpenID Connect or certificate identity if it is no longer valid. An identity
+    can have only one token, so this must precede the creation of a new one."""
     tokens = request.service.machine.tokens
     token = tokens.of_identity(issuer, subject)
     if token is not None and _has_ended(token, tokens):

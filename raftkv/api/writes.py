@@ -2,6 +2,11 @@
 
 `prepare` makes the command that is proposed, and `result_of` interprets the outcome. `write` does both for a
 handler in a task, while the fast path and batches propose commands themselves.
+
+A *fenced* write applies only while a given fencing token holds a lock. A *fingerprint* is a digest of the
+request, which tells a retry from another request with the same idempotency key. The *fast path* serves simple
+requests through callbacks, without the cost of an asyncio task. `leadership.level` is the highest protocol
+version that all members support, and a `WITH_…` constant is the version that introduced a feature.
 """
 
 from __future__ import annotations
@@ -109,9 +114,10 @@ def prepare(
 ) -> Command:
     """Returns the command as it is proposed: fenced, authorized, and under the idempotency `key`, if any.
 
-    `extra` and `requested` are as for `keyed`. The fast path clears `is_checked` if it has just seen that
-    authentication is off and that keys are not audited. Raises BadRequest, NotReady and the errors of
-    `permit`. A line of a batch may have a `ttl_ms` for its key, which overrides that of the request.
+    The fingerprint covers `extra`, and `requested` in place of the command if that is given. The fast path
+    clears `is_checked` if it has just seen that authentication is off and that keys are not audited. Raises
+    BadRequest, NotReady and the errors of `permit`. A line of a batch may have a `ttl_ms` for its key, which
+    overrides that of the request.
 
     Lock claims and lease renewals don't pass through here, because `service/` builds their commands.
     """

@@ -61,7 +61,7 @@ class Exchange:
 
     def mark_sent(self) -> None:
         """Call this before sending. It raises if the process was paused after the request was created
-        (`wire/pause_detector.py`)."""
+        (`wire/pause_detector.py`), because its client may have retried elsewhere long ago."""
         if isinstance(self.body, bytes) and now_s() - self.began_s > PAUSE_THRESHOLD_S:
             raise ConnectionAbortedError("this process was paused")
         self.is_sent = True

@@ -72,6 +72,7 @@ class Leader:
         if leadership.leader is None or leadership.leader_url is None:
             raise unreachable()
         transport: TransportKind = "tunnel"
+        # If a member's release may not support tunnels, use the leader's client URL.
         if leadership.level < WITH_TUNNEL:
             # An idle connection may be about to close, which would leave the outcome of a request unknown.
             transport = "pooled" if repeatable else "fresh"
@@ -106,7 +107,8 @@ class Leader:
         return await wait_unless(give_up, self._send(exchange))
 
     def reason_if_replaced(self, exchange: Exchange) -> str | None:
-        """A `GiveUp`. A paused leader never responds, so a request stops waiting once there is another."""
+        """Returns a reason to stop waiting if the leader has changed. A paused leader never responds, so a
+        request stops waiting once there is another."""
         return None if self._service.leadership.leader in (None, exchange.leader) else "the leader changed"
 
     async def close(self) -> None:

@@ -1,4 +1,8 @@
-"""The routes of watches and of the history of changes. PURE (no I/O)."""
+"""The routes of watches and of the history of changes. PURE (no I/O).
+
+`access` says who may call a route: those who may read the keys ("read_range"), or administrators of all keys
+("cluster"). `problems` lists a route's additional error codes.
+"""
 
 from __future__ import annotations
 

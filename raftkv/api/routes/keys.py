@@ -1,4 +1,8 @@
-"""The routes of keys, ranges, transactions and batches. PURE (no I/O)."""
+"""The routes of keys, ranges, transactions and batches. PURE (no I/O).
+
+`access` names the permission that a route needs. With "operations", each operation in the body is authorized
+separately. `problems` lists a route's additional error codes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The routes of probes, metrics and web pages, which every node serves by itself. PURE (no I/O)."""
+"""The routes of probes, metrics and web pages, which every node serves by itself. PURE (no I/O).
+
+`access` says who may call a route: anyone ("open"), or any valid token ("token"). `problems` lists a route's
+additional error codes.
+"""
 
 from __future__ import annotations
 

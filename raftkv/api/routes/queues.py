@@ -1,6 +1,10 @@
 """The routes of work queues. PURE (no I/O).
 
-The queue's name is in the query, where no proxy rewrites it. Fixed paths can also take the fast path.
+The queue's name is in the query, where no proxy rewrites it. A fixed path also lets the server skip the
+router and serve a request without an asyncio task.
+
+With `access="operations"`, the handler authorizes the keys involved. `problems` lists a route's additional
+error codes. A *dead letter* is a job that has used up its attempts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The routes that show who uses what, and those of quotas. PURE (no I/O)."""
+"""The routes that show who uses what, and those of quotas. PURE (no I/O).
+
+`access` says who may call a route: any valid token ("token"), those who may read the keys ("read_range"), or
+administrators of all keys ("cluster"). `problems` lists a route's additional error codes.
+"""
 
 from __future__ import annotations
 

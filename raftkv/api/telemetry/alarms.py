@@ -2,6 +2,9 @@
 
 These are persistent problems that only the node can see. The rules in `cluster/monitoring/` cover those that
 show in a time series, such as a high error rate.
+
+The *mirror* is a second copy of the backup store. The *scrub* verifies that store in the background, and a
+*drill* is an automatic test restore. `status.unfit` lists the node's own health problems.
 """
 
 from __future__ import annotations

@@ -22,7 +22,8 @@ def settings_of(status: NodeStatus, security: Security) -> dict[str, str]:
 
 
 def with_local_status(status: NodeStatus, alarms: Iterable[Alarm], security: Security) -> NodeStatus:
-    """Updates the node's own record, which is otherwise as old as its last report to the other members."""
+    """Returns the status with a current entry for this node in `members`. That entry is otherwise as old as
+    its last report to the other members."""
     members = (
         replace(
             member,

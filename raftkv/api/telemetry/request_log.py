@@ -43,8 +43,8 @@ class Spans(Protocol):
     """A sink for spans, implemented by `spans.py`. Each request has one span, a child of its caller's."""
 
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[AnySpan, TraceContext]:
-        """Starts a span before the request is handled, since it may be relayed. Also returns the parent
-        context for the other node's span."""
+        """Starts a span before the request is handled, since it may be proxied to the leader. Also returns
+        the parent context for the other node's span."""
         ...
 
     def end(self, span: AnySpan, request: CompletedRequest) -> None: ...

@@ -41,6 +41,7 @@ class ClientUsage(accounting.Usage):
 
     leases: int = 0
     busy_seconds: float = 0.0  # how long its expensive requests have blocked this node's event loop
+    # The first two count idempotency keys with an `idempotency_ttl`, and the third the memory of all others.
     idempotency_keys: int = 0
     idempotency_bytes: int = 0
     stored_response_bytes: int = 0
