@@ -4,6 +4,11 @@ This is where the API is put together: the handlers of `rest/`, admission, and t
 request passes through this module. Connections call the pipeline themselves, and see the server only as a
 `connection.Server`. What is left here concerns all connections at once: the periodic check of their
 timeouts, dropping them after the process was paused, and stopping.
+
+The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. The *fast
+path* serves simple requests through callbacks, without the cost of an asyncio task. A *budget* is a limit
+that all clients share. When it is full, it makes space by *evicting* a holder, such as a connection, of the
+client that uses the most.
 """
 
 from __future__ import annotations
@@ -352,8 +357,9 @@ class ApiServer:
         self.service.consensus.on_tunnel(lambda: None)  # No protocol means that a tunnel is rejected.
 
     def has_several_callers(self) -> bool:
-        """With tokens, a new connection counts once it has shown one. Otherwise a client that connects for
-        each request would have to leave half of the time to itself."""
+        """Whether several clients are connected, in which case expensive requests get only half of the time.
+        With authentication, a new connection counts only once it has presented a token. Otherwise a single
+        client that reconnects for each request would look like two."""
         return self.slots.is_shared if self.admission.guard is None else self.slots.is_surely_shared
 
     def _take_last_client(self) -> str | None:

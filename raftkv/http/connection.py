@@ -1,4 +1,9 @@
-"""What HTTP/1.1 and HTTP/2 connections have in common."""
+"""What HTTP/1.1 and HTTP/2 connections have in common.
+
+A *budget* is a limit that all clients share. When it is full, it makes space by *evicting* a holder, such as
+a connection, of the client that uses the most. The *fast path* serves simple requests through callbacks,
+without the cost of an asyncio task.
+"""
 
 from __future__ import annotations
 
@@ -148,8 +153,8 @@ async def send_streamed(
 ) -> None:
     """Runs `send`, which writes a streamed response. Then closes the response's chunks, and measures it.
 
-    It is too late for a problem document by then, so any error becomes ConnectionResetError. The response
-    must then be cut off without an end, so that the client can't mistake it for a complete one.
+    It is too late for an error response by then, so any error becomes ConnectionResetError. The response must
+    then be cut off without an end, so that the client can't mistake it for a complete one.
     """
     try:
         async with aclosing(cast(AsyncGenerator[bytes, None], response.chunks)):

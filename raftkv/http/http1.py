@@ -1,10 +1,11 @@
 """One HTTP/1.1 connection (RFC 9112): finds its requests, starts them, and writes their responses in order.
 
-**Requests.** A small, complete request starts on the fast path (`api/pipeline.py`) if it can. Any other gets
-a task, which reads its body as that arrives. Complete single-key requests run concurrently if all of them are
-reads or all are writes (§9.3.2). So writes reach the log in their order, and a read sees the writes before
-it. Any other request runs alone. One that has to wait is kept as bytes, and parsed afterwards as if it had
-just arrived. Nothing more is read meanwhile, which bounds those bytes.
+**Requests.** A small, complete request starts on the *fast path* (`api/pipeline.py`) if it can, which uses
+callbacks instead of an asyncio task. Any other gets a task, which reads its body as that arrives. Complete
+single-key requests run concurrently if all of them are reads or all are writes (§9.3.2). So writes reach the
+log in their order, and a read sees the writes before it. Any other request runs alone. One that has to wait
+is kept as bytes, and parsed afterwards as if it had just arrived. Nothing more is read meanwhile, which
+bounds those bytes.
 
 **Responses.** Requests may complete in any order, but only the oldest one may respond. A complete response is
 stored in its request, and `flush` writes it when it is next. A streamed one is written by its task, no faster
@@ -12,9 +13,9 @@ than the client reads, and its request is the oldest throughout. Afterwards the 
 next request, closes, or is handed over to another protocol.
 
 **Limits.** A connection uses a connection slot, and memory for incomplete requests and for responses that the
-client has not read. Both come from budgets that all clients share (`raftkv/budget.py`), so it may be evicted
-for another. Requests have no timers of their own. The engine keeps their deadlines, and the server checks
-every connection once a second.
+client has not read. Both come from budgets that all clients share (`raftkv/budget.py`), so it may be closed
+(*evicted*) to make space for another client's. Requests have no timers of their own. The Raft engine enforces
+their deadlines, and the server checks every connection once a second.
 
 A connection that begins with HTTP/2's preface, or that has negotiated HTTP/2 in the TLS handshake, is handed
 over to `http2.py` immediately.
@@ -125,8 +126,8 @@ MAY_FOLLOW: dict[State, frozenset[State]] = {
 
 
 class Http1Connection:
-    """An `asyncio.Protocol`. It is the server's `AnyConnection`, its requests' `RequestConnection`, and the
-    `Holder` that the budgets may evict.
+    """The `asyncio.Protocol` of one connection. The server calls it to check timeouts and to shut down,
+    requests call it to deliver their responses, and a full budget may evict it.
 
     It is re-entered: a request may call `responded` while `_parse` or `flush` is still on the stack.
     """
@@ -434,7 +435,8 @@ class Http1Connection:
         last = self._pending[-1]
         if key is None or last.path_argument is None or last.endpoint.effect != endpoint.effect:
             return False
-        # A write that this node proposes or forwards itself could overtake one that it has relayed.
+        # A write that this node proposes or forwards itself could overtake an earlier request that it is
+        # proxying to the leader.
         return not (last.queued_for_relay and self._pipeline.service.accepts_writes)
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
@@ -651,8 +653,8 @@ class Http1Connection:
         return request.response
 
     async def _stream(self, request: Request, response: Streamed, *, chunked: bool) -> None:
-        """Streams a body. With `then`, that protocol takes the connection over afterwards. Raises
-        ConnectionError if the response is cut off."""
+        """Streams a body. If the response has a `then`, as a watch does, the protocol that it returns takes
+        the connection over afterwards. Raises ConnectionError if the response is cut off."""
         chunked = chunked and not response.has_content_length
         is_last = len(self._pending) == 1 and self._has_last_request()
         ends_by_closing = not (chunked or response.has_content_length)  # as for an HTTP/1.0 client
@@ -815,8 +817,8 @@ class Http1Connection:
     def is_idle(self) -> bool:
         """Whether the connection is waiting for a request, for the rest of one, or for the client to read.
 
-        So is a read whose client has sent EOF. That is all that an abandoned long poll shows, and it would
-        otherwise keep its slot until its timeout."""
+        A read whose client has sent EOF also counts as idle. EOF is the only sign of an abandoned long poll,
+        which would otherwise keep its slot until its timeout."""
         if self._stalled is not None:
             return self._stalled.allows_eviction
         if not self._pending:

@@ -100,10 +100,12 @@ FRAME_SIZE_LIMIT: Final = (1 << 24) - 1  # the most that a client may announce (
 class State(IntEnum):  # An IntEnum hashes faster than a plain Enum.
     """The state of a connection says what happens to incoming bytes.
 
-    state incoming bytes are until OPENING compared with the client's preface all of it has arrived READY
-    parsed into frames; an incomplete one is kept PARSING being parsed; responses are written afterwards the
-    last of these bytes, or the frame limit WAITING kept, since the connection is at its frame limit it can
-    write, in a later iteration CLOSED ignored
+    state     incoming bytes are                                 until
+    OPENING   compared with the client's preface                 all of it has arrived
+    READY     parsed into frames; an incomplete one is kept
+    PARSING   being parsed; responses are written afterwards     the last of these bytes, or the frame limit
+    WAITING   kept, since the connection is at its frame limit   it can write, in a later iteration
+    CLOSED    ignored
 
     GOAWAY is not a separate state: the open streams continue, so their frames are read as before.
     """
@@ -142,8 +144,9 @@ class _UnfinishedBlock(NamedTuple):
 
 
 class Http2Connection(StreamConnection):
-    """An `asyncio.Protocol`. It is the server's `AnyConnection`, its streams' `StreamConnection`, and the
-    `Holder` that the budget may evict."""
+    """The `asyncio.Protocol` of one connection. The server calls it to check timeouts and to shut down, and
+    its streams call it to send frames. At the connection limit, it may be closed (*evicted*) in favor of
+    another client."""
 
     __slots__ = (
         "_announced",
@@ -333,7 +336,7 @@ class Http2Connection(StreamConnection):
             self._parse(unparsed)
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        """Raises Broken on a connection error. A stream error only resets its stream."""
+        """Raises Http2Error on a connection error. A stream error only resets its stream."""
         if self._block is not None and (kind != frames.CONTINUATION or stream_id != self._block.stream):
             raise Http2Error(PROTOCOL_ERROR, "a header block is interrupted")
         try:
@@ -553,13 +556,13 @@ class Http2Connection(StreamConnection):
             self.send(b"")  # This schedules a flush, which appends them.
 
     def _spend_credit(self) -> None:
-        """Charges for one control frame. Raises Broken if the credit is used up."""
+        """Charges for one control frame. Raises Http2Error if the credit is used up."""
         self._control_credit -= 1
         if self._control_credit < 0:
             raise Http2Error(ENHANCE_YOUR_CALM, "too many frames carry no request")
 
     def _open_stream(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
-        """Opens a stream, or rejects it. `ends` means that the request has no body. Raises Broken."""
+        """Opens a stream, or rejects it. `ends` means that the request has no body. Raises Http2Error."""
         server = self._server
         # Streams whose response has ended hold no slot, but are kept until the client ends them too.
         if len(self._streams) >= self._slots.capacity + FREE_CALLS_MAX:
@@ -619,7 +622,7 @@ class Http2Connection(StreamConnection):
 
     def _likely_owner(self, stream: Stream) -> str:
         """Returns who a stream will be charged to once it is authenticated. When slots run out, that decides
-        whether it is rejected, or takes the place of a larger holder's."""
+        whether it is rejected, or takes a slot from a client that holds more."""
         token = stream.headers.get("token") or stream.headers.get("authorization")
         if token is None:  # The client may have a certificate.
             return self._token or self.who

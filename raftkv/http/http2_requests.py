@@ -28,7 +28,8 @@ from raftkv.wire.responses import Response, fields_of, streamed_fields_of
 
 
 class RequestStream(Stream):
-    """A stream that also acts as the connection of its `Request`."""
+    """A stream that also acts as the connection of its `Request`: it supplies the body, and sends the
+    response. `link` is the actual HTTP/2 connection."""
 
     __slots__ = ("_body", "_remaining", "_request", "_unconsumed", "caller", "certificate", "server")
 
@@ -44,7 +45,7 @@ class RequestStream(Stream):
 
     def start(self, *, ops: bool, ends: bool) -> Coroutine[Any, Any, None] | None:
         """Returns the coroutine that serves the request, or None if it was rejected immediately. `ends` means
-        that it has no body. Raises Broken."""
+        that it has no body. Raises Http2Error."""
         try:
             line, head = _read_head(self.received, self.server, ends=ends)
         except RaftkvError as error:
@@ -110,7 +111,8 @@ class RequestStream(Stream):
         self._send_head(block, ends=ends)
 
     async def _stream(self, request: Request, response: Streamed) -> None:
-        """Streams a body. With `then`, that protocol sends the rest of the body."""
+        """Streams a body. If the response has a `then`, as a watch does, the protocol that it returns sends
+        the rest of the body."""
         self.hold(response.held_bytes)
         try:
             send = partial(self._send_chunks, request, response)
@@ -161,7 +163,7 @@ class RequestStream(Stream):
         body.feed_frame(data, ends=ends)
 
     def _count_body(self, size: int, *, ends: bool) -> None:
-        """Compares the body with its Content-Length (RFC 9113 §8.1.1). Raises Broken."""
+        """Compares the body with its Content-Length (RFC 9113 §8.1.1). Raises Http2Error."""
         if self._remaining is not None:
             self._remaining -= size
             if self._remaining < 0 or (ends and self._remaining):

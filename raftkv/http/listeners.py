@@ -28,7 +28,7 @@ FILES_RESERVED = 320
 TLS_CONNECTIONS_SPARE = 64
 OPEN_FILES_MAX = 1 << 20  # used if there is no hard limit
 # How much of a response the kernel buffers unsent. By default that is megabytes, even for a client that never
-# reads. They cost a copy, and no budget counts them.
+# reads. They cost a copy, and count against none of the node's memory limits.
 UNSENT_BYTES_MAX = 256 << 10
 
 Connect = Callable[[], asyncio.Protocol]

@@ -27,6 +27,7 @@ class ResponseHeads:
             second, past = divmod(time.time(), 1.0)
             self._leadership, self._valid_until = leadership, now + 1.0 - past
             leader = f"Raftkv-Leader: {leadership.leader_url}\r\n" if leadership.leader_url else ""
+            # The predecessors are the clusters from which this one was restored or recovered.
             ids = " ".join(leadership.predecessors)
             predecessors = f"Raftkv-Predecessors: {ids}\r\n" if ids else ""
             self._common = (
@@ -47,6 +48,7 @@ class ResponseHeads:
         return f"Raftkv-Revision: {revision}\r\nRequest-Id: {request.request_id}\r\n"
 
     def http1(self, request: Request, response: Response, fields: str, ending: str, now: float) -> bytes:
-        """Returns the whole head for HTTP/1.1."""
+        """Returns the status line and all headers for HTTP/1.1. `fields` has the response's own header lines,
+        and `ending` any Connection header and the final empty line."""
         status, common, own = STATUS_LINES[response.status], self.common(now), self.own(request, response)
         return f"{status}{common}{own}{request.extra_headers}{fields}{ending}".encode()
