@@ -20,7 +20,8 @@ requested point, or it fails and names the points that it can restore.** Absence
 `raftkv/replicas` finds and repairs damage.
 
 **Threads.** A call to a store blocks, perhaps for ever, so it runs on a daemon thread. The objects that
-decide belong to the event loop, and their jobs' results arrive there, so only the exceptions mention locks.
+decide belong to the event loop, and their jobs' results arrive there, so they need no locks unless a class
+says otherwise.
 
 **Concepts.**
 

@@ -6,7 +6,7 @@ a node with outdated flags. Such a node still uses the recorded store, for its b
 values.
 
 A recorded URL is only a hint where to look, because it leaves out which Ceph cluster is meant. A node tries
-each *route* that it has to that URL, and reads the id there.
+each *route* (a connection with particular settings) that it has to that URL, and reads the id there.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ def _cannot_open(url: str, *, encrypted: bool) -> Bucket:
 class Stores:
     """Remembers which store each of this node's routes has led to.
 
-    `own` is the node's `--snapshots`, and `mirror` its `--mirror`. For further routes, `addresses` completes
-    a recorded URL, and `open_bucket` opens each result.
+    `own` is the node's `--snapshots`, and `mirror` its second store, `--mirror`. For further routes,
+    `addresses` completes a recorded URL, and `open_bucket` opens each result.
 
     The event loop and the jobs' threads share it. Methods that block say so, and must not run on the loop.
     """
@@ -128,8 +128,8 @@ class Stores:
     def source(self, cluster: str, identity: StoreIdentity) -> BackupStore:
         """Finds a store, to read from it. Blocks, and raises the StoreUnavailable of the best route.
 
-        It may be unencrypted although this node has keys, since a migration is how encryption is turned
-        on."""
+        It may be unencrypted although this node has encryption keys, since a migration is how encryption is
+        turned on."""
         routes = self._routes(identity)
         if self.has_found(identity):
             routes = routes[:1]

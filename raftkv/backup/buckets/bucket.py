@@ -23,7 +23,7 @@ from typing import Final, Protocol, TypeVar
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 from raftkv.system.threads import DaemonExecutor
 
-RECORD: Final = "store"  # the register that every store has (`backup/layout/store.py`)
+RECORD: Final = "store"  # The name of the register that holds a store's identity.
 # Each retry means that another process changed the same register within milliseconds, which is rare.
 CHANGES_MAX: Final = 20
 CONCURRENCY: Final = 4  # requests in flight per `write`, which thus holds about 5 objects of 8 MiB
@@ -178,7 +178,8 @@ class WrappedBucket:
 
 
 class KnownCatalogues(WrappedBucket):
-    """Remembers each catalogue, so that an idle cluster does not fetch it again in every scrub.
+    """Caches each cluster's catalogue (its index of backups), which the leader would otherwise download for
+    every periodic check.
 
     Encrypted or not, a register ends with a checksum of its content. So if the stored one still ends like
     the remembered one, nobody has changed it. Threads share this; each step is one operation on a dict.

@@ -2,6 +2,9 @@
 
     <prefix>/<name>    one object per name. The version of a register is its ETag
 
+A *bucket* is the storage behind a backup store, and maps names to bytes. A *register* is a stored object that
+changes only by compare-and-swap.
+
 Safety rests on conditional writes: `If-None-Match: *` writes only a new name, `If-Match: ETAG` only
 over that version. Some servers get them wrong, so `prepare` tests them for each new store. SeaweedFS
 before 4.18 lets concurrent writes all succeed. MinIO of January 2025 ignores `If-Match` for a new name.
@@ -45,13 +48,14 @@ T = TypeVar("T")
 
 
 # These add up to less than 30 s, after which the status reports the store as hung. The first two limit each
-# wait on the socket. A large upload multiplies them, because the kernel takes megabytes of it at once.
+# wait on the socket. They are multiplied for a large upload, because the kernel buffers megabytes of it,
+# which must be sent before a response can come.
 CONNECT_S: Final = 3.0
 RESPONSE_S: Final = 10.0
 RETRY_S: Final = 15.0  # no new attempt after this time
 PAUSE_S: Final = 0.1  # The initial backoff, which doubles with each attempt.
 # A server that restarts refuses connections for a moment. Reads wait only this long for it, counted from its
-# first refusal, because they may turn to the mirror.
+# first refusal, because they may fall back to the mirror, a second backup store.
 RESTART_S: Final = 3.0
 EXPLANATION_LENGTH_MAX: Final = (
     600  # A denial by AWS names the role, the action, the resource and the policy.

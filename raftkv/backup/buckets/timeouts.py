@@ -26,7 +26,8 @@ T = TypeVar("T")
 
 SLOWEST_BYTES_PER_S: Final = 125_000  # 1 Mbit/s. A link is assumed to be this slow until it is measured.
 MEASURED_BYTES_MIN: Final = 128 << 10  # The time of a smaller transfer is mostly latency.
-FACTORS: Final = (1, 3, 9, 27, 81)  # There are only a few, because each one needs a connection of its own.
+# The multipliers for a timeout. There are only a few, because each one needs a connection of its own.
+FACTORS: Final = (1, 3, 9, 27, 81)
 
 BLOCKED: Final = "blocked"  # the reason of an ObjectUnreadable whose requests get no response
 # For this long, a request for an object that was found blocked fails at once. A removal can wait longer than
@@ -129,7 +130,7 @@ class ObjectErrors(WrappedBucket):
 
     @classmethod
     def of(cls, bucket: Bucket) -> ObjectErrors:
-        """Keeps a bucket that is wrapped already, and with it the knowledge of which objects block."""
+        """Wraps the bucket, unless it is wrapped already: that wrapper knows which objects block."""
         return bucket if isinstance(bucket, ObjectErrors) else cls(bucket)
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
@@ -236,7 +237,8 @@ class ObjectErrors(WrappedBucket):
 
 
 class BlockedRegisters(ObjectErrors):
-    """Also returns a register that blocks as an empty one, for a restore that can do without it."""
+    """Also treats a register (an object changed by compare-and-swap) whose requests hang as empty, for a
+    restore that can do without it."""
 
     def load(self, name: str) -> Register | None:
         try:

@@ -1,4 +1,4 @@
-"""Chooses the `Bucket` implementation for a URL."""
+"""Chooses the storage backend (`Bucket`) for the URL of a backup store."""
 
 from __future__ import annotations
 

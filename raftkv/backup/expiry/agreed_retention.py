@@ -1,7 +1,8 @@
 """The retention of backups that the members agree on: the longest that any of them was started with.
 
-Deleting a backup can't be undone, and any member may come to lead. So each tells the others its setting
-through the log (`NameRetention`). A voter that has said nothing has the default.
+Deleting a backup can't be undone, and any member may come to lead. So each tells the others its setting with
+the command `NameRetention`, which stores it in the replicated `ObjectTable`. A setting is either a `Window`
+of time or a count of the `Newest` snapshots. A voter that has said nothing has the default.
 """
 
 from __future__ import annotations

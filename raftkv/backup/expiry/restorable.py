@@ -11,12 +11,13 @@ needs it if the state after any entry in that interval can be restored:
 
 The *floor* is the oldest log index from which every state must be restorable.
 
-The log is pruned only in whole ranges, so it may begin before the floor. The values of those restore points
-may be gone. The catalogue therefore records the floor, and `raftkv backup status` does not offer earlier
-restore points.
+The log is pruned only in whole segments, so it may begin before the floor. The values of those restore points
+may be gone. The catalogue, the store's index of backups, therefore records the floor, and `raftkv backup
+status` does not offer earlier restore points.
 
 The floor rises when a newer snapshot is in the store, and a full store takes none. So there, an object also
-expires by its age: once it was retired before the backup window began, only a pin keeps it.
+expires by its age: once it was retired before the backup window began, only a *pinned* snapshot, which is
+exempt from retention, keeps it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from raftkv.kv.objects import StoredObject
 @dataclass(frozen=True, slots=True)
 class Restorable:
     """The log indexes that can be restored: all from `floor` on, and those of `snapshots`. An object that was
-    retired before the log time `expired_ms` is needed only by the snapshots at the `pinned` indexes.
+    retired before `expired_ms` on the cluster's own clock is needed only by the snapshots at the `pinned`
+    indexes.
 
     This set only shrinks, so a stale instance is safe. The default keeps every object.
     """

@@ -1,11 +1,14 @@
 """Decides which snapshots, and how much of the log, a store no longer has to keep. No I/O.
 
-The *base* is the snapshot from which the oldest state that has to be kept is restored. Everything
-before it goes, except pinned snapshots. Snapshots after it only make restores faster, so a window thins them
-out.
+The *base* is the snapshot from which the oldest state that has to be kept is restored. Everything before it
+goes, except the snapshots that an operator has *pinned*. Snapshots after it only make restores faster, so
+retention by time (`Window`) keeps fewer of them the older they are.
 
 Ages are in *log time*, which advances only with the leaders' monotonic clocks. So a wrong wall clock can't
 expire a backup.
+
+The *catalogue* is a backup store's index of a cluster's snapshots and log. It has an `Upload` for each
+snapshot, and a *chain* for each part of the log without a gap.
 """
 
 from __future__ import annotations

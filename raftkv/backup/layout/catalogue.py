@@ -1,21 +1,27 @@
 """The catalogue of one cluster's backups. No I/O.
 
 A `Catalogue` is the content of the register `<cluster>.catalogue`, an object that changes only by
-compare-and-swap. A decision takes a catalogue and returns the next one. `BackupStore.change` writes it, and
-decides again if another writer has changed the register, so a decision must allow for a catalogue that is
-newer than its caller's. The decisions about the log are here, and those about snapshots in `publishing.py`.
+compare-and-swap. A *decision* is a function that takes a catalogue and returns the next one.
+`BackupStore.change` writes it, and decides again if another writer has changed the register, so a decision
+must allow for a catalogue that is newer than its caller's. The decisions about the log are here, and those
+about snapshots in `publishing.py`.
 
-It lists two things. Each snapshot is an `Upload` (`uploads.py`). The log is stored as ranges (`ranges.py`),
-which are too many to list, so the catalogue only summarizes them. A *chain* is a part of the log that was
-sent without a gap, and only the last one grows. A *section* summarizes consecutive ranges of a chain:
+It lists two things. Each snapshot is an `Upload` (`uploads.py`). The log is stored in segments called
+*ranges* (`ranges.py`), which are too many to list, so the catalogue only summarizes them. A *chain* is a part
+of the log that was sent without a gap, and only the last one grows. A *section* summarizes consecutive ranges
+of a chain:
 
     chains      [---------------------)   gap   [---------------------------->
     sections    [--------)[--------)            [--------)[--------)
     ranges      [-)[--)[-)[--)[-)[-)[-)         [-)[--)[-)[-)[-)[--)[-)[--)[->
 
-**Damage.** Whoever finds something unreadable records that here (`damage.py`). From then on it is not
-offered, not shared, and replaces nothing. The leader repairs it from another copy, or else sends a snapshot
-from after it (`Catalogue.damaged_index`).
+**Damage.** Whoever finds something unreadable records that here (`damage.py`). From then on it is not listed
+as restorable, new snapshots don't reuse its chunks, and retention does not count it as a backup. The leader
+repairs it from another copy, or else sends a snapshot from after it (`Catalogue.damaged_index`).
+
+A *state* is the cluster's data at one log index. A *value object* is a numbered object in the backup store
+that holds offloaded values. The *scrub* is the leader's periodic verification of the backup store. A *pinned*
+snapshot is kept whatever its age.
 """
 
 from __future__ import annotations
@@ -41,7 +47,7 @@ _TOO_NEW: Final = re.compile(r"the manifest (has|is of) format 6, this release r
 
 
 class Section(msgspec.Struct, frozen=True, array_like=True):
-    """Summarizes consecutive sealed ranges, so that a search need not read them all."""
+    """Summarizes consecutive complete ranges, so that a search need not read them all."""
 
     first: int
     last: int
@@ -98,8 +104,8 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
     is_behind: bool = False  # it was rebuilt, and no repair pass has compared it with another store's yet
     values_floor: int = 0  # before this index, only snapshots still have their values (`restorable.py`)
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
-    # What `damage` needs beyond `lost` and each upload's own field. An older release drops this, and the next
-    # pass finds it again.
+    # The damaged value objects, and the details of damage to snapshots and the log. An older release drops
+    # this field, and the leader's next repair pass fills it again.
     findings: tuple[Damage, ...] = ()
     damaged_ms: int = 0  # the Unix time at which new damage was last found, or 0 if none was
     scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time

@@ -1,14 +1,16 @@
 """The record of what is wrong in a store: one entry for each damaged value object, snapshot or part of
 the log. No I/O.
 
-The record is in the catalogue (`Catalogue.damage`). The status, the alarms and the restorable spans all
-derive from it, and the pass that repairs the store works through it (`raftkv/replicas`).
+The record is in the catalogue, the store's index of a cluster's backups. The status, the alarms and the
+available restore points all derive from it, and the leader's periodic repair *pass* works through it
+(`raftkv/replicas`). A *value object* is a numbered object in the backup store that holds offloaded values.
 
     suspect ---a read fails---> lost ---another store has it---> no entry
 
-Only a read makes something *lost*. What a listing omits, or what another node reports, is read first. An
-value object that gets no response stays a suspect for a while, because the remedy for a lost value can't
-be undone. It counts against the restorable spans at once, since a restore would fail meanwhile.
+Only a read makes something *lost*. What a listing omits, or what another node reports, is read first. A value
+object that gets no response stays a suspect for a while, because the remedy for a lost value, overwriting or
+deleting its key, can't be undone. The restore points that need it are withdrawn immediately, since a restore
+would fail meanwhile.
 """
 
 from __future__ import annotations
@@ -66,8 +68,8 @@ class Damage(msgspec.Struct, frozen=True, array_like=True):
         return Extent(self.first, self.last)
 
     def postponed(self, now_ms: int, interval_ms: int) -> Damage:
-        """Notes a failed attempt. The pause is as long as the damage has lasted, and so doubles each time.
-        It is never longer than `interval_ms`, the scrub's, unless that is 0."""
+        """Notes a failed attempt. The pause is as long as the damage has lasted, and so doubles each time. It
+        is never longer than `interval_ms`, in which the whole store is verified once, unless that is 0."""
         found_ms = self.found_ms or now_ms
         pause_ms = min(max(now_ms - found_ms, RETRY_MS_MIN), interval_ms or RETRY_MS_MAX, RETRY_MS_MAX)
         return replace(self, found_ms=found_ms, retry_ms=now_ms + pause_ms)

@@ -1,4 +1,4 @@
-"""The format of the small documents in a store, such as a catalogue. No I/O.
+"""The format of the small documents in a backup store, such as its index of backups. No I/O.
 
 document = JSON | newline | SHA-256 of the JSON, in hex
 """
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class Loaded(NamedTuple, Generic[T]):
-    """A register's content, and the version that is needed to replace it: None if it doesn't exist."""
+    """A stored document, and its version for a compare-and-swap, which is None if it doesn't exist."""
 
     document: T
     version: str | None

@@ -1,5 +1,10 @@
 """Decides how snapshots enter and leave the catalogue, and which chunks they share. No I/O.
 
+The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
+*chunks*, and a *manifest* that lists them with their hashes. An *upload* is one attempt to copy a snapshot
+into the store. Its state is "uploading", "whole" (complete) or "gone" (aborted or deleted). StoreFenced means
+that another leader or writer has taken over.
+
 A snapshot is published in three steps:
 
     1  claim      rejected if a later leader has published; aborts all other unfinished uploads
@@ -88,7 +93,7 @@ def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
     """Marks the upload as complete. Raises StoreFenced.
 
     A snapshot that is listed already is uploaded again if it is damaged. The new upload then replaces the old
-    one, and takes over its pin.
+    one, and stays pinned (exempt from retention) if that was.
     """
     known = next((other for other in catalogue.uploads if other.name == upload.name), None)
     if known is not None and known.state == "whole":
@@ -141,7 +146,7 @@ def with_gone(catalogue: Catalogue, gone: Sequence[Upload]) -> Catalogue:
 
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
     """Returns the uploads that have objects to remove: those that were never swept, those whose late writes
-    have all arrived, and those with fewer shared chunks than at their last sweep."""
+    have all arrived, and those with fewer shared chunks than at their last sweep (`lent`)."""
     needed = referenced_chunks(catalogue)
     return [
         upload

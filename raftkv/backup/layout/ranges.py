@@ -5,15 +5,17 @@
     body  = zstd of entry*
     entry = term u64 | payload length u32 | payload        of index first, first + 1, … last
 
-A sealed range is the object `<cluster>.<first index, 20 digits>.range`. It has only committed entries. So
-every leader that writes "from index 100 on" writes the same ones, and since a name can be taken only once,
-there is a single chain.
+A *range* is a segment of the log in the backup store. The newest one is rewritten as it grows, until it is
+*sealed* and never changes again. A sealed range is the object `<cluster>.<first index, 20 digits>.range`. It
+has only committed entries. So every leader that writes "from index 100 on" writes the same ones, and since a
+name can be taken only once, there is a single sequence of ranges. A *chain* is a part of it without a gap.
 
 A restore to a point in time needs each entry's wall time. Entries carry only *log time*, which advances with
 the leaders' monotonic clocks. So the head has `clocks`: the offsets from log time to each leader's wall
 clock. If a leader never reported its offset, only bounds on it are known.
 
-Format 1 stored wall times instead (`Head.times`). They are converted when a range is read.
+Format 1, of the first release, stored wall times instead (`Head.times`). They are converted when a range is
+read.
 """
 
 from __future__ import annotations

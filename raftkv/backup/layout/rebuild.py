@@ -1,8 +1,12 @@
 """Rebuilds a lost or damaged catalogue from the objects in the store.
 
+The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
+*chunks*, and a *manifest* that lists them with their hashes. An *upload* is one attempt to copy a snapshot
+into the store. The log is stored in segments called *ranges*. A *chain* is a run of ranges without a gap.
+
 Names say which upload or log index an object belongs to. A manifest is written last and removed first, so an
-upload that has one is complete. Pins are objects too. The result is marked as `rebuilt`, because it can't
-show whether there was a log of which nothing is left.
+upload that has one is complete. A *pin*, which exempts a snapshot from retention, is an object too. The
+result is marked as `rebuilt`, because it can't show whether there was a log of which nothing is left.
 """
 
 from __future__ import annotations
@@ -51,7 +55,8 @@ def _uploads(bucket: Bucket, cluster: str, names: list[str], now_ms: int) -> Ite
     by_upload: dict[str, list[re.Match[str]]] = {}
     for name in names:
         match = _UPLOAD_OBJECT.fullmatch(name)
-        # In format 1, a name has only the first digits of the cluster's id, at the end of the snapshot's.
+        # In the first release's format, a name has only the first digits of the cluster's id, at the end of
+        # the snapshot's.
         if match and match["cluster"] in (cluster, None) and match["snapshot"].endswith(cluster[:8]):
             by_upload.setdefault(match["upload"], []).append(match)
     for name, objects in by_upload.items():
@@ -118,7 +123,7 @@ def _chains(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Chain]:
 
 
 def _range_bounds(bucket: Bucket, cluster: str, names: list[str]) -> Iterator[Extent]:
-    """Yields the first and last index of each sealed range, and then of the newest range."""
+    """Yields the first and last index of each complete range, and then of the one that is still growing."""
     for first in ranges.sealed_firsts(cluster, names):
         try:
             yield Extent(first, ranges.read_head(bucket, cluster, first).last)

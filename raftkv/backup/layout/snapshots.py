@@ -1,5 +1,10 @@
 """Reads, uploads, pins and removes a cluster's snapshots in a store, as `publishing.py` decides.
 
+The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
+*chunks*, and a *manifest* that lists them with their hashes. An *upload* is one attempt to copy a snapshot
+into the store. A *sweep* removes the objects of deleted or aborted uploads. `store.guarded` is the store's
+bucket, wrapped so that one unreadable object raises ObjectUnreadable instead of looking like an outage.
+
 The catalogue has the hash of each manifest, and a manifest has the hash of each chunk. So whatever a store
 has altered is noticed. The catalogue also records where every object is and whether it is still needed, so
 nothing depends on a listing.
@@ -124,11 +129,13 @@ class SnapshotReader:
         return data[offset : None if size is None else offset + size]
 
     def object_table(self, snapshot: str) -> ObjectTable:
-        """Reads only the table of the objects that hold values. Raises like `manifest`."""
+        """Reads only the snapshot's list of the objects that hold offloaded values. Raises like
+        `manifest`."""
         return read_object_table(self, self.manifest(snapshot))
 
     def verify(self, snapshot: str) -> str:
-        """Like `confirm`. Returns what is wrong with the snapshot, or "". Raises SnapshotMissing."""
+        """Reads a snapshot back and records the result. Returns what is wrong with the snapshot, or "".
+        Raises SnapshotMissing."""
         catalogue = self.catalogue()
         return self.confirm(catalogue, catalogue.snapshot(snapshot)).snapshot(snapshot).damage
 
@@ -343,7 +350,7 @@ class PublishedSnapshots(SnapshotReader):
 
     def delete(self, snapshot: str) -> None:
         """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned. If the store
-        is still full afterwards, the catalogue follows with `BackupStore.flush`."""
+        is still full afterwards, the catalogue is updated later, by `BackupStore.flush`."""
         with unless_full():
             self.delete_all([self.catalogue().snapshot(snapshot)])
 
@@ -410,7 +417,7 @@ class PublishedSnapshots(SnapshotReader):
 
     def _remove_objects(self, catalogue: Catalogue, gone: Sequence[Upload]) -> dict[str, int]:
         """Returns how many chunks of each upload stay, because others in `catalogue` share them. An upload
-        with an object that blocks is left out, so a later sweep tries it again."""
+        with an object whose requests hang is left out, so a later sweep tries it again."""
         needed = publishing.referenced_chunks(catalogue)
         still_shared = {}
         for upload in gone:

@@ -10,8 +10,9 @@ to an empty mount point, for example.
 Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
 from the objects (`rebuild.py`).
 
-Format 1 has one index for all clusters instead (`older/`). A store keeps that format until a cluster
-above protocol level 1 calls `identify`, which converts it. The first release then rejects the store.
+Format 1 has one index for all clusters instead (`older/`). A store keeps that format until a cluster whose
+members all run a later release (protocol level 2 or more) calls `identify`, which converts it. The first
+release then rejects the store.
 
 In format 3, snapshots share chunks. A release that doesn't know this would delete chunks that are still
 needed, so it rejects the store. A store has format 2 until every member of the cluster knows format 3
@@ -45,8 +46,9 @@ from raftkv.model import StoreIdentity
 
 T = TypeVar("T")
 Decision = Callable[[Catalogue], Catalogue]
-# By cluster and subject, the findings that a full store had no space to record. Threads share them without a
-# lock: each step is a single operation on a dict, and readers take a copy.
+# By cluster and subject, the *findings* (changes to a catalogue, such as newly found damage) that a full
+# store had no space to record. Threads share them without a lock: each step is a single operation on a dict,
+# and readers take a copy.
 _Findings = defaultdict[str, dict[Hashable, Decision]]
 
 FORMAT: Final = 3
@@ -82,7 +84,8 @@ class BackupStore:
         self._has_record = False  # whether a record was seen, after which the store never has format 1 again
         # The record of an empty store that this object has created, until it has seen a catalogue there.
         self._created_empty: StoreRecord | None = None
-        self._unrecorded = _Findings(dict) if unrecorded is None else unrecorded  # shared with the views
+        # This is shared with the stores that `with_object_errors` and the like return.
+        self._unrecorded = _Findings(dict) if unrecorded is None else unrecorded
 
     @property
     def url(self) -> str:
@@ -97,16 +100,17 @@ class BackupStore:
         return int(self._clock() * 1000)
 
     def with_object_errors(self) -> BackupStore:
-        """Returns this store for a reader that continues without an unreadable object. See `ObjectErrors`."""
+        """Returns this store for a reader that continues without an unreadable object. Such an object raises
+        ObjectUnreadable, instead of looking like an outage."""
         return BackupStore(self.guarded, self._clock, self._unrecorded)
 
-    def for_findings(self) -> BackupStore:
+    def for_recording_damage(self) -> BackupStore:
         """Like `with_object_errors`, for a command that records damage. A denied read does not count as
         damage, because the nodes may run as another user."""
         return BackupStore(ExceptDenials(self.guarded, self._clock), self._clock, self._unrecorded)
 
     def for_restore(self) -> BackupStore:
-        """Like `with_object_errors`, but a register that blocks counts as damaged too. Use it only to
+        """Like `with_object_errors`, but a register whose requests hang counts as damaged too. Use it only to
         read."""
         return BackupStore(BlockedRegisters(self.bucket, self._clock), self._clock, self._unrecorded)
 
@@ -162,7 +166,8 @@ class BackupStore:
 
     def probe(self, *, leads: bool, cluster_with_values: str = "") -> bool:
         """Returns whether there is a store. The leader accepts one that replaces a lost store. Until then,
-        this raises StoreUnavailable on the other nodes."""
+        this raises StoreUnavailable on the other nodes. In such a replacement, the offloaded values of
+        `cluster_with_values` are marked as UNCHECKED until the leader has looked for them."""
         record, version = self._record()
         if record is not None and record.awaits_leader and leads:
             if cluster_with_values and cluster_with_values not in record.clusters:

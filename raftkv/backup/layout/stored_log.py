@@ -15,10 +15,10 @@ A range is sealed before the register continues. If the leader dies in between, 
 range, checks that it has the same entries, and continues after it. A deposed leader can only seal committed
 entries, which does no harm. Its `swap` fails if its successor has rewritten the register meanwhile.
 
-The catalogue records where each *chain* (a part of the log without a gap) and each *section* (a group of its
-ranges) begins. A range is named after its first index, so from there on the end of one range gives the name
-of the next. The reader lists the store only to get past an unreadable range, because a listing may be
-incomplete.
+The catalogue, the store's index of backups, records where each *chain* (a part of the log without a gap) and
+each *section* (a group of its ranges) begins. A range is named after its first index, so from there on the
+end of one range gives the name of the next. The reader lists the store only to get past an unreadable range,
+because a listing may be incomplete.
 
 There are two ways to read. `walk` is for a restore, and fails unless it can deliver every entry. All other
 methods skip what is unreadable, so that copies, repairs and reports can use what is left.
@@ -94,7 +94,7 @@ class NewestRange:
             return True
         if entries:
             return self.range.payload_at(self.last) == payload
-        # The entry is in the range that was just sealed, but the head has its log time.
+        # The entry is in the range that was just sealed, but the header has its timestamp.
         has_log_time = head.previous and payload[:1] == ranges.COMMANDS
         return not has_log_time or log_time_of(payload[1:]) == head.log_time_ms
 
@@ -209,7 +209,8 @@ class LogReader:
         return sealed
 
     def _check_follows(self, before: Range, log_range: Range) -> None:
-        """Compares index, term and hash. No hash links a patch to its neighbours (see `Head.previous`)."""
+        """Compares index, term and hash. No hash links a *patch*, a range that was repaired from another
+        store, to its neighbours."""
         head = log_range.head
         is_patched = ranges.PATCH in (before.head.previous, head.previous)
         is_adjacent = head.first == before.head.last + 1 and head.base_term == before.last_term
@@ -252,8 +253,9 @@ class LogReader:
     def scan(self, part: Extent, read_head: Callable[[int], Head | None] | None = None) -> Iterator[Scanned]:
         """Divides `part` into its sealed ranges and the unreadable entries between them.
 
-        A head has no checksum of its own, and a damaged `last` would hide the ranges after it. So `last` is
-        trusted only if the part ends there or another range follows. Otherwise the whole range is verified.
+        A range's header (`Head`) has no checksum of its own, and a damaged `last` would hide the ranges after
+        it. So `last` is trusted only if the part ends there or another range follows. Otherwise the whole
+        range is verified.
 
         `read_head` replaces `self.head`, for a caller that wants to verify every range.
         """
@@ -293,7 +295,8 @@ class LogReader:
             return None
 
     def leaders_at(self, first: int, newest: NewestRange | None) -> tuple[ranges.LeaderOffset, ...]:
-        """Returns `Head.leaders` of the range that begins at `first`, or () if it is unreadable."""
+        """Returns the recent leaders' clock offsets from the range that begins at `first`, or () if it is
+        unreadable."""
         if newest is not None and newest.first == first:
             return newest.range.head.leaders
         head = self.head(first)
@@ -308,8 +311,9 @@ def _has_more_entries(newest: NewestRange, sealed: Head | None) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """Entries that follow the newest range, with their `clocks`. `snapshot` is the newest one in the store.
-    The other fields are as in `Head`."""
+    """Entries that follow the newest range, with the `clocks` that map their timestamps to wall time.
+    `snapshot` is the newest one in the store. `leaders` has the clock offsets of recent leaders, `revision`
+    is that after the last entry, and `as_of_ms` is the Unix time up to which the log is complete."""
 
     entries: Sequence[Entry]
     clocks: tuple[Clock, ...]

@@ -1,5 +1,9 @@
 """What the catalogue records about one snapshot, and which objects hold it. No I/O.
 
+The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
+*chunks*, and a *manifest* that lists them with their hashes. *Log time* is the cluster's own clock, which
+advances only with the leaders' monotonic clocks.
+
 An *upload* is one attempt to copy a snapshot into the store. Its name is unique, and begins the names of the
 objects that it writes:
 
@@ -71,7 +75,8 @@ class Stage(Enum):
 
 
 class Pin(Enum):
-    """Where a snapshot's pin comes from. A mirror has to tell a removed pin from a lost one."""
+    """Where a snapshot's pin, which exempts it from retention, comes from. A mirror (a second backup store)
+    has to tell a removed pin from a lost one."""
 
     NEVER = "never"  # This includes a snapshot that was published again in a store that had lost its pin.
     OWN = "own"

@@ -1,4 +1,4 @@
-"""Store format 1, which the first release wrote: one index for all clusters instead of registers.
+"""Store format 1, which the first release wrote: one index of backups for all clusters.
 
     h/<cluster>                 {"term", "publisher"}
     p/<upload>                  an upload in progress
@@ -8,6 +8,10 @@
     format                      "2" once the store is converted; the first release then refuses it
 
     entry = JSON | "\\n" | first 32 hex digits of sha256(key | "\\n" | JSON)
+
+Later formats have a separate index for each cluster, its *catalogue*. An *upload* is one attempt to copy a
+snapshot into the store. The log is stored in segments called *ranges*. The *protocol level* is the highest
+protocol version that all members support.
 
 A cluster at protocol level 1 keeps writing this format, because any member may go back to the first release.
 This module translates between the index and catalogues. `format_1_log.py` writes the log.
@@ -140,7 +144,7 @@ def with_catalogue(index: Index, catalogue: Catalogue) -> Index:
     """Returns the index with this cluster's publisher and uploads replaced. Its chains stay as they are.
 
     The first release ignores the fields of an upload that it does not know. Raises BadRequest for a pinned
-    snapshot, which that release would delete.
+    snapshot (one that retention must keep), which that release would delete.
     """
     cluster = catalogue.cluster
     documents: dict[str, Any] = {f"h/{cluster}": {"term": catalogue.term, "publisher": catalogue.publisher}}

@@ -7,7 +7,9 @@ writes them. Its functions block.
     <cluster>.superseded   the cluster has moved to another store, so the backups here end early
     <cluster>.scrub        the value objects that are suspect or lost, by their numbers alone
 
-A *register* is an object that changes by compare-and-swap, and a *move* is a migration to another store.
+A *register* is an object that changes by compare-and-swap, and a *move* is a migration to another store. The
+*mirror* is an optional second backup store (`--mirror`). A *value object* is a numbered object in the backup
+store that holds offloaded values. The *scrub* is the leader's periodic verification of the backup store.
 
 A running cluster has its list of stores (`StoreList`) and its record of damage (`layout/damage.py`). The
 registers are kept in sync with those, because an older member knows nothing else, and because commands read
@@ -53,9 +55,10 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
     left_behind: tuple[str, ...] = ()  # the other clusters in the previous stores, which did not move
     attempt: str = ""  # random, to tell whether two URLs lead to the same place
     former_url: str = ""  # another URL of this very store, which the cluster has used until now
-    continues_history: bool = True  # False if the previous store has another history, and must not be marked
-    # As a mirror, this store may have kept objects for its own backups that the cluster has forgotten. Their
-    # numbers are below this one.
+    # False if the previous store has a diverged log, and so must not be marked as superseded.
+    continues_history: bool = True
+    # As a mirror, this store may have kept objects for its own backups that the cluster no longer lists.
+    # Their numbers are below this one.
     inherited_below: int = 0
     loss: Loss = Loss()
     accepted: tuple[int, ...] = ()  # the objects that an administrator has given up
@@ -120,8 +123,8 @@ def record_switch(
     target: BackupStore, cluster: str, next_number: int, unreadable: tuple[str, ...] | None
 ) -> None:
     """Records what `target` has got, just before it becomes the cluster's store. `unreadable` names the
-    backups that could not be copied, or is None if none were. `next_number` is that of the next object of
-    values."""
+    backups that could not be copied, or is None if the move copies no backups. `next_number` is that of the
+    next value object."""
     record, version = load_move(target, cluster)
     record = replace(
         record, took_backups=unreadable == (), unreadable=unreadable or (), inherited_below=next_number
@@ -269,7 +272,8 @@ def report_suspects(store: BackupStore, cluster: str, numbers: Collection[int]) 
 
 
 class ReportedSuspects:
-    """The leader's side of `<cluster>.scrub`. Call `take` before a pass, and `replace` after it."""
+    """The leader's side of `<cluster>.scrub`. Call `take` before each pass of the scrub, and `replace` after
+    it."""
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         self._store = store

@@ -4,6 +4,9 @@ I/O.
 A member whose `--snapshots` is not the cluster's store says so through the log (`NominateStore`), with
 the id of the store that it has found there. A member that has said nothing wants the recorded store. The
 votes name URLs, because a store gets its id only once they have decided to create it.
+
+The *recorded* store is the one that the cluster uses now. The votes are kept in the replicated `ObjectTable`:
+`nominee` returns the URL that a member has voted for, and `found_store` the id that it has found there.
 """
 
 from __future__ import annotations
@@ -27,7 +30,8 @@ class Votes:
 
     @property
     def are_ambiguous(self) -> bool:
-        """Whether this node's store has the same URL as the recorded one, as in a second Ceph."""
+        """Whether this node's store has the same URL as the recorded one, like a pool of the same name in
+        another Ceph cluster."""
         return self.own_url == self.recorded.url
 
     def is_announced(self, own_id: str, *, uses_own_store: bool) -> bool:

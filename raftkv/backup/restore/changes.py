@@ -1,6 +1,7 @@
 """Collects the revisions that changed given keys while a log is replayed, to find an accidental delete.
 
-No states are compared, because `History.new` has the changes of the last applied entry.
+No states are compared, because the state machine's revision history (`open_history`) lists the changes of the
+last applied entry in `new`.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Changes:
             revision = machine.revision
             # Only the last entry's changes are needed, so the smallest window will do.
             machine.keep_history(Window(changes=1, bytes=1, age_ms=1), time_ms=0)
-            machine.revision = revision  # a log that begins the history itself would raise it from 0
+            machine.revision = revision  # Starting the history can raise a revision of 0, so undo that.
 
     def add(self, machine: Machine, time_ms: int) -> None:
         """Call this after each entry, with the time at which the entry was written."""

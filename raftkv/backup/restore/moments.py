@@ -1,6 +1,6 @@
 """Maps a wall-clock time to a log index. No I/O.
 
-The log is given as ordered blocks (sections and single ranges), each with the earliest and latest time of its
+The log is given as ordered *blocks* of consecutive entries, each with the earliest and latest time of its
 entries. The state at time T ends with an entry written at or before T, such that every later entry was
 written after T. Clocks can be set back and some times are approximate, so there may be no such entry, or
 several.
@@ -85,7 +85,7 @@ def spans(
 ) -> list[Span]:
     """Returns the restorable spans, oldest first: contiguous parts of the log that begin at a snapshot or at
     the index `bootstrap_index`, where every log begins, and isolated snapshots. Before the index `floor`,
-    only snapshots count."""
+    only snapshots count, because the offloaded values of other states may have been deleted."""
     result = []
     uncovered = list(snapshots)
     for run in _contiguous(blocks):
@@ -202,7 +202,7 @@ def _count_begun(time_ms: int, blocks: Sequence[Block], times: Times) -> int:
     """Counts the blocks up to the last one with an entry that may have been written by `time_ms`."""
     count = max((number for number, block in enumerate(blocks, 1) if block.earliest_ms <= time_ms), default=0)
     if count and all(earliest_ms > time_ms for _, (earliest_ms, _) in times(blocks[count - 1])):
-        return count - 1  # A section that once began with lost entries has too early a bound.
+        return count - 1  # A block that once began with lost entries has too early a bound.
     return count
 
 

@@ -6,8 +6,13 @@
 state machine replays the log, one command at a time, so that a restore can stop at a revision inside an
 entry. An alternative that an error names has itself been restored, so the advice is known to work.
 
-`recover` takes the tokens from the latest state in the store (`tokens.py`). `History.state` keeps
-those of the restore point.
+`recover` takes the access tokens from the latest state in the store, so that revoked ones stay revoked
+(`tokens.py`). `History.state` keeps those of the restore point.
+
+A restore creates a cluster with a new id. That is either the *successor* of the old one, its *predecessor*,
+or a *copy* (`--copy`) that runs alongside its *original*. One store may hold the backups of all of them. The
+log is stored in segments called *ranges*. The *protocol level* is the highest protocol version that all
+members support.
 """
 
 from __future__ import annotations
@@ -171,8 +176,8 @@ def _has_outlived(store: BackupStore, copy: str, originals: Sequence[str]) -> bo
 
 
 def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter) -> None:
-    """Reports each sign that the data in use is elsewhere. A scheduled drill that still names the store or
-    the cluster of before a recovery would otherwise keep passing without a word."""
+    """Reports each sign that the data in use is elsewhere. Otherwise, a scheduled test restore that still
+    names the old store or cluster after a recovery would keep passing silently."""
     if url := successor_of(store.for_restore(), cluster):
         report(f"WARNING: the cluster has moved to {url}, and only that store has later changes")
     for other in store.clusters():
@@ -206,8 +211,7 @@ def _lineage(store: BackupStore, cluster: str) -> Iterator[str]:
 
 
 class History(Timeline):
-    """A timeline whose states can be restored. `report` gets remarks and warnings for the
-    operator."""
+    """Restores any state in one cluster's backups. `report` gets remarks and warnings for the operator."""
 
     def __init__(
         self,
@@ -377,8 +381,9 @@ class History(Timeline):
         return replayer.at_index(index).machine.revision
 
     def _at_revision(self, revision: int, replayer: Replayer) -> Replay:
-        """Values move without a new revision. So the first state with this one may need an object that is
-        gone, although the status offers a later state with the same revision."""
+        """Offloaded values move between the store's objects without a new revision. So the first state with
+        this one may need an object that is gone, although the status offers a later state with the same
+        revision."""
         replay = replayer.at_revision(revision)
         if self.lacks_values(replay.machine.applied_index):
             for later in self.around(replay.machine.applied_index)[-1:]:

@@ -33,7 +33,8 @@ _NOT_WRITABLE: Final = ("full", "no_caps", "refused", "io")  # A read-only file 
 
 class RestorePlan(msgspec.Struct, frozen=True, omit_defaults=True):
     """`asked` is the requested target. `target` is the exact state that it resolved to, and never changes its
-    meaning. `state_hash` is that state's hash in hex, or "" if unknown.
+    meaning. `state_hash` is that state's hash in hex, or "" if unknown. `is_copy` is set if the new cluster
+    runs alongside the old one (`--copy`) instead of replacing it.
     """
 
     membership: Membership

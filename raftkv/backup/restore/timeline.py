@@ -1,11 +1,17 @@
 """Which restore points of a cluster's past a store has, and which log index belongs to a time.
 
-Most answers come from the catalogue and the heads of the ranges. `index_at` and `last_membership` also read
+The *catalogue* is a backup store's index of a cluster's snapshots and log. The log is stored in segments
+called *ranges*. A *chain* is a run of ranges without a gap, and a *section* summarizes consecutive ranges of
+a chain. A *block* is a section or a single range with its times, and a *span* is an interval in which every
+state can be restored. Before the log index `values_floor`, only snapshots are certain to still have their
+offloaded values.
+
+Most answers come from the catalogue and the headers of the ranges. `index_at` and `last_membership` also read
 entries. No snapshot is loaded and no entry is applied, so a point that is offered here can still turn out to
 be damaged. `recovery.py` restores it.
 
 Every command takes its restore points from here, so a time or a revision that one of them prints selects a
-state that the status offers.
+state that `raftkv backup status` lists as restorable.
 """
 
 from __future__ import annotations
@@ -156,7 +162,8 @@ class Timeline:
         return self.spans(self.all_blocks)
 
     def is_restorable(self, index: int) -> bool:
-        """Next to a lost value this is more exact than the spans, which end where the time is known."""
+        """Whether the state at this index can be restored. Near states that have lost an offloaded value,
+        this is more exact than the spans, which end where the time is known."""
         readable = spans(
             self.all_blocks, self.snapshot_points(), BOOTSTRAP_INDEX, self.catalogue.values_floor
         )
@@ -179,7 +186,8 @@ class Timeline:
         return [points[each] for each in before[-1:] + after[:1]]
 
     def accepts(self, time_ms: int) -> bool:
-        """Whether this time selects a restorable state. An entry's may not, if a later one shares it."""
+        """Whether this time selects a restorable state. An entry's own time may not, if a later entry has the
+        same time."""
         with suppress(NotRestorable):
             return self.is_restorable(self.index_at(time_ms))
         return False
@@ -255,7 +263,8 @@ class Timeline:
     def _check_gaps(self, time_ms: int, blocks: Sequence[Block], last: int) -> None:
         """Raises NotRestorable if later entries that never reached the store may have been written by
         `time_ms`. That can happen if a leader's clock was behind its predecessor's. One that is ahead is
-        harmless, and every clock seems so after an outage, during which log time stands still.
+        harmless, and every clock seems so after an outage, during which the cluster's own clock, which stamps
+        the entries, stands still.
         """
         for before, after in pairwise(blocks):
             is_gap = after.first != before.last + 1

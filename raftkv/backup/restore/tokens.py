@@ -4,8 +4,8 @@ A restore takes them from the end of the store, whatever its target. Otherwise, 
 valid again, and a recently created administrator token would not work. Damage after the target must not
 prevent the restore, so this reads what it can, and warns if a revocation may be missing.
 
-A downloaded snapshot has no log, and may be older than a revocation. So the register `<cluster>.download` has
-what was known about the tokens at the time of the download.
+A downloaded snapshot has no log, and may be older than a revocation. So the stored object
+`<cluster>.download` has what was known about the tokens at the time of the download.
 """
 
 from __future__ import annotations
@@ -138,7 +138,8 @@ class Download(msgspec.Struct, frozen=True, kw_only=True):
             tokens.replace(newest)
         elif self.valid_ids is not None:
             for token in list(tokens):
-                # Nodes list users elsewhere, so `valid_ids` says nothing about them.
+                # Users are in the same table, but a node's list of tokens omits them, and so does
+                # `valid_ids`.
                 if token.id not in self.valid_ids and not isinstance(token, User):
                     tokens.delete(token.id)
 

@@ -1,14 +1,17 @@
 """Coordinates a node's uploads of snapshots and the log. Sans-IO.
 
-Snapshots and the log have a shipper and a thread each, so that a long upload doesn't delay the log. Each
-needs to know something from the other:
+Snapshots and the log have an uploader (a *shipper*) and a thread each, so that a long upload doesn't delay
+the log. Each needs to know something from the other:
 
 - After a gap in the stored log, a snapshot is due at once.
-- The log is sealed where the newest stored snapshot ends, so that retention can cut it there.
+- A log segment ends where the newest stored snapshot ends, so that retention can cut it there.
 - No snapshot is sent to a store whose log has another history, because a restore would mix the two.
 
-Both wait until the cluster has recorded the store, except in store format 1 (`registration.py`). They pause
-when the cluster is about to leave the store.
+Both wait until the cluster has recorded the store in its membership, except with the first release's store
+format (`registration.py`). They pause when the cluster is about to leave the store.
+
+A store has *another history* if its log has diverged from the cluster's, for example after the nodes' disks
+were rolled back. The *catalogue* is a backup store's index of a cluster's snapshots and log.
 """
 
 from __future__ import annotations
@@ -190,7 +193,8 @@ class Backup:
         self.released_index = max(self.released_index, index)
 
     def note_losses(self, losses: tuple[str, ...]) -> None:
-        """Reads the store again if its known losses differ from these, which the scrub has found."""
+        """Reads the store again if its known losses differ from these, which its periodic verification has
+        found."""
         if losses != self._snapshot_schedule.catalogue.losses:
             self._snapshot_shipper.recheck_store()
 
@@ -208,7 +212,8 @@ class Backup:
 
     @property
     def _has_open_gap(self) -> bool:
-        """Only a leader that has read the store knows. A former one would never see the gap close."""
+        """Whether the stored log has a gap that no snapshot covers yet. Only a leader that has read the store
+        knows. A former one would never see the gap close."""
         return self._log_shipper.catalogue is not None and self._snapshot_schedule.open_gap
 
     def stop(self) -> None:
@@ -227,8 +232,10 @@ class Backup:
     ) -> bool:
         """Call this on every tick. Returns True if the node must take a snapshot after its `newest`.
 
-        `recorded`, `level_1` and `has_values` are the fields of `Committed`. `retired_index` is the entry
-        that last retired a value object, which only a later snapshot can free.
+        `recorded` is the store in the cluster's membership. `level_1` says that the cluster still uses the
+        first release's protocol, and `has_values` that it has offloaded values. `retired_index` is the last
+        entry at which an object with such values went out of use. It can be deleted only after a later
+        snapshot.
         """
         must_convert = self._registration.observe(Committed(recorded, level_1, has_values))
         if must_convert:
@@ -279,7 +286,7 @@ class WithoutLog:
     the journal drop every entry.
 
     There is no stored log to compare with, so a leader whose disk was rolled back is recognized only by a
-    snapshot from its future.
+    stored snapshot beyond the end of its own log.
     """
 
     archived: Final = NO_END

@@ -1,19 +1,21 @@
 """Decides what the leader's next write adds to the stored log. No I/O; `log_shipper.py` runs the writes.
 
-An addition has a bounded slice of the applied entries, and what a restore needs to find a restore point among
-them: the revision after the last one, and the clocks that date them.
+The stored log consists of segments called *ranges*, and each write is an *addition* to the newest one. It has
+a bounded slice of the applied entries, and what a restore needs to find a restore point among them: the
+revision after the last one, and the clocks that date them.
 
 A write that leaves no backlog also states a time up to which the stored log is complete. That time is one
 election timeout ago: before it, no other leader can have committed anything that this one doesn't know. An
 idle leader writes such a *heartbeat* even without any entries, so that a restore to a recent time is known to
 be complete.
 
-An entry carries only its log time, which never goes back and has no date. The stored log therefore records
-the offset between wall time and log time, as a `Clock` for each run of entries. Only the leader that created
-an entry knows its offset. Where the offset is uncertain, the `Clock` gives a lower and an upper bound.
+An entry carries only its *log time*, from the cluster's own clock, which never goes back and has no date. The
+stored log therefore records the offset between wall time and log time, as a `Clock` for each run of entries.
+Only the leader that created an entry knows its offset. Where the offset is uncertain, the `Clock` gives a
+lower and an upper bound.
 
 A leader may die before it has sent its last entries. So each write to the store also records the offsets of
-the latest leaders, in `Head.leaders`, and the next leader dates those entries with them.
+the latest leaders, in the range's header (`Head.leaders`), and the next leader dates those entries with them.
 """
 
 from __future__ import annotations
@@ -76,7 +78,8 @@ class Additions:
         self._clocks.begin_term(term, self._offset_ms(now))
 
     def observe_clock(self, now: Position, *, in_flight: range) -> None:
-        """Call this on the leader's later ticks. See `LeaderClocks.observe`."""
+        """Call this on the leader's later ticks. It detects steps of the wall clock. `in_flight` are the
+        indexes of the entries that were not yet applied at the previous tick."""
         self._led_at = self._wall_clock()
         self._clocks.observe(self._offset_ms(now), in_flight=in_flight)
 
@@ -95,7 +98,8 @@ class Additions:
         self._heartbeat_at = LONG_AGO
 
     def is_needed(self, newest: NewestRange, now: Position, snapshot: Upload | None) -> bool:
-        """Whether there are entries to send, a range for `snapshot` to seal, or a heartbeat to send."""
+        """Whether there are entries to send, a range to close at `snapshot`'s last entry, or a heartbeat to
+        send."""
         return now.applied > newest.last or newest.is_sealed_by(snapshot) or self._is_heartbeat_due
 
     @property

@@ -13,7 +13,8 @@ entries either.
 **Shutdown.** A stopping node *flushes* the log if it wrote the last committed entry, even if it no longer
 leads. When a whole cluster stops, the leader often loses its quorum first, and has no successor.
 
-`log_additions.py` decides what each write contains.
+`log_additions.py` decides what each write contains. The log is stored in segments called *ranges*. The
+*catalogue* is a backup store's index of a cluster's snapshots and log.
 
 **Other histories.** A node that reads the end of the stored log compares it with its own log. If the two
 differ, it sends nothing, and keeps its journal, which is the evidence.
@@ -58,7 +59,8 @@ log = logging.getLogger("raftkv.backup")
 WAITING_BYTES_MAX: Final = 1 << 20
 RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
 FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
-# The same above `WAITING_BYTES_MAX`. A follower keeps entries in memory until it has seen them in the store.
+# The polling interval while more than `WAITING_BYTES_MAX` is not known to be stored. A follower keeps entries
+# in memory until it has seen them in the store.
 BUSY_FOLLOWER_POLL_S: Final = 1.0
 LAGGING_INTERVALS: Final = 5  # the archive counts as lagging once it is this many intervals behind
 LAGGING_S_MIN: Final = 5.0  # but no sooner than this, however short the interval
@@ -165,7 +167,8 @@ class LogShipper:
 
     @property
     def awaits_comparison(self) -> bool:
-        """Whether it will soon be known whose history the store has. While jobs fail, it won't."""
+        """Whether the stored log has yet to be confirmed as this cluster's, and no failure is delaying
+        that."""
         return not self.is_confirmed and not self.failures.in_row
 
     @property
@@ -453,7 +456,8 @@ class HistoryCheck:
 
     def _compare_last_entry(self, newest: NewestRange, now: Position) -> None:
         entry = now.entry(newest.last)
-        payload = entry.payload if newest.last > now.first_index else None  # See `Journal`.
+        # The journal's first entry may have lost its payload in a compaction.
+        payload = entry.payload if newest.last > now.first_index else None
         if not newest.ends_with(entry.term, payload):
             self._differing_index = newest.last
         elif payload is not None and payload[:1] == COMMANDS:

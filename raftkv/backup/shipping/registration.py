@@ -4,8 +4,9 @@ Nothing is uploaded until the cluster has recorded the store. The leader finds o
 identity becomes part of the membership. Each job then verifies that identity, so nothing is written to the
 mount point of an unmounted file system.
 
-Protocol level 1 is the exception. The first release has no identities and only store format 1, so a cluster
-at that level keeps using format 1.
+The *protocol level* is the highest protocol version that all members support. Level 1, that of the first
+release, is the exception. The first release has no identities and only store format 1, so a cluster at that
+level keeps using format 1.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ class Committed(msgspec.Struct, frozen=True):
 
     recorded: StoreIdentity | None = None  # None until a leader has recorded a store
     level_1: bool = False  # whether the protocol level is 1
-    has_values: bool = False  # If so, a restored cluster may record only the store that they are in.
+    # Whether it has offloaded values. If so, a restored cluster may record only the store that they are in.
+    has_values: bool = False
 
 
 class StoreUse(Enum):
@@ -68,7 +70,7 @@ class StoreRegistration:
         return must_convert
 
     def admits_log(self, *, leads: bool) -> bool:
-        """Whether the log shipper may run jobs."""
+        """Whether this node may read or extend the log in the store."""
         if self._committed.recorded is not None:
             return True
         # Level 1 records no store. Followers only read there, to learn what their journals may drop.

@@ -3,8 +3,9 @@
 The shipper runs on the event loop, and passes blocking work to `run`, one `SnapshotJob` at a time. It only
 reads finished snapshots, so an unreachable, slow or full store never delays a write or a compaction.
 
-Only the leader publishes. The catalogue records the latest term and rejects a deposed leader
-(`publishing.claim`, `publishing.commit`). A new leader first reads the catalogue, and continues from there.
+Only the leader publishes. The *catalogue*, the store's index of backups, records the latest term and rejects
+a deposed leader (`publishing.claim`, `publishing.commit`). A new leader first reads the catalogue, and
+continues from there.
 
 A job starts when somebody requests a snapshot, and after a failure, with exponential backoff. Otherwise
 `SnapshotSchedule` decides, from what the last job found in the store:
@@ -16,6 +17,11 @@ A job starts when somebody requests a snapshot, and after a failure, with expone
 
 A gap in the archived log, or damage to the newest backup, skips both pauses: until a later snapshot is in the
 store, the newest data can't be restored.
+
+*Log time* is the cluster's own clock, which advances only with the leaders' monotonic clocks. A *value
+object* is a numbered object in the backup store that holds offloaded values. It is *retired* once the current
+state no longer refers to it, and can be deleted once the restore points that need it have been given up, or
+*released*.
 """
 
 from __future__ import annotations
@@ -232,7 +238,7 @@ class SnapshotShipper:
                 self._fail_waiters(self.failures.error)
 
     def _on_outcome(self, term: int, outcome: Outcome | None) -> None:
-        """Takes the outcome of a job that ran to its end, although either half of it may have failed.
+        """Takes the outcome of a job that ran to its end, although publishing or pruning may have failed.
 
         Both failures are retried. Those who wait for a snapshot get only the error of publishing, since a
         failure to prune doesn't affect what they asked for.
@@ -485,7 +491,7 @@ class SnapshotSchedule:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a job has done and found. Each half can fail while the other succeeds."""
+    """What a job has done and found. Publishing and pruning can fail independently."""
 
     published: Upload | None  # the newest intact snapshot in the store
     catalogue: Catalogue
@@ -506,7 +512,7 @@ class Outcome:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotJob:
     """Publishes a snapshot if the store needs it, and then applies retention. A full store doesn't end the
-    job, because only its second half can free space. Its results are all in the `Outcome`."""
+    job, because only pruning can free space. Its results are all in the `Outcome`."""
 
     snapshots: PublishedSnapshots
     log: StoredLog
@@ -600,8 +606,9 @@ class SnapshotJob:
         return outcome
 
     def _just_unpinned(self) -> set[str]:
-        """These snapshots stay until the next job. A mirror that never saw their pins removed would take them
-        for lost, and keep them for ever."""
+        """Returns the snapshots whose exemption from retention (their pin) was removed since the last job.
+        They stay until the next one. Otherwise the second store (`--mirror`) might never see them unpinned,
+        take them for lost, and keep its copies for ever."""
 
         def unpinned(catalogue: Catalogue) -> set[str]:
             return {each.snapshot for each in catalogue.snapshots if each.pin is Pin.REMOVED}

@@ -1,7 +1,8 @@
 """Runs a shipper's jobs on its thread, one at a time, and counts their failures. Sans-IO.
 
-A call to a store may hang for ever, and a thread can't be cancelled. So a job has no timeout: it is reported
-as stalled, and the next one waits for it.
+A *shipper* uploads either snapshots or the log to the backup store. A call to a store may hang for ever, and
+a thread can't be cancelled. So a job has no timeout: it is reported as stalled, and the next one waits for
+it.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Worker:
         self._stall_timeout_s = stall_timeout_s
         self._progress_at = LONG_AGO  # when a job last started or made progress
         self._transfer_s = 0.0
-        self._listings = ListingWatch(self._end_silence)
+        self._listings = ListingWatch(self._reset_stall_timer)
         self.is_busy = False
         self.steps = 0  # how often the latest job has made progress
 
@@ -59,10 +60,10 @@ class Worker:
         self._run(partial(self._listings.run, job), ended)
 
     def note_progress(self) -> None:
-        self._end_silence()
+        self._reset_stall_timer()
         self.steps += 1
 
-    def _end_silence(self) -> None:
+    def _reset_stall_timer(self) -> None:
         self._progress_at = self._clock()
 
     def describe_stall(self, url: str) -> str | None:
