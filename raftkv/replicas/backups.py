@@ -1,9 +1,16 @@
 """What a repair pass (`replica.py`) does with the snapshots and the log in one store: reads them back, and
 supplies those that the store lacks from other stores.
 
-A copy is an ordinary store with a catalogue and a log of its own, so every command that reads backups works
-on it. Nothing here removes a snapshot or an entry because another store lacks it. What the cluster's store
-has lost, or what somebody has deleted there, stays in the mirror until it expires.
+The *catalogue* is a backup store's index of a cluster's snapshots and log. The log is stored in segments
+called *ranges*. A range is *sealed* once it can no longer change, its *head* is its header, and a *section*
+is a group of sealed ranges. A *patch* is a range that replaces lost entries with those of another store. A
+*pinned* snapshot is kept whatever its age. Before the log index `values_floor`, only snapshots are certain to
+still have their offloaded values.
+
+A *copy* is a store that receives the backups of another, its *origin*: the mirror (`--mirror`), or the target
+of a migration. It is an ordinary store with a catalogue and a log of its own, so every command that reads
+backups works on it. Nothing here removes a snapshot or an entry because another store lacks it. What the
+cluster's store has lost, or what somebody has deleted there, stays in the mirror until it expires.
 """
 
 from __future__ import annotations
@@ -53,7 +60,7 @@ class StoredBackups:
         self.copied_index = 0  # the last log entry that this object has copied
 
     def verify_due(self, numbers: Container[int]) -> None:
-        """Reads back what has these numbers in `scheduled_sizes`."""
+        """Verifies the snapshots and log sections that are due. `numbers` are keys of `scheduled_sizes`."""
         sections = {each.last for chain in self.snapshots.catalogue().log for each in chain.sections}
         self._verify(
             snapshots=lambda snapshot: snapshot.index in numbers,
@@ -127,7 +134,8 @@ class StoredBackups:
             return damage
         with suppress(SnapshotMissing, SnapshotDamaged):
             if own is not None:
-                with suppress(ObjectUnreadable):  # Only another name gets around an object that blocks.
+                # If writes to an object hang, the snapshot is published again below, under new names.
+                with suppress(ObjectUnreadable):
                     if (piece := self._rewrite(own, copies, damage)) is not None:
                         return replace(damage, piece=piece)
                     if not self.snapshots.confirm(catalogue, own, self._step).snapshot(own.snapshot).damage:
@@ -138,8 +146,9 @@ class StoredBackups:
         return damage
 
     def _rewrite(self, snapshot: Upload, copies: AnyCopy, damage: Damage) -> int | None:
-        """Returns the first chunk that no store has, if any. The objects keep their names, as other snapshots
-        may share them. Raises SnapshotMissing if no store has the manifest."""
+        """Rewrites the damaged chunks and manifest. Returns the first chunk that no store has, if any. The
+        objects keep their names, as other snapshots may share them. Raises SnapshotMissing if no store has
+        the manifest."""
         manifest = copies.manifest(snapshot.snapshot)
         if len(manifest.chunks) != snapshot.chunks:  # A rebuilt catalogue had to guess its objects.
             return None
@@ -177,8 +186,9 @@ class StoredBackups:
         return [each for each in other.intact if each.index >= other.values_floor or each.pin is Pin.COPIED]
 
     def copy_pin(self, upload: Upload, copied: Upload) -> None:
-        """A pin that was made in the mirror itself stays, whatever happens in the store. A copied one stays
-        too if the store has only lost it."""
+        """Pins or unpins the `copied` snapshot to match the origin's `upload`. A pin that was made in the
+        mirror itself stays, whatever happens in the store. A copied one stays too if the store has only lost
+        it."""
         if upload.pin is Pin.NEVER:
             return
         has_same_reason = copied.pinned == upload.pinned
@@ -191,7 +201,7 @@ class StoredBackups:
             self.snapshots.pin(upload.snapshot, upload.pinned, Pin.COPIED)
 
     def supply_log(self, lost: Extent, sources: Sequence[BackupStore]) -> None:
-        """Puts lost entries back from the `sources`, which must have this store's history."""
+        """Puts lost entries back from the `sources`, whose logs must not have diverged from this store's."""
         if self.log.read(lost.first) is not None:  # The range has become readable again, and needs no patch.
             self._verify(snapshots=lambda _: False, parts=lambda part: part.overlaps(*lost))
         for source in sources:
@@ -200,7 +210,8 @@ class StoredBackups:
                     self._patch_from(source, rest)
 
     def _patch_from(self, source: BackupStore, lost: Extent) -> None:
-        # A patch overwrites the range, which may only lack a permission or a key for now.
+        # A patch overwrites the range, which may be intact and only unreadable for lack of a permission or an
+        # encryption key. So it must be certainly lost, or the source must have all its entries.
         if self._is_beyond_recovery(lost.first) or self._has_all(source, lost):
             for found in self._ranges(source, lost):
                 with suppress(ObjectUnreadable):
@@ -362,7 +373,8 @@ class AnyCopy:
         raise SnapshotMissing(f"no backup store has the manifest of {snapshot}")
 
     def sent_log_ms(self, snapshot: str) -> int:
-        """Returns that field of the snapshot's upload, which decides when it expires."""
+        """Returns the time on the cluster's clock at which the snapshot's upload began, which decides when it
+        expires."""
         uploads = (each for reader in self._readers for each in self._catalogue_of(reader).snapshots)
         return next((each.sent_log_ms for each in uploads if each.snapshot == snapshot), 0)
 

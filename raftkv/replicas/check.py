@@ -1,9 +1,15 @@
-"""The check of one backup, which `verify`, `download`, both drills and a manual prune all use.
+"""Verifies that one backup can be restored, and records any damage that it finds.
 
-A state is *intact* if it can be read, and so can the value of each of its keys. A check reads with the
-routines of a repair pass (`replica.py`), and enters its results in the same record of damage. So the status
-stops offering what a tool has failed to read, and the leader repairs it. Unlike a pass, a check needs no
-running cluster: it learns from the backups themselves which values they need.
+The backup commands that verify, download or prune use this. So do restore drills, which test a backup by
+restoring it, whether a command or a node's schedule starts them.
+
+A *state* is the cluster's data at one log index. It is *intact* if it can be read, and so can the offloaded
+value of each of its keys. Those values are in numbered *objects* in the backup store.
+
+Damage is recorded in the *catalogue*, the store's index of the cluster's backups. `raftkv backup status` then
+no longer lists the affected states as restorable, and the leader tries to repair them in its next repair pass
+(`replica.py`). Unlike such a pass, a check needs no running cluster: it learns from the backups themselves
+which values they need.
 
 A restore judges values by the same rule (`problem_with`), but only reads its source.
 """
@@ -95,14 +101,15 @@ class Check:
         return manifest
 
     def state(self, target: Target) -> Recovered:
-        """Reads any state into memory, for `values` to continue with. Raises like `recover`."""
+        """Restores the target into memory, and records the snapshots and log entries that were unreadable.
+        Pass the resulting machine to `values` to check its offloaded values. Raises like `recover`."""
         suspects: set[tuple[str, int]] = set()
         try:
             return recover(self.store, target, self.report, self.progress, suspects.add)
         finally:
             for cluster, index in sorted(suspects):
                 with _if_possible():
-                    StoredBackups(self.store.for_findings(), cluster).verify_state(index)
+                    StoredBackups(self.store.for_recording_damage(), cluster).verify_state(index)
 
     def values(self, cluster: str, machine: Machine) -> str:
         """Reads the values of a state. Returns why it is not intact, or ""."""
@@ -132,12 +139,13 @@ class Check:
         return problem_with(machine, objects, lost)
 
     def record_snapshot(self, cluster: str, name: str) -> None:
-        """Finds out which of its chunks are damaged, if any, because other snapshots may share them."""
+        """Records which of the snapshot's chunks are damaged, if any, because other snapshots may share
+        them."""
         with _if_possible():
-            PublishedSnapshots(self.store.for_findings(), cluster).verify(name)
+            PublishedSnapshots(self.store.for_recording_damage(), cluster).verify(name)
 
     def record_values(self, cluster: str, machine: Machine, lost: Lost, read: Collection[int]) -> None:
-        """Records that of the objects which were `read` for this state, just the `lost` ones have failed."""
+        """Records the `lost` objects as damaged, and the other ones that were `read` as readable."""
         if lost and self.store.id() is None:  # In a directory that is not mounted, everything seems missing.
             raise StoreUnavailable(
                 f"{self.store.url} was not found: is it still mounted?", reason="other_store"
@@ -159,7 +167,9 @@ class Check:
                 unused=(unused | {*read, *lost}) - used,
             )
             self.store.record_finding(cluster, ("values", index, min(lost, default=0)), decide)
-            if lost:  # A pass that has begun earlier overwrites the record. The next one then reads them.
+            # A repair pass that is already running may overwrite this record, so the objects are also
+            # reported for the leader's next pass to read.
+            if lost:
                 report_suspects(self.store, cluster, lost)
 
     def _damage_of(
@@ -180,12 +190,13 @@ class Check:
 
 
 def _is_proven(error: ValueLost) -> bool:
-    """The nodes may have a permission that this process lacks, or a backup key while that is changed."""
+    """Whether the error proves damage. A denied read or an unknown encryption key does not, because the nodes
+    may have a permission or a key that this process lacks."""
     return error.reason != "other_key" and not is_permission_denied(error.__cause__)
 
 
 def _if_possible() -> AbstractContextManager[None]:
-    """Surrounds a change of the record, whose failure must not hide the result of the check."""
+    """Ignores a failure to record damage, which must not hide the result of the check."""
     return suppress(RaftkvError)
 
 
@@ -203,12 +214,13 @@ def _with_values(
         if each.number in readable and each.problem != OTHER_BYTES:
             del entries[each.key]
         elif each.number in unused and each != UNCHECKED and each.first < index <= each.last:
-            entries[each.key] = replace(each, last=index - 1)  # No key ever returns to an older object.
+            entries[each.key] = replace(each, last=index - 1)  # Once no key uses an object, none will again.
     return with_findings(known, tuple(entries.values()))
 
 
 def _batches(snapshots: Reader, manifest: Manifest) -> Iterator[tuple[Machine, dict[int, int]]]:
-    """Divides a snapshot's objects. Yields their sizes, after a machine with only the keys that use them."""
+    """Divides a snapshot's objects into batches. For each, yields a machine with only the keys that use those
+    objects, and the objects' sizes by number."""
     table = read_object_table(snapshots, manifest)
     sizes = [(each.number, each.size) for each in table.scan() if each.state == "live"]
     count = max(1, min(len(sizes), manifest.keys // KEYS_AT_ONCE))

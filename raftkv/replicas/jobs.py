@@ -1,8 +1,12 @@
-"""What the leader's long jobs have in common: the scrub, the mirror and a migration to another store.
+"""The common parts of the leader's jobs that verify, mirror and migrate the backup store.
 
 A job works in rounds. A round is a coroutine that reads the replicated state on the event loop, and passes
 everything that blocks to the job's own thread (`Job.call`). There it calls `Job.step` before each transfer,
 which ends the round once the node no longer leads.
+
+A *value object* is a numbered object in the backup store that holds offloaded values. The replicated *object
+table* lists the value objects. An object is *retired* once the current state no longer refers to it, and
+*condemned* while it is being deleted.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ class Member(Protocol):
         """Returns the term in which this node is the leader and has applied all earlier entries, or None."""
 
     def log_time_ms(self) -> int:
-        """Returns the current log time on the leader, and 0 on other nodes."""
+        """Returns the time on the cluster's own monotonic clock on the leader, and 0 on other nodes."""
 
     def first_index(self) -> int:
         """Returns the log index at which the journal begins."""
@@ -62,7 +66,7 @@ class Job:
     def __init__(self, name: str, run: Run, member: Member) -> None:
         self._name = name
         self._run = run
-        self._listings = ListingWatch(self._end_silence)
+        self._listings = ListingWatch(self._reset_stall_timer)
         self._member = member
         self._progress_at: float | None = None  # None while the thread is idle
         # The term in which the node led when the round began. None after `stop`.
@@ -94,9 +98,9 @@ class Job:
         """Runs in the thread. Raises StoreFenced once this node is no longer the leader."""
         if not self.leads:
             raise StoreFenced(f"the {self._name} continues on the new leader")
-        self._end_silence()
+        self._reset_stall_timer()
 
-    def _end_silence(self) -> None:
+    def _reset_stall_timer(self) -> None:
         self._progress_at = time.monotonic()
 
     def stop(self) -> None:
@@ -107,7 +111,8 @@ class Job:
         self.error, self._conflicts = "", 0
 
     def conflict(self, error: StoreFenced) -> None:
-        """Records that a round was fenced. That is normal when the leader changes, unless it continues."""
+        """Records that a round ended because another leader or writer took over. That is normal when the
+        leader changes, unless it continues."""
         self._conflicts += 1
         if self.leads and self._conflicts > CONFLICTS_MAX:
             self.fail(error)
@@ -129,7 +134,8 @@ class Job:
 
 
 async def take_inventory(member: Member, origin: Catalogue, own: Catalogue) -> Inventory:
-    """Sorts the table's objects by whether a store must have them, for its `own` backups or its origin's.
+    """Lists the value objects that a store must have, and those that are optional. `own` lists the store's
+    backups, and `origin` those of the store that it copies from.
 
     A retired object must exist only if a backup refers to it, since a restore does not copy the others. The
     journal counts as a backup of the origin, because a store that was replaced is about to get all of it.

@@ -1,9 +1,13 @@
 """Schedules the scrub, the mirror and migrations to another store, and reports how they are doing.
 
-`scrub.py`, `mirroring.py` and `migration.py` have their rounds. Each has a task and a thread of its own, so a
-mirror that hangs does not delay offloading, or reads of offloaded values. The rounds run on every node, but
-do little unless it leads. They never change the membership themselves: the node asks for `wanted_stores`, and
-proposes that.
+The *scrub* is the leader's periodic verification of the backup store. The *mirror* is an optional second
+backup store (`--mirror`). Each of the three jobs works in repeated *rounds*.
+
+`scrub.py`, `mirroring.py` and `migration.py` implement the rounds. Each job has a task and a thread of its
+own, so a mirror that hangs does not delay offloading, or reads of offloaded values. The rounds run on every
+node, but do little unless it leads. The cluster's membership lists its stores: the `primary`, its mirrors
+(`copies`), and those that it is `leaving` in a migration. The jobs never change that list themselves: the
+node asks for `wanted_stores`, and proposes that.
 """
 
 from __future__ import annotations
@@ -31,14 +35,16 @@ from raftkv.values.store import ValueStore
 log = logging.getLogger("raftkv.values")
 
 PERIOD_S: Final = 5.0  # The pause between rounds, and so about the time by which the mirror lags.
-# The pause until this node leads and has compared its history, and between the rounds of a migration.
+# The shorter pause between the rounds of a migration. The other jobs use it until this node leads and has
+# confirmed that the log in the backup store matches its own.
 POLL_S: Final = 0.5
 RETRY_S: Final = 1.0  # the shortest pause after a failure
 
 
 @dataclass(frozen=True, slots=True)
 class MaintenanceSettings:
-    """This node's settings for the three jobs. See `Stores` for `open_bucket` and `addresses`.
+    """This node's settings for the three jobs. `addresses` and `open_bucket` locate and open a store that the
+    cluster has recorded, but that none of this node's flags names.
 
     With a `scrub_interval_s` of 0, only objects that a read found damaged are checked and repaired.
     """
@@ -102,8 +108,8 @@ class Maintenance:
             return None
         if (listed := membership.stores) is None:
             return None if backup.identity is None else StoreList(backup.identity)
-        # Old stores stay listed until the migration has finished. A switch that is ready replaces the whole
-        # list.
+        # Old stores stay listed until the migration has finished. Once a migration is ready to switch stores,
+        # `backup.successor` is the complete new list.
         leaving = () if self.migration.has_finished(listed.primary) else listed.leaving
         wanted = backup.successor or StoreList(listed.primary, self._copies(listed), leaving)
         return wanted if membership.level >= WITH_STORE_LIST else StoreList(wanted.primary)
@@ -116,7 +122,9 @@ class Maintenance:
 
     async def _step(self, job: Job, one_round: Callable[[], Awaitable[bool]], period_s: float) -> float:
         """Returns the seconds until the next round. `one_round` returns True if that is due at once."""
-        may_run = self._values.ready or job is self._move_job  # Backups can move at any protocol level.
+        # The scrub and the mirror wait until a store is recorded and all members support offloaded values. A
+        # migration does not.
+        may_run = self._values.ready or job is self._move_job
         job.begin(self._member.leading_term() if may_run else None)
         if job.term is not None and (membership := self._member.committed_membership()) is not None:
             self._values.retention.update(self._name, membership, self._member.machine.objects)
@@ -153,14 +161,15 @@ class Maintenance:
     def explained(self, archive: ArchiveStatus) -> ArchiveStatus:
         """Completes the status of the backups with what these jobs know.
 
-        If the cluster's store fails and this node names another, what matters is why the cluster does not
-        move there. Until the migration has been tried, advice about the old store would mislead.
+        If the cluster's store fails and this node's `--snapshots` names another, what matters is why the
+        cluster does not move there. Until the migration has been tried, advice about the old store would
+        mislead.
         """
         move = self.migration.status()
         if self._member.leading_term() is not None:
             archive = replace(archive, retention_mismatch=self._values.retention.mismatch())
             if self._mirror is not None and not archive.damage:
-                archive = replace(archive, damage=self._mirror.lost_pin)
+                archive = replace(archive, damage=self._mirror.pinned_snapshot_alarm)
         stores = self._values.stores
         if archive.state != "failing" or move is None or stores.of(self._values.recorded) is stores.own:
             return archive

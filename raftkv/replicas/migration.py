@@ -18,6 +18,12 @@ lost.
 
 If a key's value is in no store that can be reached, the migration stops. It continues when the old store is
 back, when the key is overwritten or deleted, or when an administrator accepts the loss.
+
+The *recorded* store is the one in the cluster's membership, and a node's *own* store is its `--snapshots`.
+The *mirror* is an optional second backup store (`--mirror`). A repair *pass* finds what is missing or damaged
+in one store, and copies it from another. A store has *another history* if its log has diverged from the
+cluster's, for example after the nodes' disks were rolled back. The *protocol level* is the highest protocol
+version that all members support.
 """
 
 from __future__ import annotations
@@ -50,7 +56,8 @@ log = logging.getLogger("raftkv.values")
 POLL_S: Final = 0.05  # The three waits below are counted in polls of this length.
 COMPARE_POLLS: Final = 100  # A new leader compares its log with the store's within its first few ticks.
 FIND_POLLS: Final = 100  # The others look for the new store in each of their rounds.
-IDLE_POLLS: Final = 600  # The log waits meanwhile, so a longer upload postpones the switch instead.
+# The wait for a running upload. No log is archived meanwhile, so a longer upload postpones the switch.
+IDLE_POLLS: Final = 600
 KEYS_LISTED_MAX: Final = 10_000  # so that the record of the migration stays small
 
 
@@ -69,11 +76,11 @@ class Migration:
         self._is_alias = False
         self.attempted_term: int | None = None  # the last term in which a round has ended
 
-        # These only save work, so a new leader can do without them.
+        # The following fields are only a cache, so a new leader can do without them.
         self._target: StoreIdentity | None = None  # the new store, as the last round found it
         self._replica: Replica | None = None  # what that store is known to have
         self._sources: Sequence[BackupStore] = ()  # The stores that the last pass copied from.
-        self._loss = Loss()  # Finding its keys takes a search of all keys.
+        self._loss = Loss()  # The lost values and their keys, cached because finding those scans all keys.
 
         self._needed: tuple[StoreIdentity, ...] = ()  # the old stores that may have the only copy of a value
         # For each new store, the next object number when this node began to finish the migration there. Only
@@ -174,7 +181,8 @@ class Migration:
             return  # The switch is under way.
         mirror = await self._values.mirror.as_source(cluster)
         await self._check_target(membership, can_copy=old is not None or mirror is not None)
-        # If this node has keys and found the old store unencrypted, anybody could have written its backups.
+        # If this node has encryption keys and found the old store unencrypted, anybody could have written its
+        # backups.
         origin = old if old is backup.store and await self._takes_backups(backup, cluster) else None
         identity = await self._job.call(partial(target.identify, cluster, None))
         if identity == recorded:  # This node's own route to it was down for a moment.
@@ -356,7 +364,8 @@ class Migration:
             mirror = await self._values.mirror.as_source(cluster)
             sources = reached if mirror is None else [*reached, mirror]
             missing = await self._copy(self._replica_of(store, cluster), sources, None, reads_all=True)
-            # Waiting helps only if an old store may come back. Any other loss is the scrub's to report.
+            # Waiting helps only if an old store may come back. Any other loss is reported by the periodic
+            # verification of the store (`scrub.py`).
             awaited = missing if len(reached) < len(record.previous) else []
             await self._check_loss(cluster, store, record.previous, awaited)
             if is_uploading:

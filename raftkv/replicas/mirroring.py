@@ -1,7 +1,13 @@
 """Keeps a second store (`--mirror`) up to date with repair passes (`replica.py`), and prunes it.
 
+A repair *pass* finds what is missing or damaged in one store, and copies it from another. The leader runs one
+in each *round*. The *catalogue* is a backup store's index of a cluster's snapshots and log. A *value object*
+is a numbered object in the backup store that holds offloaded values. A *pinned* snapshot is kept whatever its
+age.
+
 The rounds also decide whether the cluster lists the mirror as a copy of its store (`wanted_copies`). It is
-listed once a round has caught up, stays listed through an outage, and is dropped if it has another history.
+listed once a round has caught up, stays listed through an outage, and is dropped if its log has diverged from
+the cluster's (it has *another history*).
 """
 
 from __future__ import annotations
@@ -28,7 +34,7 @@ from raftkv.values.store import ValueStore
 
 # The pause between checks of the retention while the store's catalogue does not change.
 PRUNE_S: Final = 600.0
-DUE_BYTES_MAX: Final = 64 << 20  # Keeps the scrub of the mirror short, since it delays copying there.
+DUE_BYTES_MAX: Final = 64 << 20  # Limits how much one round verifies, since that delays copying.
 
 
 class _State(Enum):
@@ -47,9 +53,10 @@ class _Known:
     replica: Replica
     index: int = 0  # The mirror's backups reach at least this far.
     losses: tuple[str, ...] = ()  # What the last round could not repair.
-    damaged_in_store: frozenset[int] = frozenset()  # those value objects whose copies here were read
-    # The store's catalogue and the forgotten objects after the last pruning. While both stay the same, only
-    # the passing of time can make more of the mirror obsolete.
+    # The value objects that are damaged in the cluster's store, and whose copies here were verified.
+    damaged_in_store: frozenset[int] = frozenset()
+    # The store's catalogue and the mirror's objects that the cluster no longer lists, after the last pruning.
+    # While both stay the same, only the passing of time can make more of the mirror obsolete.
     pruned_for: tuple[Catalogue, list[int]] | None = None
     pruned_at: float = 0.0  # monotonic
 
@@ -70,7 +77,8 @@ class Mirroring:
         self._known: _Known | None = None
         self._mirrored_at: float | None = None  # when the last complete round began; monotonic
         self.repaired = 0  # How many value objects it has repaired.
-        self.lost_pin = ""  # the alarm about a damaged snapshot that is pinned only in the mirror
+        # The alarm about a damaged snapshot that is pinned only in the mirror.
+        self.pinned_snapshot_alarm = ""
 
     def status(self) -> MirrorStatus:
         lag_s = None if self._mirrored_at is None else time.monotonic() - self._mirrored_at
@@ -95,7 +103,7 @@ class Mirroring:
         membership, values = self._member.committed_membership(), self._values
         if self._job.term is None or membership is None or membership.stores is None:
             self._state, self._known, self._mirrored_at = _State.UNCONFIRMED, None, None
-            self.lost_pin = ""
+            self.pinned_snapshot_alarm = ""
             values.mirror.on_not_leading()
             return False
         if values.stores.mirror_of(membership.store) is None:
@@ -122,7 +130,7 @@ class Mirroring:
         """Checks both stores, and brings the mirror up to date."""
         job, values = self._job, self._values
         store = values.stores.of(listed.primary)
-        # The round vouches only for what was written before it began.
+        # The round is only certain to copy what was written before it began.
         began = time.monotonic()
         unmirrored_bytes = values.mirror.unmirrored_bytes
 
@@ -180,7 +188,7 @@ class Mirroring:
         known.losses, known.damaged_in_store = done.catalogue.losses, damaged_in_store
         pinned = {each.snapshot for each in compared.origin.catalogue.snapshots if each.pinned}
         only_here = (each for each in done.catalogue.lost_snapshots if each.snapshot not in pinned)
-        self.lost_pin = describe_lost_pin(only_here, self._mirror.url)
+        self.pinned_snapshot_alarm = describe_lost_pin(only_here, self._mirror.url)
         await self._job.call(prune)
         return done
 

@@ -1,18 +1,24 @@
 """A repair *pass* finds what is missing or damaged in one store, and copies it from any other.
 
+The *mirror* is an optional second backup store (`--mirror`). The *scrub* is the leader's periodic
+verification of the backup store. The *catalogue* is a backup store's index of a cluster's snapshots and log.
+It includes the record of known damage. A *value object* is a numbered object in the backup store that holds
+offloaded values. The cluster lists these in its replicated *object table*, and stores each in one or more
+*parts*. A *state* is the cluster's data at one log index.
+
 The cluster's store, its mirror and the target of a migration are all replicas. One that is new, was lost,
 went back to an older copy or has a bad sector is simply behind. The scrub, the mirror and a migration differ
 only in the settings of their passes (`Pass`).
 
-A store *should have* the backups in its own catalogue, those of its *origin* if it is a copy, and the value
-objects that the keys and all those backups need. To find out what it *has*, a pass
+A store *should have* the backups in its own catalogue, those of the store that it copies from (its *origin*),
+and the value objects that the keys and all those backups need. To find out what it *has*, a pass
 
 - reads what is due, which spreads the whole store over the scrub's interval (`schedule.py`),
 - reads what somebody suspects, and what is in the record of damage once its next attempt is due,
 - and asks for whatever a listing omits. A listing only saves requests, and never proves a loss.
 
 Values come first, then the record of those that no store has, and then the backups that refer to them. So a
-store does not offer a moment whose values it lacks.
+store does not offer a restore point whose values it lacks.
 """
 
 from __future__ import annotations
@@ -55,7 +61,8 @@ RELIST_S: Final = 3_600.0  # how long a listing is trusted, unless there is a re
 RETRIES_S_MAX: Final = 5.0  # what one pass spends on known damage, so that new damage and copies don't wait
 RECORD_S: Final = 5.0  # A long pass records the damage that it has found this often.
 SUSPECT_MS: Final = 300_000  # A value object that gets no response for this long is lost.
-_PART_FAILURES: Final = ("io", "refused", "full")  # A store that fails so at one part may take the others.
+# After these errors on one part, the store may still accept the other parts.
+_PART_FAILURES: Final = ("io", "refused", "full")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +74,8 @@ class Pass:
     # Whether this is the cluster's store. Its pass is what reports damage, so it continues without a source
     # that fails, and even if a repair can't be written.
     is_primary: bool = False
-    # Returns the stores that are known to have this history. It is called once, and only if they are needed.
+    # Returns the stores whose logs are known to match this store's. It is called once, and only if they are
+    # needed.
     backup_sources: Callable[[], Sequence[BackupStore]] = tuple
     suspects: Collection[int] = ()  # The value objects that were reported as damaged.
     interval_ms: int = 0  # Everything is read once in this interval. With 0, nothing is due.
@@ -118,12 +126,16 @@ class Replica:
         self._states: dict[int, Extent] = {}
         self._tables = cache(self._tables_of)
         self.backed_up = self._tables(store)
-        self._may_patch = False  # An older member would take a patched log for a broken chain.
+        # Whether lost log entries may be replaced from another store. That breaks the log's hash chain, which
+        # an older member would take for damage.
+        self._may_patch = False
 
         self.parts: dict[int, set[int]] = {}  # The parts that the store is known to have, by object.
         self._read: set[int] = set()  # the objects that were read completely
-        self._damaged: Collection[int] = ()  # They are read again if the store loses its record of them.
-        self._ranges: set[int] | None = None  # the sealed ranges in the last listing, if there was one
+        # The objects known to be damaged. They are read again if the store loses its record of them.
+        self._damaged: Collection[int] = ()
+        # The first index of each stored log segment (*range*) in the last listing, if there was one.
+        self._ranges: set[int] | None = None
         self._relist_at = -math.inf  # monotonic
         self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` at the last listing
 
@@ -158,7 +170,7 @@ class Replica:
         if work.verified:
             async for number, _, record in find_users(self._member, work.verified):
                 work.records.setdefault(number, []).append(record)
-        # Each object that blocks takes two timeouts, so what was found is recorded along the way.
+        # Each object whose requests hang takes two timeouts, so what was found is recorded along the way.
         while True:
             if work.values:
                 await call(partial(self._supply, work, self._next_values(work)))
@@ -205,8 +217,8 @@ class Replica:
 
     def _add_forgotten(self, inventory: Inventory, own: Catalogue, compared: Comparison | None) -> None:
         """Adds the objects that backups need although the cluster's object table has dropped, or *forgotten*,
-        them. A pin may have been made in a mirror, and a copy may keep restore points that its origin has
-        given up.
+        them. A snapshot may have been pinned (exempted from retention) in a mirror, and a copy may keep
+        restore points that its origin has given up.
 
         For example, a key refers to object 7 from index 100 on, and the mirror pins the snapshot at 150. The
         key is deleted, and in time the table forgets the object. The pinned snapshot's own table still lists
@@ -242,9 +254,9 @@ class Replica:
         return self._record(replace(each, retry_ms=0) for each in own.damage)
 
     def _list(self, own: Catalogue) -> None:
-        """Notes which parts the store lists, and looks for the backups that it omits. Only their heads say
-        which ranges there are, so those are read only after a sign of a loss, and the newest ones at
-        first."""
+        """Notes which parts the store lists, and looks for the backups that it omits. Finding missing log
+        segments takes a request for each, so the whole log is checked only after a sign of a loss. The first
+        listing also checks the log after the newest snapshot."""
         listed = set(self.store.guarded.listing(""))
         ranges, begins = set(sealed_firsts(self._cluster, listed)), own.log[0].first if own.log else NO_END
         has_vanished = any(first >= begins for first in (self._ranges or set()) - ranges)
@@ -273,7 +285,8 @@ class Replica:
             yield work.values.popleft()
 
     def _may_have_changed(self, work: _Work, damage: Damage) -> bool:
-        """Reads only the part that no store had, so that a large object is not read again in vain."""
+        """Whether another repair attempt could succeed. Reads only the part that no store had, so that a
+        large object is not read again in vain."""
         if damage.problem == OTHER_BYTES:  # Only its keys can tell the right bytes from wrong ones.
             return damage.last == NO_END
         for objects in (self.objects, *work.sources):
@@ -312,7 +325,8 @@ class Replica:
 
     def _supply_value(self, work: _Work, damage: Damage) -> None:
         number = damage.number
-        if damage.problem == OTHER_BYTES and number not in work.records:  # No key is left to tell.
+        # No key is left whose digest could identify the right bytes.
+        if damage.problem == OTHER_BYTES and number not in work.records:
             return
         error = self._supply_parts(work, number)
         if error is None:
@@ -378,8 +392,9 @@ class Replica:
         be stale by now. Returns the repaired objects that the cluster has deleted meanwhile.
 
         For example, object 7 is damaged, and a key has referred to it since index 100. Then every state from
-        100 on needs it. Once it is retired at 200, only those up to 199 do, and later ones can be restored.
-        The damage is dropped when the object has left the inventory, and no backup has such a state."""
+        100 on needs it. If it goes out of use at 200, only those up to 199 do, and later ones can be
+        restored. The damage is dropped when the object has left the inventory, and no backup has such a
+        state."""
         machine, own = self._member.machine, work.outcome.catalogue
 
         def is_deleted(number: int) -> bool:
@@ -483,7 +498,8 @@ class Replica:
                 self._uncopied.add(upload.snapshot)
 
     def _refill(self, work: _Work) -> None:
-        """A rebuilt catalogue knows nothing of the backups that were lost with it, but another store does."""
+        """Copies backups back from other stores after this store's catalogue was lost and rebuilt. Only their
+        catalogues still list the backups that were lost with it."""
         snapshots, sources = self.backups.snapshots, work.backup_sources()
         is_uploading = any(each.state == "uploading" for each in snapshots.catalogue().uploads)
         if is_uploading or (work.sources and not sources):  # A copy would abort that upload.

@@ -1,7 +1,8 @@
 """Schedules the scrub, which periodically verifies everything in a backup store. No I/O.
 
-A hash of its number gives each piece of a store a fixed time in the interval. That spreads the reads evenly,
-and the progress is a single timestamp, from which a new leader continues.
+A *piece* is an object with offloaded values, a snapshot or a part of the log, and is identified by a number.
+A hash of that number gives it a fixed time in the scrub's interval. That spreads the reads evenly, and the
+progress is a single timestamp, from which a new leader continues.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-BATCHES: Final = 100  # in each interval
+BATCHES: Final = 100  # An interval is divided into about this many batches.
 _GOLDEN: Final = 0x9E3779B97F4A7C15  # Multiples of 2**64 / phi are evenly spaced.
 
 

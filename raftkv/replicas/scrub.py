@@ -1,5 +1,9 @@
 """The scrub verifies and repairs the cluster's backup store (`replica.py`), and reports its damage.
 
+In each *round*, the leader runs a repair *pass*, which reads what is due and replaces anything damaged from
+the mirror, a second backup store (`--mirror`). A *value object* is a numbered object in the backup store that
+holds offloaded values.
+
 Every node notes the value objects that its reads found damaged, its *suspects*. A follower reports them
 through the store, and the leader's next pass reads them.
 """
@@ -27,7 +31,8 @@ from raftkv.replicas.mirroring import Mirroring
 from raftkv.replicas.replica import Pass, Replica
 from raftkv.values.store import ValueStore
 
-DUE_BYTES_MAX: Final = 1 << 30  # Finding the digests of what is due takes a search of all keys for each pass.
+# How much one pass verifies. It is large because each pass scans all keys for the expected digests.
+DUE_BYTES_MAX: Final = 1 << 30
 
 
 @dataclass(slots=True)
@@ -40,7 +45,7 @@ class _Known:
     reported: ReportedSuspects
     rollbacks: int  # how often the store had been found to lack entries that it once had
     is_mirrored: bool = False  # whether the mirror worked at the last pass
-    damage: Sequence[Damage] = ()  # the value objects in the record
+    damage: Sequence[Damage] = ()  # The value objects that the store records as damaged.
 
 
 class Scrub:
@@ -100,7 +105,8 @@ class Scrub:
         if membership is None or membership.store is None:
             return False
         store = self._values.stores.of(membership.store)
-        if store.has_unrecorded(membership.cluster):  # Any node may have deleted a snapshot in a full store.
+        # A node that deleted a snapshot from a full store may have had no space to record that.
+        if store.has_unrecorded(membership.cluster):
             with unless_full():
                 await self._job.call(partial(store.flush, membership.cluster))
         if self._job.term is not None:
@@ -130,8 +136,8 @@ class Scrub:
     async def _leader_round(self, known: _Known, membership: Membership) -> bool:
         values, call, replica = self._values, self._job.call, known.replica
         await call(partial(replica.store.ensure_identity, membership.cluster, known.identity))
-        # The table says what the store must have only once that is known to have this node's history, and
-        # while no migration still copies objects there.
+        # The cluster's list of value objects says what the store must have only once the store's log is known
+        # to match this node's, and while no migration still copies objects there.
         if not values.may_delete() or self._migration.is_finishing:
             return False
         if known.rollbacks != values.rollbacks:
@@ -171,7 +177,8 @@ class Scrub:
     ) -> list[BackupStore]:
         """Returns the mirror if backups may be repaired from it. Blocks.
 
-        A mirror whose own passes fail, as a full one's do, may still be read. It is then compared here."""
+        A mirror whose own passes fail, as a full one's do, may still be read. Its log is compared with the
+        store's first, to rule out that they have diverged."""
         if mirror is None:
             return []
         with suppress(StoreUnavailable):
