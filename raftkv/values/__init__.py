@@ -14,14 +14,14 @@ or a reference to it, and the node that responds to a client resolves the refere
     resolver.py        replaces references with values in records, changes and results, for every read path
     transfer.py        streams large values in and out
     mirror_writer.py   writes new values to the mirror, and knows whether it works
-    offload.py         the leader moves values from memory into packs, out of sparse ones, and back
+    offload.py         the leader moves values from memory into *packs* (objects with many values), and back
     garbage.py         the leader deletes the objects that nothing needs
     inventory.py       which objects a store must have, for the cluster and for its own backups
     copying.py         copies and verifies a state's values, for restores and drills
     status.py          the status document and the metrics
 
-`raftkv/replicas` has the scrub, the mirror and moves to another store.
+`raftkv/replicas` verifies the store, keeps a second one (the *mirror*) up to date, and migrates to another.
 
 **Threads.** All state here belongs to the event loop. Threads only call the store, and their results arrive
-on the loop, so only the exceptions mention locks.
+on the loop, so it needs no locks unless a class says otherwise.
 """

@@ -1,6 +1,7 @@
 """This node's cache of offloaded values, and the reads that fill it.
 
-An *offloaded* value was moved from memory into the store (`offload.py`).
+An *offloaded* value was moved from memory into a numbered object in the backup store (`offload.py`). Its
+`Reference` gives that object, the value's position in it, and its SHA-256 digest.
 
 Values are cached by their digest. So an entry can never be stale, nothing has to be invalidated, and a value
 stays cached when it moves to another object. Concurrent misses of one value share one read, and values that
@@ -33,7 +34,7 @@ READS_AT_ONCE: Final = 16  # The limit for one request, so that the reads of oth
 # Requests that need more reads than that are limited too, since each holds its first values until it has the
 # last.
 LONG_FETCHES_MAX: Final = 4
-PENDING_MAX: Final = 50_000  # This many values wait for reads only while the store hangs.
+PENDING_MAX: Final = 50_000  # The limit for values that wait for a read. Only a hung store reaches it.
 
 
 class Cache:

@@ -1,5 +1,9 @@
 """Copies and verifies the values of a state outside of a running node: for restores, drills and downloads.
 
+A *state* is the cluster's data at one log index, and a *drill* is a test restore. Offloaded values are in
+numbered *objects* in the backup store, each stored in one or more *parts*. In place of an offloaded value, a
+key's record holds a *reference*: the object's number, the value's position in it, and its SHA-256 digest.
+
 A state has only references, so a backup is complete only together with its objects. Clusters share no
 objects, because each deletes its own garbage. A restore therefore copies them to the new cluster's names.
 Their numbers stay the same, and so does every record.
@@ -45,7 +49,8 @@ def live_objects(machine: Machine) -> dict[int, int]:
 
 
 def has_any_of(store: BackupStore, cluster: str) -> bool:
-    """Whether the store has backups or values of the cluster. A copy gets its values first. Blocks."""
+    """Whether the store has backups or values of the cluster. Values count because a store that is being
+    filled from another gets them before any backup. Blocks."""
     return store.has_backups(cluster) or bool(Objects(store.guarded, cluster).list_parts())
 
 
@@ -73,8 +78,9 @@ def supply_objects(
     threads: int = 1,
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Lost:
-    """The loop that copies, repairs and verifies values, for a scrub and for a restore alike. It calls
-    `supply` for each part of the objects in `sizes`, and checks the bytes against the digests in `records`.
+    """The loop that copies, repairs and verifies values, for the leader's repairs and for a restore alike. It
+    calls `supply` for each part of the objects in `sizes`, and checks the bytes against the digests in
+    `records`.
 
     Returns the first error of each object. A part that is lost doesn't hold up the others."""
 

@@ -1,4 +1,4 @@
-"""Deletes the objects that nothing needs any more.
+"""Deletes the objects with offloaded values that nothing needs any more from the backup store.
 
 The replicated table of objects (`kv/objects.py`) takes each one through these steps. It is *retired* once the
 state no longer refers to it, *condemned* once no reader or backup needs it, and *forgotten* once it has been
@@ -15,12 +15,14 @@ deleted from the store.
 The leader finds the candidates. The state machine checks them again, and only an object that a committed
 entry has condemned is deleted. So a deposed leader that continues collecting does no harm.
 
-A writer that was paused can write a part after its object was deleted, and die before it reports that. So the
-leader also lists the store every hour, and deletes the parts of objects that the table has forgotten. Such an
-object was condemned before, and its number is never reused, so the cluster can't need it. Only a store that
-was a mirror may still need it for its own backups (`inventory.py`).
+A writer that was paused can write a part of an object after that was deleted, and die before it reports that.
+So the leader also lists the store every hour, and deletes the parts of objects that the table has forgotten.
+Such an object was condemned before, and its number is never reused, so the cluster can't need it. Only a
+store that used to be the cluster's second store (`--mirror`) may still need it for its own backups
+(`inventory.py`).
 
-All of this trusts the table. So nothing is collected until the store is known to have this node's history.
+All of this trusts the table. So nothing is collected until the log in the store is known to match this
+node's.
 """
 
 from __future__ import annotations
@@ -113,7 +115,8 @@ class Holds:
 class Collector:
     """Takes each unneeded object from live to retired to condemned, and then deletes it. Runs on the leader.
 
-    `log_time_ms` returns the current log time, not the last entry's.
+    `log_time_ms` returns the current time on the cluster's own monotonic clock, not that of the last entry.
+    `restorable` returns the restore points whose values must be kept.
     """
 
     def __init__(
@@ -163,8 +166,8 @@ class Collector:
             await self._propose(TrimHistory(oldest.revisions[0]))
 
     async def _retire(self, unused: list[int]) -> None:
-        """Spares the objects that a retry under an idempotency key may read. No new outcome can refer to an
-        unused object, so the state machine does not have to repeat this search."""
+        """Retires the objects, except those in a response that is stored for an idempotency key. No new
+        response can refer to an unused object, so the state machine does not have to repeat this search."""
         needed: set[int] = set()
         with closing(self._machine().idempotency.results_with_references()) as batches:
             for results in batches:
@@ -174,7 +177,7 @@ class Collector:
         for at in range(0, len(numbers), OBJECTS_AT_ONCE):
             await self._propose(RetireObjects(tuple(numbers[at : at + OBJECTS_AT_ONCE])))
         if not numbers and self._machine().idempotency.due_ms <= self._log_time_ms():
-            await self._propose(RetireObjects(()))  # Outcomes expire only while commands are applied.
+            await self._propose(RetireObjects(()))  # Stored responses expire only when a command applies.
 
     async def _condemn(self, batch: list[StoredObject]) -> None:
         """Condemns the retired objects that no reader and no backup needs."""
@@ -211,12 +214,13 @@ class Collector:
             log.info("garbage_collected objects=%d bytes=%d", len(removed), size)
 
     def _remove(self, garbage: StoredObject, objects: Objects) -> bool:
-        """Returns False for an object that a pin needs. The pin may be newer than the decision to condemn it,
-        or belong to a mirror that has become the cluster's store since."""
+        """Returns False for an object that a pinned snapshot (one that retention must keep) needs. The pin
+        may be newer than the decision to condemn it, or belong to a mirror that has become the cluster's
+        store since."""
         self._store.check_identity(objects)  # Deleting from a directory that is not mounted would succeed.
         if Restorable.of(BackupStore(objects.bucket).catalogue(objects.cluster)).is_pinned(garbage):
             return False
-        with suppress(ObjectUnreadable):  # An object that blocks must not hold up the others.
+        with suppress(ObjectUnreadable):  # An object whose requests hang must not hold up the others.
             objects.remove(garbage.number, garbage.size)
             return True
         return False

@@ -1,5 +1,9 @@
 """Which value objects a store must have.
 
+A *value object* is a numbered object in the backup store that holds offloaded values. The *mirror* is an
+optional second backup store (`--mirror`). A *pinned* snapshot is kept whatever its age. The *catalogue* is a
+backup store's index of a cluster's snapshots and log.
+
 The replicated table (`kv/objects.py`) lists every object from its reservation until it has been deleted, and
 then *forgets* it. A job's thread can't read that table, so it gets an inventory (`replicas/jobs.py`).
 
@@ -38,7 +42,7 @@ FIRST_NUMBER: Final = 1  # `ObjectTable.next_number` until an object is reserved
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The table at one time."""
+    """A copy of what the object table listed at one time."""
 
     sizes: dict[int, int]  # The size of each object that must exist, by number.
     optional: set[int]  # the other objects in the table: those being written, and garbage

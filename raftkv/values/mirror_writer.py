@@ -1,14 +1,16 @@
 """Writes new values to the mirror, and keeps track of whether the mirror takes them.
 
+The *mirror* is a second backup store (`--mirror`).
+
 A value reaches the mirror in one of three ways:
 
-- The offloader writes each *pack*, an object with many values, there before its values leave memory
+- The leader writes each *pack*, an object with many values, there before its values leave memory
   (`write_pack`).
-- An upload writes each part there, on whichever node receives it (`write_part`, `transfer.py`).
-- The leader's rounds copy whatever the first two have skipped (`replicas/mirroring.py`).
+- A large value's upload writes each part there, on the receiving node (`write_part`, `transfer.py`).
+- The leader's periodic *rounds* copy whatever the first two have skipped (`replicas/mirroring.py`).
 
-Neither of the first two should keep waiting for a mirror that is down. So the offloader leaves it alone from
-a failure until a round succeeds, and uploads skip it while an earlier write still hangs.
+Neither of the first two should keep waiting for a mirror that is down. So packs skip it from a failure until
+a round succeeds, and uploads skip it while an earlier write still hangs.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class MirrorWriter:
         self._background = background
         self._transfers = transfers
         self._overdue: set[asyncio.Future[None]] = set()  # running writes that no upload waits for any more
-        # These two are the leader's.
+        # Only the leader uses the next two fields.
         self.is_failing = False  # from a failure until a round has caught up
         self.unmirrored_bytes = 0  # The size of the packs that skipped the mirror and are not copied yet.
 
@@ -89,8 +91,8 @@ class MirrorWriter:
         return self._stores.mirror_of(membership.store) is not None and not self._overdue
 
     def write_part(self, number: int, part: int, data: bytearray) -> asyncio.Future[None]:
-        """Writes a part of an upload. A follower can't compare histories, so it relies on the cluster's list,
-        which names only a mirror that a leader has compared."""
+        """Writes a part of an upload. A follower can't check that the mirror's log matches the cluster's. It
+        relies on `membership.copies`, which lists a mirror only after a leader has checked that."""
 
         def write(objects: Objects) -> None:
             mirror, copies = self._stores.mirror, self._membership_in_thread().copies
@@ -120,7 +122,7 @@ class MirrorWriter:
         )
 
     async def check(self, applied_index: Callable[[], int]) -> None:
-        """Raises like `write_pack`, also if the mirror has another history than this leader."""
+        """Raises like `write_pack`, also if the mirror's log has diverged from this leader's."""
         await self._call(lambda store, mirror, cluster: compare(store, mirror, cluster, applied_index))
 
     async def _call(self, job: Callable[[BackupStore, BackupStore, str], object], size: int = 0) -> None:

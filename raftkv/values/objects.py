@@ -1,4 +1,5 @@
-"""The objects that hold values: their format, and blocking reads and writes over a `Bucket`.
+"""The format of the objects that hold offloaded values, and their blocking reads and writes in a backup
+store.
 
 An object is an immutable string of bytes with a number, which the cluster reserves through its log. It is
 stored in parts, each under its own name, so that no call to the store moves more than about 4 MiB.
@@ -13,8 +14,9 @@ The CRC also covers the object's number and the block's offset, so a block in th
 does not cover the cluster, so a restore can copy parts as they are. An encrypted bucket encrypts and
 authenticates each part under its name.
 
-Every read is verified. A whole value is checked against the digest in its reference, so that reading 4 KB
-transfers 4 KB. Any other range is read in whole blocks, and checked against their CRCs.
+Every read is verified. A whole value is checked against the SHA-256 digest in its `Reference`, which the key
+stores in place of the value, so that reading 4 KB transfers 4 KB. Any other range is read in whole blocks,
+and checked against their CRCs.
 """
 
 from __future__ import annotations
@@ -94,7 +96,7 @@ class Objects:
         self.bucket.write([(self.part_name(number, part), _encode(number, part, memoryview(data)))])
 
     def replace_part(self, number: int, part: int, data: bytes) -> None:
-        """Like `write_part`, for one that could not be read. Raises ValueLost if it blocks writes too."""
+        """Like `write_part`, for one that could not be read. Raises ValueLost if writes to it hang too."""
         try:
             self._reader.rewrite(self.part_name(number, part), _encode(number, part, memoryview(data)))
         except ObjectUnreadable as error:
@@ -104,8 +106,8 @@ class Objects:
         return self._reader.has(self.part_name(number, part))
 
     def remove(self, number: int, size: int) -> None:
-        """Removes every part that an object of up to `size` bytes can have. Missing parts are ignored.
-        Raises ObjectUnreadable if one blocks."""
+        """Removes every part that an object of up to `size` bytes can have. Missing parts are ignored. Raises
+        ObjectUnreadable if the request for one hangs."""
         self._reader.remove(self.part_names(number, size))
 
     def remove_parts(self, parts: Iterable[tuple[int, int]]) -> None:

@@ -20,7 +20,8 @@ from raftkv.values.objects import Copies
 
 T = TypeVar("T")
 
-# Gives a job its argument. It is called on the event loop, when the job is submitted.
+# Binds a job to its argument, a `Copies`, through which it reads and writes offloaded values. It is called on
+# the event loop, when the job is submitted.
 Bind = Callable[[Callable[[Copies], Any]], Callable[[], Any]]
 
 CALL_S: Final = 20.0  # longer than one request to a store may take, though S3's retries can outlast it

@@ -7,10 +7,12 @@ A record whose value is in the store holds a reference to it, of one of two kind
 - A *large* value is never resolved. A protocol shows its size and digest, streams it (`transfer.py`), or
   rejects the request.
 
-Every read path of both APIs goes through here. The encoders raise on an offloaded reference, so a path that
-forgets to resolve one fails instead of returning an empty value.
+Every read path of the HTTP API and the etcd API goes through here. The encoders raise on an offloaded
+reference, so a path that forgets to resolve one fails instead of returning an empty value.
 
 If there is nothing to resolve, `records`, `changes` and `items` return their argument, and never suspend.
+
+A value is *large* if it exceeds `--value-bytes-max`, and was therefore written directly to the backup store.
 """
 
 from __future__ import annotations
@@ -100,7 +102,8 @@ class Resolver:
         return None if value is None else record.with_value(found, value)
 
     def start_read(self, found: Record, bytes_max: int) -> Read | None:
-        """Starts reading an offloaded value of at most `bytes_max` bytes. See `Cache.start_read`."""
+        """Starts reading an offloaded value of at most `bytes_max` bytes. Returns None if it is not such a
+        value, is cached already, or too many reads are pending."""
         reference = record.reference(found)
         if self.cache is None or reference is None or reference.large or reference.length > bytes_max:
             return None

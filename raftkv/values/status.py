@@ -1,4 +1,4 @@
-"""What the status document and the metrics say about values in the store."""
+"""What the status document and the metrics say about values that are offloaded to the backup store."""
 
 from __future__ import annotations
 

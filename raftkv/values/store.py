@@ -1,4 +1,4 @@
-"""The event loop's access to the objects that hold values.
+"""The event loop's access to the objects in the backup store that hold offloaded values.
 
 A call to the store blocks, possibly forever, so it runs in a thread. There are pools with a fixed number
 of threads each. A paused store therefore cannot take the threads of the journal or of snapshots, and
@@ -6,6 +6,10 @@ large transfers and background work cannot delay reads of offloaded values.
 
 Jobs write to the store that the cluster has recorded, whatever this node's flags say. What that store can't
 deliver is read from the mirror, or from the store that the cluster is just leaving.
+
+The *mirror* is an optional second backup store (`--mirror`). The *scrub* is the leader's periodic
+verification of the backup store. A store has *another history* if its log has diverged from the cluster's,
+for example after the nodes' disks were rolled back.
 """
 
 from __future__ import annotations
@@ -43,12 +47,12 @@ BACKGROUND_THREADS: Final = 3  # For the offloader, the garbage collector, and c
 
 
 class ValueStore:
-    """What one node's readers, writers and background jobs share: its routes to the stores, the threads that
-    call them, and the cache.
+    """What one node's readers, writers and background jobs share: its connections to the stores, the threads
+    that call them, and the cache.
 
     `store`, `mirror` and `enabled` are this node's `--snapshots`, `--mirror` and `--values-in-store`. A node
-    reads references even if it is not enabled. `membership` returns the committed membership, and `backup`
-    the backup to the store that is recorded there. Both return None until the cluster has formed.
+    reads offloaded values even if it is not enabled. `membership` returns the committed membership, and
+    `backup` the backup to the store that is recorded there. Both return None until the cluster has formed.
 
     Use it on the event loop, except where a method says that it is for a thread or a pool.
     """
@@ -125,7 +129,7 @@ class ValueStore:
 
     @property
     def level(self) -> int:
-        """The cluster's protocol level, or 0 until it has formed."""
+        """The highest protocol version that all members support, or 0 until the cluster has formed."""
         membership = self._membership()
         return 0 if membership is None else membership.level
 
@@ -136,12 +140,12 @@ class ValueStore:
 
     @property
     def ready(self) -> bool:
-        """Whether objects may be written: the cluster supports references, and has recorded a store."""
+        """Whether objects may be written: all members support offloaded values, and has recorded a store."""
         return self.level >= WITH_STORED_VALUES and self.recorded is not None
 
     def may_delete(self) -> bool:
-        """Whether the store is known to have this node's history, so that the table says what is garbage
-        there. Raises StoreUnavailable if it is known to have another."""
+        """Whether the store is known to have this node's history, so that the replicated list of objects says
+        what is garbage there. Raises StoreUnavailable if it is known to have another."""
         self.check_history()
         return self.is_confirmed
 
@@ -186,7 +190,7 @@ class ValueStore:
                 yield store.guarded
         leaving = list(membership.leaving)
         if membership.store is not None and not stores.has_found(membership.store):
-            leaving.append(membership.store)  # It may be on another route, or unencrypted.
+            leaving.append(membership.store)  # It may be at another address, or unencrypted.
         with suppress(StoreUnavailable):
             leaving += load_move(current, cluster).document.needed
         for identity in dict.fromkeys(leaving):
@@ -209,7 +213,8 @@ class ValueStore:
         try:
             return job(self.objects(self._known_membership()))
         except ValueLost as error:
-            if error.reason == "other_key":  # While the key is being changed, another node can read it.
+            # During a rotation of the backup key, another node may be able to read it.
+            if error.reason == "other_key":
                 raise StoreUnavailable(str(error.__cause__), reason=error.reason) from error
             if error.reason == BLOCKED:  # Waiting may help.
                 raise StoreUnavailable(str(error.__cause__), reason="timed_out") from error
@@ -217,7 +222,7 @@ class ValueStore:
 
 
 def reserving(size: int, ttl_ms: int, level: int) -> ReserveObject:
-    """Returns the command that reserves an object in a cluster at this protocol level."""
+    """Returns the command that allocates a new object's number in a cluster at this protocol level."""
     if level < ReserveUniqueObject.since:
         return ReserveObject(size, ttl_ms)
     unix_ms, nonce = max(0, int(time.time() * 1000)), secrets.randbits(NONCE_BITS)

@@ -1,5 +1,9 @@
 """Streams a large value into and out of its object, with bounded memory.
 
+A *large* value exceeds `--value-bytes-max`. It bypasses the log, and has an object of its own in the backup
+store, which is written in *parts* of `PART_BYTES`. The *mirror* is an optional second backup store
+(`--mirror`).
+
 The event loop only copies bytes. Threads hash, checksum, encrypt and transfer them, while the loop receives
 or sends the next piece. A slow store or a slow client stops the other side through backpressure.
 
@@ -37,7 +41,9 @@ log = logging.getLogger("raftkv.values")
 
 WAIT_S_MAX: Final = 2.0
 WAIT_SHARE: Final = 1 / 3  # An upload waits for the mirror for at most this share of its remaining time.
-WAIT_S_PER_PART: Final = 0.1  # Each part renews this much, so a mirror that takes 40 MiB/s always keeps up.
+# Each part adds this much to the time that an upload may wait for the mirror, so a mirror that takes 40 MiB/s
+# always keeps up.
+WAIT_S_PER_PART: Final = 0.1
 
 
 class Parts:
@@ -81,7 +87,8 @@ class Parts:
 
 async def write_object(pool: Pool, number: int, parts: AsyncIterable[bytearray], copy: SecondCopy) -> None:
     """Returns once all parts are durable. Raises StoreUnavailable, or the error of `parts`. It removes
-    nothing after a failure: the garbage collector does that when the reservation has ended."""
+    nothing after a failure: the garbage collector does that once the object's number is no longer reserved
+    for this upload."""
     writes: deque[asyncio.Future[None]] = deque()
     try:
         index = 0
@@ -123,7 +130,7 @@ async def read_range(pool: Pool, reference: Reference, offsets: range) -> AsyncG
             await loop.run_in_executor(None, digest.update, piece)
             left -= len(piece)
             if not left and digest.digest() != reference.digest:
-                # This reports the object to the scrub, and raises ValueLost.
+                # This reports the object for repair, and raises ValueLost.
                 await pool.submit(lambda objects: objects.reject(reference.object))
             yield piece
 
