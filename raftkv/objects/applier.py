@@ -1,5 +1,8 @@
 """Runs the calls of the log on this process's objects. No I/O.
 
+A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
+A *code version* is the N of `@replicated(ver=N)`. An entry's *writer* is the process that appended it.
+
 An exception in a method is an outcome like any other, because every replica gets the same one. But some
 exceptions show that this process is not like the others: its code has changed, or it is out of memory.
 Continuing would make it diverge, so these become a ReplicaError, which stops it.
@@ -65,7 +68,7 @@ class RunningCall:
     thread: int
     encoded: bytes
     version: int  # Its nested calls use this code version.
-    origins: Origins | None  # None only if the rule is NESTED
+    origins: Origins | None  # None only if `rule` is NESTED, under which nothing counts as a hook.
     rule: Rule
     is_replay: bool  # whether its entry is from before the replica started
     missing_version: ReplicaError | None = None  # kept here, because the method may catch it
@@ -151,9 +154,10 @@ class Applier:
         """Returns the version of a method that the writer of the current call would have run."""
         version = applying.version
         method = versions.at(version)
-        # `at` returns a newer version only if no older one is left. If this process has moved on to it, the
-        # writer's version is taken to be removed. Otherwise the writer got the same method from `at`.
-        # PySyncObj's built-in classes are exempt: ReplList has a method that only ever had version 1.
+        # `versions.at` returns a newer version than requested only if the class has no older one. If this
+        # process uses that newer version for its own calls, the writer's version is assumed to have been
+        # removed. Otherwise the writer fell back to the same method. PySyncObj's built-in classes are exempt:
+        # ReplList has a method that only ever had version 1.
         was_removed = version < method.ver <= self.version.chosen and not is_built_in(method)
         if was_removed or version > self.version.newest:
             applying.missing_version = ReplicaError(

@@ -1,8 +1,8 @@
 """A replicated call as the log has it (`LoggedCall`), and as its caller sees it (`Call`).
 
-In the log, a call is `[object, method, args, kwargs]`, in the codec's format. It is a list if the arguments
-fitted the method's parameters in the calling process. It is a tuple if that isn't known, as in release 0.2.0,
-which reads both.
+In the log, a call is `[object, method, args, kwargs]`, encoded as JSON by `state/codec.py`. It is a list if
+the arguments fitted the method's parameters in the calling process. It is a tuple if that isn't known, as in
+release 0.2.0, which reads both.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def encode_call(
             raise TypeError(f"{name}.{method.origName}(): {error}") from None
     fields = (name, versioned_name(method), args, kwargs)
     encoded = codec.encode(list(fields) if is_known_to_fit else fields)
-    codec.decode(encoded)  # A registered class may refuse to be rebuilt.
+    codec.decode(encoded)  # An argument of an application's class may fail to decode.
     return encoded
 
 

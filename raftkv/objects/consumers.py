@@ -1,5 +1,9 @@
 """The objects of one replica, which PySyncObj calls *consumers*.
 
+A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
+A *hook* is a callback that a replicated method runs, and that only some processes may have. For a program
+that declares no hooks, `HookGuesser` detects them, under the compatibility rule in `HookRule`.
+
 Creating `Consumers` checks the objects and records their initial state. Their replicated methods then raise,
 until `attach` routes the calls to the replica (`interceptor.py`). Each call comes back from the log through
 `apply` (`applier.py`). An object stays attached after its replica has stopped, so no other one can take it.
@@ -66,7 +70,8 @@ class Consumers:
 
     @property
     def has_candidates(self) -> bool:
-        """Whether any object has an attribute that PySyncObj would not save (`state/candidates.py`)."""
+        """Whether any object has an attribute that PySyncObj would not save, but that may turn out to be
+        state (`state/candidates.py`)."""
         return any(attributes.candidates for attributes in self._attributes.values())
 
     def attach(self, sender: Sender) -> None:
@@ -99,8 +104,9 @@ class Consumers:
             return result
 
     def warn_at_first_read(self) -> None:
-        """Runs in a forked process, where the objects no longer follow the log. That suits a pool's worker
-        but not a server's, so the first read of each object logs a warning."""
+        """Runs in a forked process, where the objects no longer follow the log. That is fine in a worker of a
+        process pool, but a forked web server would serve stale data, so the first read of each object logs a
+        warning."""
         for name, consumer in self._consumers.items():
             _warn_at_first_read(name, type(consumer))
 

@@ -9,8 +9,8 @@ A method's own code runs in every process, so the replicated calls that it makes
 a hook's call goes through the log. `Origins` says when the calls of two processes are the same.
 
 Nothing at run time tells a hook from a handler that every process has, so the program declares its hooks. All
-processes must treat an entry alike, so each entry has the `Rule` of its writer. `older/` has the rules for
-programs that declare nothing.
+processes must treat an entry alike, so each log entry records how the process that wrote it recognizes hooks
+(its `Rule`). For programs that declare nothing, `older/` *guesses* the hooks from the call stack.
 """
 
 from __future__ import annotations

@@ -1,5 +1,10 @@
 """Intercepts the calls to `@replicated` methods, and decides where each one goes.
 
+A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
+PySyncObj calls these objects *consumers*, and the `SyncObj` that replicates them their *owner*. A *hook* is a
+callback that a replicated method runs, and that only some processes may have. Each log entry's `Rule` says
+whether hooks are declared with `@hook`, are guessed from the call stack, or don't exist (NESTED).
+
 PySyncObj's decorator pickles the arguments before it hands a call to its owner, and returns nothing that
 could be awaited. So calls are intercepted before they reach it: an attached object gets a subclass that
 overrides each replicated method. The original classes are not modified, and still work with a `SyncObj`.
@@ -107,7 +112,8 @@ class Interceptor:
         return _named_like(kind, tuple(layers), descriptors)
 
     def _overrides_for(self, name: str, kind: type) -> dict[str, object]:
-        """Overrides the replicated methods and setters that `kind` defines, but not their `_vN` copies."""
+        """Overrides the replicated methods and setters that `kind` defines, but not the copies named
+        `METHOD_vN` that PySyncObj adds for each version."""
         overrides: dict[str, object] = {}
         for attribute, member in vars(kind).items():
             if is_replicated(member) and attribute != versioned_name(member):
@@ -121,7 +127,8 @@ class Interceptor:
     def _override(
         self, name: str, kind: type, method: ReplicatedMethod, *, is_hook: bool = False
     ) -> Callable[..., Any]:
-        """With `is_hook`, the override itself is guessed to be a hook if a replicated method calls it."""
+        """Builds the replacement for one method. `is_hook` is for a method that was itself stored as a
+        callback, as in `on_change = jobs.put`: it is guessed to be a hook if a replicated method calls it."""
         versions = Versions(kind, method)
         chosen = versions.at(self._applier.version.chosen)
         sync_by_default = is_sync_by_default(method)

@@ -35,19 +35,6 @@ both try to append the calls that it makes. Such a call has a deduplication key,
 same in both. The entry is written together with `shop/log/2+ORIGIN`, whose value "a3 0" means call 0 of entry
 a3. The append requires that this key doesn't exist. Only the open segment needs that check, because each
 writer has already read the closed ones.
-
-**Checkpoints.** A checkpoint is valid once all of its chunks exist, and only then is anything older deleted,
-so a crash at any point leaves a complete log. A disputed checkpoint replaces nothing, and readers skip it. An
-empty `disputed` key flags an abandoned checkpoint, and stops no process.
-
-A quota may be too small for both a checkpoint and what it replaces. Then one transaction, a *swap*, appends
-the entry, writes the checkpoint, and deletes the older checkpoints and the closed segments. Only its net size
-counts against the quota.
-
-**Compatibility.** A full entry ID is a random token, any flags, and the code version of its writer, as in
-`h3Yq0c~declared.1`. Release 0.2.0 wrote only the token, and 0.3.0 no flags. Both ignore flags and origins,
-and delete origins together with their segment. So processes of all releases can share a log, until one of
-them declares its hooks. Earlier releases would misapply its entries, so those have a header that stops them.
 """
 
 from __future__ import annotations
@@ -76,7 +63,8 @@ DISPUTED_SEGMENTS_MAX: Final = 32  # One transaction disputes at most this many.
 APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
 ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
 
-# Announces a checkpoint in place of the header, so that processes of release 0.3.0 don't compare it.
+# A flag in an entry's ID that announces a checkpoint in place of `CHECKPOINT_SUFFIX`, so that processes of
+# release 0.3.0 don't compare it.
 QUIET_CHECKPOINT: Final = "~checkpoint"
 
 # The first line of an entry is one of these two. A suffix announces that its writer is taking a checkpoint.
@@ -110,7 +98,14 @@ class Rule(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """Calls of one process. With `starts_checkpoint`, that process saves the state before this entry."""
+    """Calls of one process. With `starts_checkpoint`, that process saves the state before this entry.
+
+    A full entry ID is a random token, any flags, and the code version of its writer, as in
+    `h3Yq0c~declared.1`. Release 0.2.0 wrote only the token, and 0.3.0 no flags. Both ignore flags and
+    origins, and delete origins together with their segment. So processes of all releases can share a log,
+    until one of them declares its hooks. Earlier releases would misapply its entries, so those have a header
+    that stops them.
+    """
 
     segment: int
     id: str
@@ -133,7 +128,8 @@ class Entry:
 
     @property
     def version(self) -> int | None:
-        """The code version of the writer, or None if its release did not record one."""
+        """The writer's code version (the N of `@replicated(ver=N)`), or None if its release did not record
+        one."""
         _, _, version = self.id.partition(".")
         return int(version) if version.isdecimal() else None
 
@@ -179,7 +175,12 @@ class Contents:
 
 
 class Swap(NamedTuple):
-    """A checkpoint to write together with its entry. `state` includes the log up to `revision`."""
+    """A checkpoint to write together with its entry. `state` includes the log up to `revision`.
+
+    A quota may be too small for both a checkpoint and what it replaces. Then one transaction, a *swap*,
+    appends the entry, writes the checkpoint, and deletes the older checkpoints and the closed segments. Only
+    its net size counts against the quota.
+    """
 
     state: bytes
     revision: int
@@ -233,7 +234,12 @@ class Sizes:
 
 class Log:
     """Writes the keys of one prefix, and keeps no state. Its methods raise ClientError, and `newest_revision`
-    also ReplicaError if the log is damaged."""
+    also ReplicaError if the log is damaged.
+
+    A checkpoint is valid once all of its chunks exist, and only then is anything older deleted, so a crash at
+    any point leaves a complete log. A disputed checkpoint replaces nothing, and readers skip it. An empty
+    `disputed` key flags an abandoned checkpoint, and stops no process.
+    """
 
     def __init__(self, client: Client, prefix: str) -> None:
         self.prefix = prefix.removesuffix("/") + "/"
@@ -250,7 +256,8 @@ class Log:
         conditions, writes = self._append_transaction(entry, open_segment)
         open_order = self.prefix + _order_key(open_segment)
         conditions.append(Compare(open_order, "mod_revision", "<", swap.revision + 1))
-        # The open segment stays until `truncate`. Readers would take its deletion for a revert.
+        # The open segment stays until `truncate`. Readers would take its deletion for a `raftkv backup
+        # revert`.
         writes += [
             self._delete_before(_checkpoint_key, entry.segment),
             self._delete_before(_order_key, open_segment),
@@ -321,8 +328,8 @@ class Log:
         return [item.key.removeprefix(self.prefix) async for item in items]
 
     async def remove(self, leftovers: Leftovers) -> None:
-        """The writer of an incomplete checkpoint may only be slow. The dispute keeps it from deleting the
-        log once it has written the other chunks."""
+        """Deletes the leftovers, and disputes each incomplete checkpoint, whose writer may only be slow. The
+        dispute keeps it from deleting the log once it has written the other chunks."""
         if leftovers.untruncated:
             await self.truncate(leftovers.untruncated)
         for segment, count in leftovers.incomplete:

@@ -1,4 +1,4 @@
-"""The futures that a replica returns. Waiting for one raises where it could only hang.
+"""The futures for calls to replicated objects. A wait that could never end raises an error instead.
 
 Only the replica's event loop completes them. So a wait would never end on that loop's own thread, or in a
 forked child, which lacks the thread.

@@ -1,5 +1,9 @@
 """Writes this process's checkpoints, and checks those of other processes.
 
+A *checkpoint* is a saved state of the replicated objects, which replaces the log of calls before it. It is
+stored in one or more *chunks*. The log is divided into numbered *segments*, of which only the newest is open
+for appends.
+
 An entry announces each checkpoint. Just before it applies that entry, every process captures its own state.
 The entry's writer saves its state as the checkpoint. The others compare theirs with it when it arrives.
 
@@ -78,7 +82,9 @@ class Checkpointer:
 
     def restore(self, contents: Contents, *, is_disputed: bool) -> None:
         """Puts the objects into the state before the first stored entry."""
-        # That entry is from the checkpoint's writer, and so shows which rules the writer followed.
+        # That entry is from the checkpoint's writer, and `Rule.NESTED` shows that it behaves like release
+        # 0.2.0. Attributes that PySyncObj would not save, and that start out differently in each process,
+        # then keep their local values.
         keeps_per_process = bool(contents.entries) and contents.entries[0].rule is Rule.NESTED
         self._checkpoints.restore(contents.checkpoint, keeps_per_process=keeps_per_process)
         self._comparisons.clear()
@@ -98,7 +104,8 @@ class Checkpointer:
     def serialize(self) -> bytes | None:
         """Returns the present state as a checkpoint, or logs why it can't be saved."""
         try:
-            if not self._hook_rule.has_hooks:  # the program expects the rules of release 0.2.0
+            # As in release 0.2.0, leave out what can't be encoded if PySyncObj would not save it either.
+            if not self._hook_rule.has_hooks:
                 self._checkpoints.leave_unsavable_local()
             return self._checkpoints.create()
         except Exception as error:  # noqa: BLE001 (saving and loading run the application's code)

@@ -1,11 +1,19 @@
 """Applies the log to this process's objects, and keeps the position that they have reached.
 
+Each entry of the log holds calls to replicated methods. The log is divided into numbered *segments*, of which
+only the newest is open for appends. A *checkpoint* is a saved state of the replicated objects, which replaces
+the log of calls before it. An entry announces it, and its *chunks* follow. The `Outbox` has this process's
+calls that await their results.
+
 The log arrives in two forms. A *listing* has all keys under the prefix: it comes first, and again whenever
 the watch has missed revisions. Every other update has the changes of one revision, and at most one entry.
 
 A *dispute* is another process's report that its state differs from a checkpoint.
 
 Nothing here awaits, so other tasks always see objects that agree with the position.
+
+A *hook* is a callback that a replicated method runs, and that only some processes may have. Its calls have
+deduplication keys, called *origins*. `HookRule` examines the entries to learn how their writers treat hooks.
 """
 
 from __future__ import annotations
@@ -64,7 +72,8 @@ class Player:
         self._last_entry: str | None = None  # The ID of the last applied entry.
         self._log_bytes = self.log_entries = 0  # Both count from the last checkpoint.
         self.checkpoint_bytes = 0  # The approximate size of the last checkpoint.
-        self.announced_bytes = 0  # a high estimate of the checkpoint that is being written, if there is one
+        # A high estimate of the checkpoint that is being written, if there is one.
+        self.pending_checkpoint_bytes = 0
         self.applied_bytes = 0  # The total size of all applied entries.
 
     @property
@@ -94,12 +103,12 @@ class Player:
         return (self.revision or 0) >= revision
 
     def stop_expecting_checkpoint(self) -> None:
-        self.announced_bytes = 0
+        self.pending_checkpoint_bytes = 0
 
     def play(self, update: Update) -> None:
         """Handles the changes of one revision, or a listing of the whole prefix."""
-        # The parser raises if the log was reverted. It must do so before the chunks and disputes that the
-        # revert has brought back are taken for new ones.
+        # The parser raises if `raftkv backup revert` has rewritten the log. It must do so before the chunks
+        # and disputes that the revert has brought back are taken for new ones.
         changes = () if update.is_listing else update.changes
         entry = self._parser.appended_by(changes, self.segment.number, self.segment.entries)
         for dispute in self._parser.disputes_in(update.changes):
@@ -109,13 +118,13 @@ class Player:
             if chunk.number == 1:  # Only the last chunk may be shorter.
                 self.checkpoint_bytes = len(chunk.data) * chunk.count
             if chunk.number == chunk.count:
-                self.announced_bytes = 0
+                self.pending_checkpoint_bytes = 0
             self._checkpointer.on_chunk(chunk)
         if update.is_listing:
             self._load(update)
         elif entry is not None:
             if entry.starts_checkpoint:
-                self.announced_bytes = 0 if chunks else self.checkpoint_bytes + self._log_bytes
+                self.pending_checkpoint_bytes = 0 if chunks else self.checkpoint_bytes + self._log_bytes
                 self._log_bytes = self.log_entries = 0
             self._study([entry])
             self._apply(entry, is_stored=bool(chunks))
@@ -155,7 +164,8 @@ class Player:
 
     def _apply(self, entry: Entry, *, is_stored: bool, compares: bool = True) -> None:
         """Applies an entry. If it announces a checkpoint, the state is captured first: to save it if the
-        entry is this process's, and otherwise, with `compares`, to compare it with the writer's."""
+        entry is this process's, and otherwise, with `compares`, to compare it with the writer's. `is_stored`
+        means that the checkpoint is in the cluster already."""
         self._hook_rule.note_entry(entry)
         is_own = self._outbox.is_own(entry)
         if entry.starts_checkpoint and is_own:

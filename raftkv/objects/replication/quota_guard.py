@@ -1,11 +1,18 @@
 """Keeps space for the next checkpoint, under a prefix's quota or the cluster's.
 
+Replicated objects store a log of their method calls under a key prefix. A *checkpoint* is a saved state of
+the objects, which replaces the log before it.
+
 A checkpoint needs space for the whole state before it frees any. What is left beyond that is the *headroom*.
 A checkpoint is due once the log has taken half of the headroom, because the state may have grown by as much
 as the log. So objects of a constant size work for ever in a little more than twice that size.
 
 Other writers take space too, so the remaining quota is read again each time the log has used a quarter of the
 headroom.
+
+The `Player` applies the log to this process's objects, and supplies the sizes: `applied_bytes` for all
+entries so far, `log_bytes` for those since the last checkpoint, `checkpoint_bytes` for that checkpoint, and
+`pending_checkpoint_bytes` as an estimate for one that is being written.
 """
 
 from __future__ import annotations
@@ -22,13 +29,14 @@ from raftkv.objects.replication.outbox import CallBatch
 from raftkv.objects.replication.player import Player
 
 READINGS_PER_HEADROOM: Final = 4
-# Enough to close a segment, and for one short call in the next.
+# The *reserve* is the quota that calls with arguments must leave unused. It is enough to start a new segment
+# of the log, and to append one short call there.
 RESERVED_BYTES: Final = 1 << 10
 RESERVED_KEYS: Final = 4
 
 
 class QuotaGuard:
-    """Only the task that appends may use it."""
+    """Decides whether a batch of calls fits into the quota. Only the task that appends may use it."""
 
     def __init__(self, call_log: Log, player: Player, checkpointer: Checkpointer, sizes: Sizes) -> None:
         self._log = call_log
@@ -87,8 +95,8 @@ class QuotaGuard:
         )
 
     def has_changed(self, batch: CallBatch) -> bool:
-        """Whether the log, the space or the batch's size differ from the last call's. A program that repeats
-        a rejected call must not send its whole state each time."""
+        """Whether the log, the space or the batch's size have changed since this method was last called. A
+        program that repeats a rejected call must not send its whole state each time."""
         before, self._tried = (
             self._tried,
             (self._player.applied_bytes, self._headroom(), self._size_of(batch)),
@@ -114,8 +122,9 @@ class QuotaGuard:
         prefix, needed = self._log.prefix, self._player.checkpoint_bytes
         keys = self._remaining.remaining(prefix, "keys") - needed // self._sizes.value_bytes - RESERVED_KEYS
         size = self._remaining.remaining(prefix, "bytes", "stored_bytes")
-        if self._player.announced_bytes:  # Its first chunks must not suggest that the state no longer fits.
-            return keys, size - self._player.announced_bytes
+        # A partly written checkpoint uses quota, which must not suggest that the state no longer fits.
+        if self._player.pending_checkpoint_bytes:
+            return keys, size - self._player.pending_checkpoint_bytes
         return keys, size - needed if size >= needed else size
 
     def _size_of(self, batch: CallBatch) -> int:

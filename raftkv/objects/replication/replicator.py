@@ -1,5 +1,11 @@
 """Keeps a replica's objects in sync with the log: appends this process's calls, and watches for all calls.
 
+A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
+The `Outbox` queues this process's calls, and the `Player` applies the log's entries to the objects. The log
+is divided into numbered *segments*, of which only the newest is open for appends. A *checkpoint* is a saved
+state of the replicated objects, which replaces the log of calls before it. A process whose own state differs
+from a checkpoint writes a *dispute*, and stops.
+
 One entry is in flight at a time, which keeps the calls in order. Calls that arrive meanwhile share the next
 entry. The response to an append settles nothing, unless it is a rejection: the append is repeated until the
 player has applied the entry, or has seen that it can no longer appear. `objects/log.py` says why repeating is
@@ -134,7 +140,8 @@ class Replicator:
             await self._abort()
 
     def submit(self, encoded: bytes, call: Call, origin: str | None) -> None:
-        """Queues a call for the log. `origin` is the deduplication key of a hook's call."""
+        """Queues a call for the log. `origin` is the deduplication key of a call from a callback (a hook)
+        that several processes may run."""
         self.home.check_not_forked()
         self._outbox.add(Outgoing(encoded, call, origin))
 
@@ -298,7 +305,9 @@ class Replicator:
         return None
 
     def _entry_for(self, batch: CallBatch, *, starts_checkpoint: bool) -> Entry:
-        # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them.
+        # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them. If
+        # the objects have such attributes (`has_candidates`), the checkpoint is announced in a *quiet* form,
+        # which that release ignores.
         is_quiet = starts_checkpoint and self._consumers.has_candidates
         return Entry(
             segment=batch.segment,

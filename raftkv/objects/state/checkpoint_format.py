@@ -1,8 +1,11 @@
 """The bytes of a checkpoint. No I/O.
 
-A checkpoint has a header line, and then one line for each object that the header names, all in the codec's
-format. Objects in their initial state are left out, so that a new object can be deployed before older
-processes know it. The header maps each name to:
+A *checkpoint* is a saved state of the replicated objects, which replaces the log of calls before it. A
+*fingerprint* is a hash that is the same for equal values in every process.
+
+A checkpoint has a header line, and then one line for each object that the header names, all in the JSON
+format of `codec.py`. Objects in their initial state are left out, so that a new object can be deployed before
+older processes know it. The header maps each name to:
 
     digest      the SHA-256 of the object's line
     deleted     the attributes that the object has lost
@@ -26,7 +29,8 @@ from raftkv.objects.state.codec import Codec
 
 
 class SharedValue(NamedTuple):
-    """A value that an earlier object has too. The numbers are those of the codec's references."""
+    """A value that an earlier object has too. Each line numbers its lists, dicts, sets and instances in the
+    order of encoding, and these are the value's numbers in the two lines."""
 
     number: int
     owner: str
@@ -44,7 +48,8 @@ class Saved:
     shared: Sequence[SharedValue] = ()
     undecided: Sequence[str] = ()
     positions: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    unsavable: Sequence[str] = ()  # the attributes that a capture has left out; a checkpoint leaves none out
+    # The attributes that could not be encoded. Only a state that is captured for a comparison may have any.
+    unsavable: Sequence[str] = ()
 
 
 Capture = Mapping[str, Saved]  # the state of several objects, by name

@@ -1,7 +1,8 @@
 """Turns the state of all objects into a checkpoint and back, and compares it with another process's. No I/O.
 
-A checkpoint replaces the log, so whatever it misses is lost for good. It is therefore decoded again and
-compared with the objects before it is written. `checkpoint_format.py` has its layout.
+A *checkpoint* is a saved state of the replicated objects. It replaces the log of calls before it, so whatever
+it misses is lost for good. It is therefore decoded again and compared with the objects before it is written.
+`checkpoint_format.py` has its layout.
 
 Each object is encoded separately, but two objects may hold the same list, and must do so again after a
 restore. The first object that has a value is its *owner*, and the later ones refer to it.
@@ -12,9 +13,9 @@ is then *adopted* (`candidates.py`). It is *per-process* if processes start with
 as their own names.
 
 Equal digests settle the comparison of an object. Equal states can still have different digests, so those are
-decoded, and compared attribute by attribute through their fingerprints (`fingerprints.py`). Two kinds of
-attribute may belong to one process, and cause only a warning if they differ: candidates, and those that can't
-be encoded here.
+decoded, and compared attribute by attribute through their *fingerprints*, hashes that are the same for equal
+values in every process. Two kinds of attribute may belong to one process, and cause only a warning if they
+differ: candidates, and those that can't be encoded here.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Checkpoints:
 
     def capture(self) -> Capture:
         """Returns the state of all objects, for a comparison. An attribute that can't be encoded, such as one
-        with a hook of this process, is left out. Raises whatever an object's own code raises."""
+        with a callback of this process, is left out. Raises whatever an object's own code raises."""
         return self._save(self._encode(skips_unsavable=True))
 
     def leave_unsavable_local(self) -> None:
@@ -244,7 +245,7 @@ class _EncodedObject:
 
     state: Any
     line: bytes
-    numbered: list[Any]  # see `codec.Encoded`
+    numbered: list[Any]  # The lists, dicts, sets and instances in the state, in the order of encoding.
     unsavable: Sequence[str] = ()
 
 

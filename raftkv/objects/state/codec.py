@@ -9,7 +9,7 @@ None, bool, int, float and str are themselves. Every other value is an array tha
     ["new" or "call", NAME, ARGUMENTS, STATE, ITEMS, PAIRS]     an instance, as `copy` would rebuild it
     ["ref", N]               the Nth list, dict, set or instance so far
 
-References keep shared objects shared. Without them, a replica that loads a checkpoint would have two copies
+References keep shared objects shared. Without them, a process that loads a saved state would have two copies
 where the others have one, and would diverge at the next change.
 
 Decoding looks a NAME up in the table of registered types, and never imports anything.

@@ -39,8 +39,9 @@ class _Container:
 
 
 def fingerprint(value: object, is_not_data: Callable[[object], bool] = lambda _: False) -> str:
-    """Works for types that aren't registered too. Raises TypeError if the value is not data: if it contains a
-    part that `is_not_data`, or one that can't be copied, such as a function or a lock."""
+    """Returns the hash. The value's types need not be listed in `Replica(types=...)`. Raises TypeError if the
+    value is not data: if it contains a part that `is_not_data`, or one that can't be copied, such as a
+    function or a lock."""
     containers = _containers_in((value,), is_not_data)
     hashes, distinct = [""] * len(containers), 0
     for _ in range(ROUNDS_MAX):
