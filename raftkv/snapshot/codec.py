@@ -1,4 +1,4 @@
-"""The format of a snapshot, byte by byte. PURE.
+"""The format of a snapshot, byte by byte. No I/O.
 
 A snapshot is a manifest and numbered chunks:
 
@@ -17,12 +17,14 @@ Where a chunk ends depends only on the records near its end (`chunk_ends`). So t
 wherever they have equal records, even if records before them were added or deleted. `backup/` sends such a
 chunk only once. A reader accepts any chunk boundaries.
 
-Sections are in the order of their numbers. A recently written record belongs to two of them: the items and
-the history. Format 6 stores such a *shared* record only in the history. Formats 7 and 8 add the optional
-sections of levels 8 and 9, and are written only if those have records. `older_formats.py` lists the others.
+Sections are in the order of their numbers. A recently written record belongs to two of them: the items (the
+current keys and values) and the revision history. Format 6 stores such a *shared* record only in the history.
+Formats 7 and 8 add the optional sections for quotas and long-lived idempotency keys, and are written only if
+those have records. `older_formats.py` lists the others.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
-produce the same raw bytes if their `cutting` and `format` agree, so they can compare this hash.
+produce the same raw bytes if their `format` and their `cutting` (the version of the rule for chunk
+boundaries) agree, so they can compare this hash.
 
     id = index (16 digits) - term (8 digits) - r revision - time (UTC, ms) - first 8 characters of the cluster
          0000000000004711-00000003-r4502-20260102T030405.678Z-1f0c2a77
@@ -88,9 +90,9 @@ class Chunk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """`index` and `term` are those of the last entry in the snapshot. `bytes` is the stored size;
-    `data_bytes` counts the items' keys and whole records. Unknown fields are ignored, so that a newer release
-    may add some."""
+    """`index` and `term` are those of the last entry in the snapshot. `log_time_ms` is its time on the
+    cluster's own monotonic clock. `bytes` is the stored size; `data_bytes` counts the items' keys and whole
+    records. Unknown fields are ignored, so that a newer release may add some."""
 
     id: str
     cluster: str
@@ -109,7 +111,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     sha256: str
     chunks: tuple[Chunk, ...]
     format: int = FIRST_FORMAT
-    state_hash: str = ""  # in hex; see `kv.state_hash`. Empty if the writer did not know it
+    state_hash: str = ""  # A hash of the replicated state, in hex. Empty if the writer did not know it.
     cutting: int = 1  # the writer's `CUTTING`
     # The part of `data_bytes` that only the history holds. Older formats lack the field, and must not gain it
     # when they are encoded again, because the backup knows a manifest by its hash.

@@ -1,5 +1,9 @@
 """Converts a snapshot to an older format, for the downloads of older clients. Everything blocks.
 
+A snapshot consists of compressed *chunks*, and a *manifest* that lists them with their hashes. Chunks hold
+pages. A *page* is a batch of records from one *section*, which is a table of the state, such as the items
+(the keys and values) or the revision history.
+
 It leaves out the sections that the older format lacks, because a client that met them would reject the whole
 backup. From format 6 on, the items leave out the records that they share with the history
 (`kv/history/format_6.py`). A conversion to format 5 fills those in, and encodes the history in the older way.
@@ -41,8 +45,8 @@ from raftkv.snapshot.loader import stored_chunk
 from raftkv.snapshot.older_formats import FORMAT_WITH_RENEWALS
 from raftkv.snapshot.store import Reader, damaged
 
-# The version of the chunking rule. No writer has this one, so nobody compares the hash with that of another
-# snapshot.
+# The version of the chunking rule. Only conversions have this one, so nobody compares the hash with that of
+# another snapshot.
 _CUTTING: Final = 0
 _OMISSIONS: Final = {Section.QUOTAS: "quotas", Section.LONG_LIVED_OUTCOMES: "long-lived idempotency keys"}
 
@@ -74,7 +78,8 @@ class _Span(NamedTuple):
 
 
 class Conversion:
-    """A snapshot in an older `format`, at least 5: its `manifest`, and each `chunk` on request.
+    """A snapshot in an older `format`, at least 5 (`FORMAT_WITH_RENEWALS`): its `manifest`, and each `chunk`
+    on request.
 
     The constructor and `chunk` raise SnapshotMissing and SnapshotDamaged. Threads may share a conversion.
     """
@@ -159,8 +164,8 @@ class Conversion:
         if self._keeps_layout:
             yield page
         elif page.section is Section.HISTORY:
-            # `decode` yields only old records that must be stored. With the snapshot's revision as the floor,
-            # `encode` leaves none of them out.
+            # `decode` yields only old records that must be stored. Given the snapshot's revision as the
+            # compacted revision, `encode` leaves none of them out.
             pairs = format_5.encode(format_6.decode(page.keys, page.records), self._original.revision)
             yield Page(page.section, *zip(*pairs, strict=True))
         elif page.section is Section.ITEMS and not all(page.records):

@@ -3,9 +3,10 @@
     <id>.00000.chunk  <id>.00001.chunk  …     written and synced one by one
     <id>.manifest.tmp -> <id>.manifest        the rename completes the snapshot
 
-A manifest must never exist without all of its chunks. So to publish, the store syncs each chunk, the manifest
-under its temporary name, and the directory. Then it renames the manifest and syncs the directory again. To
-delete, it removes the manifest first, syncs the directory, and then removes the chunks.
+The *chunks* hold the data, and the *manifest* lists them with their hashes. A manifest must never exist
+without all of its chunks. So to publish, the store syncs each chunk, the manifest under its temporary name,
+and the directory. Then it renames the manifest and syncs the directory again. To delete, it removes the
+manifest first, syncs the directory, and then removes the chunks.
 
 The directory belongs to one node. Opening it removes unfinished snapshots, and leaves other files alone.
 """
@@ -37,7 +38,8 @@ class _Transfer:
 
 
 class DirectoryStore:
-    """A `Reader` and a `Destination`. `clock` returns Unix time in seconds, for snapshot ids.
+    """Reads, writes, receives and deletes the snapshots in one directory. `clock` returns Unix time in
+    seconds, for snapshot ids.
 
     Its methods block. Several threads may read at once, but only one at a time may write or delete.
     """
@@ -202,7 +204,7 @@ class DirectoryStore:
 
 
 class DirectoryPublication:
-    """A `Publication`, for a snapshot that this node takes or receives."""
+    """Writes the files of a snapshot that this node takes or receives. `commit` makes it visible."""
 
     def __init__(self, disk: Disk, snapshot: str) -> None:
         self._disk = disk

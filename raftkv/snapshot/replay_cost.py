@@ -1,4 +1,4 @@
-"""Decides when to take a snapshot only to shorten the next restart. PURE.
+"""Decides when to take a snapshot only to shorten the next restart. No I/O.
 
 The journal may grow as large as the state, which keeps writes cheap. But replaying many small writes takes
 much longer than loading their result, and a bulk import never makes a snapshot due, since the state grows

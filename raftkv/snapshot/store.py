@@ -1,6 +1,10 @@
-"""Writes snapshots, and defines the interfaces that local and published snapshots share.
+"""Writes snapshots, and defines the interfaces that local snapshots and backups share.
 
     Image ──pages──> SnapshotWriter ──chunks, then the manifest──> Publication
+
+An `Image` is a frozen view of the state machine, which is read in pages. A *page* is a batch of records from
+one *section*, which is a table of the state, such as the items (the keys and values) or the revision history.
+A snapshot consists of compressed *chunks*, and a *manifest* that lists them with their hashes.
 
 A `Destination` begins a publication, and a `Reader` reads the finished snapshot back. The writer regroups the
 records into pages and chunks by the rules of `codec.py`. So the result depends only on the state, and not on
@@ -51,7 +55,8 @@ class HistoryDisagrees(Exception):
     """The snapshot was not committed, because it would have lost records.
 
     With `Layout.SHARED`, the items leave out the records that the history has too, and here the history
-    lacked some. Only a bug leads to such a state, but `Layout.REPEATED` can still hold it.
+    lacked some. Only a bug leads to such a state, but `Layout.REPEATED`, which stores those records in both
+    sections, can still hold it.
     """
 
 
@@ -334,7 +339,8 @@ class _Chunker:
 
 
 def _with_sharing(manifest: Manifest, sharing: Sharing, format: int) -> Manifest:
-    """Accounts for the records that the items have left to the history. Raises HistoryDisagrees."""
+    """Accounts for the records that are omitted from the items because the history has them. Raises
+    HistoryDisagrees."""
     # The journal must not be replaced by a snapshot that lacks data.
     if sharing.left_out != sharing.supplied:
         raise HistoryDisagrees(
