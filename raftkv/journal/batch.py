@@ -2,6 +2,11 @@
 
 Besides its records, a batch says what they do to the log's indexes. From that, the writer knows which
 segments are still needed, without decoding anything.
+
+A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
+write. A *position* counts the changes to the journal, and unlike a log index is never reused. The *base* is
+the log's first entry. A `Carry` is the record with which a new segment repeats the term, the vote and the
+log's bounds, so that older segments can be deleted.
 """
 
 from __future__ import annotations
@@ -46,7 +51,8 @@ class Batch:
     last_index: int  # The last entry that these records add and don't remove again, or NO_ENTRIES.
     base_index: int  # where the log starts once they are durable
     released: list[list[LogEntry]]  # entries that have left memory, and are freed off the event loop
-    frees_space: bool = False  # made by `Wal.for_retry`; a new segment is then as small as possible
+    # Whether it records a compaction on a full disk. A new segment is then as small as possible.
+    frees_space: bool = False
 
 
 class Staging:
@@ -86,7 +92,8 @@ class Staging:
         self.truncated_from, self.last_index = WHOLE_LOG, index
 
     def _add(self, *parts: bytes) -> None:
-        """Adds one record. The two kinds that are in nearly every batch save this call."""
+        """Adds one record. Entries and commit indexes, which are in nearly every batch, inline this for
+        speed."""
         self._parts += parts
         self.record_count += 1
 

@@ -1,4 +1,4 @@
-"""The file system as the journal, its reserve and the local snapshots use it.
+"""The file system interface for the journal, the local snapshots, and the files that reserve disk space.
 
 A `Disk` is one directory with the guarantees of POSIX: written bytes are durable after `File.sync`, names
 after `sync_directory`. Before that, a power cut may keep any part of them. The methods may raise OSError, and

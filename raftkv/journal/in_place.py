@@ -1,7 +1,13 @@
 """Starts from the journal where it is, on a disk that has no space for the copy that startup usually makes.
 
-A node that could not start on a full disk could not delete the keys that fill it either. This way needs no
-space, but holds the whole log in memory until it is applied, so it is only the fallback.
+Startup normally copies the log into a new file, because after a failed sync, what it reads may be only in the
+page cache. Here the last file is rewritten in place instead. A node that could not start on a full disk could
+not delete the keys that fill it either. This way needs no space, but holds the whole log in memory until it
+is applied, so it is only the fallback.
+
+A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
+write. The *live* segments are those that make up the current log, while `recovered.ours` also lists
+superseded and unfinished files.
 """
 
 from __future__ import annotations
@@ -40,7 +46,9 @@ class Layout:
                     self._segments.note_entries(record.index)
 
     def can_resume(self, keys: DiskKeys) -> bool:
-        """A start promises to re-encrypt the journal, after which the operator may discard the old key."""
+        """Whether every segment is already encrypted as the settings require. Otherwise the copy can't be
+        skipped: startup promises to re-encrypt the journal, after which the operator may discard the old
+        key."""
         wanted = None if keys.newest is None else key_id(keys.newest)
         present = {None if header.encryption is None else header.encryption.key for header in self._headers}
         return present == {wanted}

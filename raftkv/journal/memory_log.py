@@ -21,14 +21,16 @@ from bisect import bisect_left, bisect_right
 from raftkv.journal.reader import Terms
 from raftkv.journal.record import INDEX, PAYLOAD, TERM, LogEntry
 
-# Every new segment repeats the base. With a long one, a few small writes could fill a disk.
+# Every new file of the journal repeats the base. With a long payload there, a few small writes could fill a
+# disk.
 BASE_BYTES_MAX = 256
 _PLACEHOLDER = b"\x01"  # a no-op, in place of the payload of a base
 
 
 class MemoryLog:
-    """Entries with consecutive indexes, whose terms never decrease. Each has the position at which the
-    journal staged it (`wal.py`), which is 0 for those that were `recovered` from the disk."""
+    """Entries with consecutive indexes, whose terms never decrease. Each has a *position*: the journal's
+    count of changes when the entry was queued for writing (*staged*). That is 0 for those that were
+    `recovered` from the disk."""
 
     def __init__(self, recovered: list[LogEntry]) -> None:
         self.base: LogEntry | None = None  # None only in an empty log

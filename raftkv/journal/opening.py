@@ -1,11 +1,15 @@
 """Opens a journal at startup: recovers its log, and makes that durable before anything relies on it. Blocks.
 
+A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
+write.
+
 Startup can't trust what it reads: after a failed sync, the page cache may differ from the disk. So startup
 copies the log into a new segment and syncs it. A clean-shutdown marker could avoid the copy, but it would add
 a second recovery path.
 
-Only the end of a long log is copied, and the rest becomes a snapshot (`replay.Overflow`). If the disk has
-no space for that, the last segment is rewritten in place (`in_place.py`).
+Only the end of a long log is copied, and the older entries go to an `Overflow`, which applies them and saves
+the result as a snapshot. If the disk has no space for that, the last segment is rewritten in place
+(`in_place.py`).
 """
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ class Reset:
     payload: bytes
 
 
-@dataclass(slots=True)  # Each write makes one, and a frozen one takes four times as long.
+@dataclass(slots=True)  # Not frozen: each write creates one, which would take four times as long.
 class Carry:
     """The state at the end of a segment. The next one repeats it, so that older ones can be deleted."""
 

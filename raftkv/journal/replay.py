@@ -1,5 +1,8 @@
 """Rebuilds the log, the term and the vote from the journal's records, at startup. Pure.
 
+A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
+write.
+
 The journal is a list of changes to the log: entries, truncations, compactions and resets. Each must fit the
 state before it, so replaying them also finds what checksums cannot, such as a segment that is gone.
 
@@ -61,7 +64,7 @@ class Replay:
     def __init__(self) -> None:
         self.term = 0
         self.voted_for: str | None = None
-        self.commit_index = 0  # the last hint; see `clamped_commit_index`
+        self.commit_index = 0  # The last recorded commit index, which is only a hint.
         self.entries: list[LogEntry] = []
         self._held_bytes = 0  # the `_size` of all `entries`
         self._base: LogEntry | None = None  # the log's first entry; None: the log is empty

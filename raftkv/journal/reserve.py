@@ -32,7 +32,8 @@ JOURNAL_FILES: Final = 8  # the journal's part
 LAST_FILES: Final = 2
 CREATED_AT_ONCE_MAX: Final = 256  # so that a large reserve does not delay the next measurement of the disk
 RESCUE_DIVISOR: Final = 8  # `rescue_bytes` is this share of a file.
-MINIMAL_SEGMENT_DIVISOR: Final = 16  # A segment up to this share of `rescue_bytes` may use them.
+# A journal file (a *segment*) may use the `rescue_bytes` if it needs at most this share of them.
+MINIMAL_SEGMENT_DIVISOR: Final = 16
 _LEAST_SPACE: Final = 0  # as the size for `with_space`: each attempt releases a single file
 _SUFFIX: Final = ".reserve"
 
@@ -43,8 +44,8 @@ def files_for(size_bytes: int) -> int:
 
 
 def rescue_bytes() -> int:
-    """The space that log entries never take. A follower whose journal has filled the disk can only get out
-    through a snapshot from the leader, and even that of an empty state needs a few blocks."""
+    """The space that log entries never take. A follower whose journal has filled the disk can only recover
+    (be *rescued*) through a snapshot from the leader, and even that of an empty state needs a few blocks."""
     return RESERVE_FILE_BYTES // RESCUE_DIVISOR
 
 

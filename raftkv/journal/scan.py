@@ -1,5 +1,8 @@
 """Reads the frames of one segment at startup, and tells a torn write from damage. Pure.
 
+A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
+write.
+
 A crash may leave a last write that is incomplete. It was never acknowledged, so it can be removed.
 Any other damage may concern acknowledged writes, so it is an error. Three facts distinguish the two:
 
@@ -7,8 +10,8 @@ Any other damage may concern acknowledged writes, so it is an error. Three facts
   incomplete, with nothing but zeros after it.
 - A disk writes a sector of 512 bytes completely or not at all, and frames go into preallocated zeros. So an
   incomplete frame lacks whole sectors or its end. A complete frame with a wrong checksum was changed later.
-  (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) "Spaced bodies" in
-  `frame.py` makes sure, from protocol level 2 on, that no sector of an appended frame is all zeros.
+  (etcd's WAL decides in the same way: `isTornEntry` in server/storage/wal/decoder.go.) The filler bytes of
+  `frame.py` keep every sector of an appended frame nonzero, except under the first release's protocol.
 - A segment gets its name once its first frames are synced. So its header and these frames are always
   complete.
 
