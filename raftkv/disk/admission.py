@@ -1,5 +1,8 @@
 """Stops writes when a disk that they need has no headroom for them. No I/O.
 
+The stages are AMPLE, SAVING (near the minimum), RECLAIMING (below it, but the node can free space itself),
+LOW (an operator must act) and NO_INODES. A *reading* is a periodic measurement of the disk.
+
 A write needs the leader's disk, and those of enough followers for a majority. A disk's *headroom* is the
 space that will be left after its next snapshot, and its *stage* says how serious a lack of headroom is.
 `stages.py` has the rules. This module keeps the state that they need from one reading to the next.
@@ -52,7 +55,7 @@ class DiskReading:
 
     disk_free: int | None = None
     headroom: DiskHeadroom | None = None
-    space: DiskSpace | None = None  # It follows the writes, a burst of which can fill a disk.
+    space: DiskSpace | None = None  # Tracks the writes since this reading, as a burst can fill a disk.
     taken_at: float = 0.0  # on the monotonic clock
     followers_stage: Stage = Stage.AMPLE  # covers only the followers that this leader depends on
     least_headroom_of_others: int | None = None
@@ -140,7 +143,8 @@ class Disks:
 
     def least_headroom_bytes(self, copies: int = COPIES_ON_DISK) -> int:
         """The headroom of this node, or of the followers that it depends on if that is less. Each byte that
-        was logged after their reports counts `copies` times."""
+        was logged after their reports counts `copies` times, because a value is stored in the journal and
+        again in the next snapshot."""
         own, space = self.headroom_bytes or 0, self._reading.space
         followers = None if space is None else space.others.expected_headroom_bytes(copies)
         return own if followers is None else min(own, followers)

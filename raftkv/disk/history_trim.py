@@ -1,4 +1,4 @@
-"""Shortens the history while a disk is short of headroom. `stages.trim_delay_s` decides when.
+"""Compacts the revision history while a disk is short of space. `stages.trim_delay_s` decides when.
 
 A value that was deleted or replaced stays in the history, and so in every snapshot. Without this, deleting
 keys would free no space until the history's own limits drop them, which for etcd clients may be never.
@@ -38,8 +38,9 @@ class HistoryTrim:
         self._short_since = math.inf
 
     def check(self, now: float, machine: Machine, *, leads: bool, delay_s: float, spare_bytes: int) -> None:
-        """Call it after each reading of the disk. During a trim, each call drops about half of the
-        history."""
+        """Call it after each measurement of the disk. A trim begins once the shortage has lasted for
+        `delay_s`, which is infinite if no trim is needed. `spare_bytes` is how much of the history may be
+        dropped. During a trim, each call drops about half of the history."""
         self._short_since = math.inf if delay_s == math.inf else min(self._short_since, now)
         if self._state is _State.WRITING:
             return
@@ -52,6 +53,8 @@ class HistoryTrim:
             self._drop_half(machine)
 
     def _drop_half(self, machine: Machine) -> None:
+        # Unlike `Compact`, `TrimHistory` does not count as a client's compaction. `rules_level` is the
+        # protocol version under which entries are applied, and older versions use `Compact` here.
         command = TrimHistory if machine.rules_level >= WITH_LASTING_HISTORY else Compact
         self._state = _State.WRITING
         self._write(command(machine.history.middle_revision()), self._written)

@@ -2,8 +2,8 @@
 
 Followers must store whatever the leader accepts. Once too many of them are full, not even a delete commits.
 So a leader must stop accepting data when the followers that it needs for a majority run short, however much
-headroom it has itself. Who can be in that majority comes from the members' records, and the figures from
-their reports.
+headroom it has itself. The leader's health records say which members respond and which acknowledge entries
+(`stores`). Each member reports its own headroom.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ class PeerHeadroom:
         }
 
     def snapshot_space_of_full_members(self) -> list[int]:
-        """Returns how large a snapshot each member could take whose journal waits for space."""
+        """Returns how large a snapshot each member could still receive whose journal is blocked by a full
+        disk."""
         reports = self._health.current_reports().values()
         return [report.space_bytes for report in reports if report.space_bytes is not None]
 
@@ -37,8 +38,9 @@ class PeerHeadroom:
         return min((headroom for headroom in reported if headroom is not None), default=None)
 
     def followers_stage(self) -> Stage:
-        """On a leader, returns the shortage of the followers that it can't commit without, or else AMPLE.
-        A member that reports low headroom, but not the defect `no_room`, is reclaiming space."""
+        """On a leader, returns the shortage of the followers that it can't commit without, or else AMPLE. A
+        member that reports low headroom, but not the `no_room` alarm, is freeing space itself (RECLAIMING).
+        With that alarm, it needs an operator (LOW). AMPLE means that there is no shortage."""
         headroom_by_peer = self.low_headroom_by_peer()
         if self._headroom_of_majority(headroom_by_peer) is None:
             return Stage.AMPLE

@@ -31,12 +31,13 @@ from raftkv.journal.reserve import RESERVE_FILE_BYTES
 from raftkv.raft.status import DiskHeadroom
 
 # These three apply whatever the settings say, since a node without any headroom could never free space again.
-# They lie within the part of the reserve that belongs to the journal (`journal/reserve.py`).
+# They lie within the space that the node preallocates for its journal (`journal/reserve.py`).
 HEADROOM_BYTES_MIN: Final = 6 << 20
 DELETES_ONLY_BYTES: Final = 4 << 20
 HEADROOM_INODES_MIN: Final = 16
 
-# SAVING begins this far above the minimum. It is the journal between two snapshots of a small state.
+# SAVING begins this far above the minimum. That is how much the journal grows between two snapshots of a
+# small state.
 SAVING_BYTES: Final = 64 << 20
 # The `disk_low` alarm is an early warning that ignores the minimum. It allows for the journal, which grows
 # until a snapshot is complete. This is four times the default of --snapshot-log-bytes-max.
@@ -49,7 +50,8 @@ GAIN_SHARE_DIVISOR: Final = 8  # An early snapshot should free at least this sha
 KEPT_SHARE_DIVISOR: Final = 8  # The history is trimmed to this share of the data.
 KEPT_BYTES_MIN: Final = 64 << 10
 
-TRIM_DELAY_S: Final = 5.0  # Long enough for an early snapshot, or a handover to a member that has headroom.
+# Long enough for an early snapshot, or a leadership transfer to a member that has headroom.
+TRIM_DELAY_S: Final = 5.0
 # What a node can reclaim is an estimate, and its snapshots may fail. After this long, an operator must know.
 RECLAIMING_S_MAX: Final = 2 * TRIM_DELAY_S
 
@@ -73,7 +75,8 @@ class Usage(NamedTuple):
     snapshot_bytes: int = 0  # the latest snapshot, as it is on the disk
     snapshot_raw_bytes: int = 0  # the same before compression
     journal_bytes: int = 0  # the entries that the next snapshot replaces
-    snapshot_shared_bytes: int = 0  # what that snapshot holds once, but `image_bytes` counts twice
+    # Records that are both current and in the history. That snapshot has them once, `image_bytes` twice.
+    snapshot_shared_bytes: int = 0
 
     @property
     def spare_history_bytes(self) -> int:
@@ -120,8 +123,9 @@ def _inodes_needed(shortage: Shortage | None) -> int:
 
 
 def _bytes_needed(disk: Disk, shortage: Shortage | None) -> int:
-    """On a volume that is little larger than the minimum, no deletes could reach the clear level. So the
-    minimum itself is enough once half of the data is gone."""
+    """Returns the headroom at which the disk is not short. To leave LOW, that is normally `clear_level`. On a
+    volume that is little larger than the minimum, no deletes could reach the clear level. So the minimum
+    itself is enough once half of the data is gone."""
     if shortage is not None and shortage.stage is Stage.LOW and not shortage.data_has_halved:
         return clear_level(disk.headroom_bytes_min)
     return disk.headroom_bytes_min
@@ -137,8 +141,9 @@ def running_out_of(headroom: DiskHeadroom) -> Literal["bytes", "inodes"] | None:
 
 
 def counts_on_compression(headroom_bytes_min: int) -> bool:
-    """Only a snapshot's size before compression is a strict bound. But an operator who has waived the minimum
-    wants all of the volume, so then the headroom allows only for `compressed_snapshot_bytes`."""
+    """Whether the headroom assumes that the next snapshot compresses. Only a snapshot's size before
+    compression is a strict bound. But an operator who has waived the minimum wants all of the volume, so then
+    the headroom allows only for `compressed_snapshot_bytes`."""
     return headroom_bytes_min <= HEADROOM_BYTES_MIN
 
 
@@ -197,7 +202,8 @@ def trim_delay_s(
         return 0.0  # Only the trim ends this shortage, so any other leader would make it too.
     if stage >= Stage.RECLAIMING:
         return TRIM_DELAY_S
-    # A member that the cluster can do without costs everybody's history only if that ends its shortage.
+    # A trim shortens the history on every member. For a member that the quorum does not need, that is done
+    # only if it would end the shortage.
     lacking = [clear_level(disk.headroom_bytes_min) - headroom for headroom in low_headrooms]
     lacking += [disk.usage.image_bytes - space for space in spaces]
     return TRIM_DELAY_S if any(0 < each <= disk.usage.history_bytes for each in lacking) else math.inf
