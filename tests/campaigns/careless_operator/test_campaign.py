@@ -74,5 +74,6 @@ def test_the_campaign_finds_a_bug_whose_fix_is_removed(tmp_path, violation):
         for seed in range(first_seed, 42, 14):  # These begin with the same sequence.
             play_on_pods(tmp_path / str(seed), seed, values, edit)
 
-    with pytest.raises(Violation, match=violation):
+    with pytest.raises(Violation) as found:
         search()
+    assert found.value.kind == violation, found.value
