@@ -101,7 +101,7 @@ from raftkv.service.writes.dispatch import ForwardedIntake
 from raftkv.system.clock import seconds_until
 from raftkv.values.cache import Read, Values, when_read
 from raftkv.values.resolver import filled, has_offloaded_value
-from raftkv.wire.content import CLAIMS, BodyClaims
+from raftkv.wire.content import INTEGRITY_HEADERS, BodyClaims
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import origin_form, parse_timeout, split_target
 from raftkv.wire.problems import PROBLEM, problem, problem_headers
@@ -219,7 +219,7 @@ class Pipeline(RequestPipeline):
             raise rejected
         request.parsed = self.router.query(request.endpoint, query)
         reject_conditions(request)
-        if method in ("PUT", "POST") and not CLAIMS.isdisjoint(request.headers):
+        if method in ("PUT", "POST") and not INTEGRITY_HEADERS.isdisjoint(request.headers):
             request.body.expect(BodyClaims(method, request.headers, request.body.length))
 
     async def _authenticate(self, request: Request) -> None:

@@ -116,8 +116,8 @@ def prepare(
 
     The fingerprint covers `extra`, and `requested` in place of the command if that is given. The fast path
     clears `is_checked` if it has just seen that authentication is off and that keys are not audited. Raises
-    BadRequest, NotReady and the errors of `permit`. A line of a batch may have a `ttl_ms` for its key, which
-    overrides that of the request.
+    BadRequest, NotReady and the errors of `permit`. `ttl_ms` overrides how long the idempotency key is kept,
+    which each operation of a batch request can choose.
 
     Lock claims and lease renewals don't pass through here, because `service/` builds their commands.
     """
@@ -211,8 +211,8 @@ def check_history_and_leases(request: Request, command: Command) -> None:
 
 
 def fenced(request: Request, command: Command) -> Command:
-    """Limits the write to the holder of a lock, if the request asks for that. A line of a batch may have
-    named a lock of its own."""
+    """Limits the write to the holder of a lock, if the request asks for that. An operation in a batch may
+    have named a lock of its own."""
     fence = fence_of(request)
     if fence is None or isinstance(command, Fenced):
         return command

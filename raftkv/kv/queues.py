@@ -10,6 +10,7 @@ sort oldest first.
     NAME/attempts/000000000057       how often the job has been claimed
     NAME/errors/000000000057         why its last attempt failed
     NAME/dead/000000000057           the job, once it has used up its attempts
+    NAME/spare/…                     space that clients up to 0.7.0 reserve for claims under a full quota
 
 A job is *ready* unless it has a claim with a lease. (An import can leave a claim without one, which would
 never expire.) After a failure the claim stays, with the backoff as its TTL.

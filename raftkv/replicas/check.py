@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from raftkv.backup.buckets.timeouts import is_permission_denied
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
-from raftkv.backup.layout.damage import NO_END, UNCHECKED, Damage, Extent
+from raftkv.backup.layout.damage import NO_END, VALUES_UNVERIFIED, Damage, Extent
 from raftkv.backup.layout.snapshots import PublishedSnapshots, read_object_table
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import report_suspects
@@ -54,7 +54,7 @@ from raftkv.values.copying import (
     verify_values,
 )
 from raftkv.values.inventory import BackupReferences
-from raftkv.values.objects import OTHER_BYTES, UNANSWERED, Objects
+from raftkv.values.objects import DIGEST_MISMATCH, UNANSWERED, Objects
 
 # A serving node checks snapshots too, and has no memory for a second copy of its keys. So a snapshot is read
 # once for each batch of its objects that about this many keys refer to.
@@ -211,9 +211,9 @@ def _with_values(
             entries[each.key] = each
     for each in known.damaged_values:
         # Wrong bytes with right checksums may belong to a key that this state doesn't have.
-        if each.number in readable and each.problem != OTHER_BYTES:
+        if each.number in readable and each.problem != DIGEST_MISMATCH:
             del entries[each.key]
-        elif each.number in unused and each != UNCHECKED and each.first < index <= each.last:
+        elif each.number in unused and each != VALUES_UNVERIFIED and each.first < index <= each.last:
             entries[each.key] = replace(each, last=index - 1)  # Once no key uses an object, none will again.
     return with_findings(known, tuple(entries.values()))
 

@@ -40,7 +40,7 @@ from raftkv.backup.buckets.timeouts import ObjectUnreadable
 from raftkv.backup.comparison import Comparison, compare
 from raftkv.backup.expiry.restorable import needed_by
 from raftkv.backup.layout.catalogue import Catalogue, with_findings
-from raftkv.backup.layout.damage import NO_END, UNCHECKED, Damage, Extent
+from raftkv.backup.layout.damage import NO_END, VALUES_UNVERIFIED, Damage, Extent
 from raftkv.backup.layout.ranges import sealed_firsts
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -53,7 +53,7 @@ from raftkv.replicas.jobs import Job, Member, find_users, take_inventory
 from raftkv.replicas.schedule import DueBatch, next_batch
 from raftkv.values.copying import ReadPart, supply_objects, supply_part
 from raftkv.values.inventory import BackupReferences, Inventory
-from raftkv.values.objects import OTHER_BYTES, UNANSWERED, Objects, parts_in
+from raftkv.values.objects import DIGEST_MISMATCH, UNANSWERED, Objects, parts_in
 
 log = logging.getLogger("raftkv.values")
 
@@ -184,7 +184,7 @@ class Replica:
         """Chooses the value objects to read or to ask for."""
         self._add_forgotten(inventory, own, settings.compared)
         # A store seldom loses only one object, so new damage is a reason to list it again.
-        has_new_damage = own.damaged_ms != self._listed_for_ms or UNCHECKED in own.findings
+        has_new_damage = own.damaged_ms != self._listed_for_ms or VALUES_UNVERIFIED in own.findings
         if time.monotonic() >= self._relist_at or has_new_damage:
             self._list(own)
             own = self.backups.snapshots.catalogue()
@@ -287,7 +287,7 @@ class Replica:
     def _may_have_changed(self, work: _Work, damage: Damage) -> bool:
         """Whether another repair attempt could succeed. Reads only the part that no store had, so that a
         large object is not read again in vain."""
-        if damage.problem == OTHER_BYTES:  # Only its keys can tell the right bytes from wrong ones.
+        if damage.problem == DIGEST_MISMATCH:  # Only its keys can tell the right bytes from wrong ones.
             return damage.last == NO_END
         for objects in (self.objects, *work.sources):
             with suppress(ValueLost):
@@ -326,7 +326,7 @@ class Replica:
     def _supply_value(self, work: _Work, damage: Damage) -> None:
         number = damage.number
         # No key is left whose digest could identify the right bytes.
-        if damage.problem == OTHER_BYTES and number not in work.records:
+        if damage.problem == DIGEST_MISMATCH and number not in work.records:
             return
         error = self._supply_parts(work, number)
         if error is None:
@@ -360,7 +360,7 @@ class Replica:
             return data
 
         if (error := self._read_with(supply, work, number)) is not None:
-            if error.problem != OTHER_BYTES or not self._replace_wrong_bytes(work, number):
+            if error.problem != DIGEST_MISMATCH or not self._replace_wrong_bytes(work, number):
                 return error
             defects.add("damaged")
         if settings.reads_all:
@@ -403,8 +403,8 @@ class Replica:
             return is_garbage and work.settings.is_primary  # A copy may keep it for longer.
 
         if not work.values:
-            work.damage.pop(UNCHECKED.number, None)
-        for number in work.damage.keys() - {UNCHECKED.number}:
+            work.damage.pop(VALUES_UNVERIFIED.number, None)
+        for number in work.damage.keys() - {VALUES_UNVERIFIED.number}:
             each = work.damage[number]
             is_new = not each.first
             if (stored := machine.objects.get(number)) is None:

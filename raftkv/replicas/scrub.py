@@ -77,8 +77,9 @@ class Scrub:
         return table.mode != "off" or table.count > 0
 
     def status(self) -> ScrubStatus | None:
-        """Only objects that keys refer to count as lost here, so overwriting those keys ends the alarm. The
-        status of the backups has the others. Without values, there is a status only while the scrub fails."""
+        """Only objects that keys refer to count as lost here, so overwriting those keys ends the alarm. Lost
+        objects that only backups need appear in the backup status instead. A cluster without offloaded values
+        has a scrub status only while the scrub fails."""
         known, error = self._known, self._job.problem()
         lost: tuple[int, ...] = ()
         damage = ""

@@ -23,7 +23,13 @@ from raftkv.backup.older.votes import Votes
 from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
-from raftkv.kv.operations.values import NameMirror, NameRetention, NominateStore, SetMarks, SetValueMode
+from raftkv.kv.operations.values import (
+    NominateStore,
+    ReportMirror,
+    ReportRetention,
+    SetThresholds,
+    SetValueMode,
+)
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Applied, Result
 from raftkv.service.capacity import Capacity
@@ -244,8 +250,8 @@ class _Announcements:
             await self._announce(NominateStore(self._name, stores.own.url, stores.own_id))
         mirror = "" if store.stores.mirror is None else store.stores.mirror.url
         if machine.objects.mirror(self._name) != mirror:
-            await self._announce(NameMirror(self._name, mirror))
-        if store.level >= NameRetention.since:
+            await self._announce(ReportMirror(self._name, mirror))
+        if store.level >= ReportRetention.since:
             retention = store.retention.announcement(self._name, machine.objects)
             if retention is not None:
                 await self._announce(retention)
@@ -255,7 +261,7 @@ class _Announcements:
         """Publishes the data sizes at which this member needs offloading to start, and writes to stall."""
         objects = self._machine().objects
         if objects.mode == "on" and objects.marks(self._name) != (marks.move, marks.stall):
-            await self._announce(SetMarks(self._name, marks.move, marks.stall))
+            await self._announce(SetThresholds(self._name, marks.move, marks.stall))
 
     async def _announce(self, command: Command) -> None:
         with suppress(RaftkvError):

@@ -38,7 +38,7 @@ from raftkv.model import Reference
 BLOCK_BYTES: Final = 64 << 10
 PART_BYTES: Final = 4 << 20
 # Two of the problems that a part can have.
-OTHER_BYTES: Final = "has other bytes than its keys' SHA-256 says"
+DIGEST_MISMATCH: Final = "has other bytes than its keys' SHA-256 says"
 UNANSWERED: Final = "gets no response, while other objects do"
 
 # The header also keeps a value from looking like an encrypted object.
@@ -191,7 +191,7 @@ class Objects:
 
     def mismatch(self, number: int) -> ValueLost:
         """Returns the error for an object whose checksums are right, but that is not its keys' value."""
-        return self.lost(number, 0, "damaged", OTHER_BYTES)
+        return self.lost(number, 0, "damaged", DIGEST_MISMATCH)
 
     def lost(self, number: int, part: int, reason: str, problem: str) -> ValueLost:
         advice = "restore it from a mirror of the backup store, or write the key again"

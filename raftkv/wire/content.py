@@ -16,7 +16,7 @@ from raftkv.errors import BadRequest
 from raftkv.wire.headers import DIGEST_HEADERS
 from raftkv.wire.parsing import quoted
 
-CLAIMS: Final = frozenset({"Content-Range", "Content-MD5", *DIGEST_HEADERS})
+INTEGRITY_HEADERS: Final = frozenset({"Content-Range", "Content-MD5", *DIGEST_HEADERS})
 # The RFCs let a server ignore other algorithms.
 _ALGORITHMS: Final = {"sha-256": "sha256", "sha-512": "sha512", "sha": "sha1", "md5": "md5"}
 # `curl -C -` describes an empty file as `0--1/0`, and other clients as `*/0`.

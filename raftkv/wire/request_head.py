@@ -22,7 +22,7 @@ from raftkv.access.caller import Caller
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.wire.conditions import ReadConditions, WriteConditions, read_conditions, write_conditions
-from raftkv.wire.content import CLAIMS
+from raftkv.wire.content import INTEGRITY_HEADERS
 from raftkv.wire.headers import (
     Routing,
     check_expect,
@@ -133,7 +133,7 @@ class Head:
             and length is not None
             and not self.expects_continue
             and "Content-Encoding" not in headers
-            and CLAIMS.isdisjoint(headers)
+            and INTEGRITY_HEADERS.isdisjoint(headers)
             and (self.idempotency_key is not None or "Idempotency-Key" not in headers)
         )
 
@@ -159,8 +159,8 @@ class Head:
 
     def with_idempotency_key(self, key: str) -> Head:
         """Returns a copy with an idempotency key that the client did not send, so that a retry is safe.
-        Raftkv-Acknowledged is dropped, because it refers to the client's own numbered keys, and would discard
-        responses that are stored under this node's."""
+        Raftkv-Acknowledged is dropped. It frees the stored responses up to a sequence number in the client's
+        keys, so with a key that this node has generated, it would free the wrong ones."""
         headers = {**self.headers, "Idempotency-Key": key}
         headers.pop("Raftkv-Acknowledged", None)
         return self._with_headers(headers)

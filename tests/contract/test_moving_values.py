@@ -13,7 +13,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import BadRequest, Overloaded, QuotaExceeded, RaftkvError, StoreUnavailable
 from raftkv.kv import idempotency
 from raftkv.kv.operations import Append, Compare, Delete, Get, Idempotency, Put, Transaction
-from raftkv.kv.operations.values import PutReference, ReserveObject, SetMarks, TrimHistory
+from raftkv.kv.operations.values import PutReference, ReserveObject, SetThresholds, TrimHistory
 from raftkv.model import Member, Membership, Reference
 from raftkv.service import stored_values
 from raftkv.service.capacity import Capacity
@@ -271,8 +271,8 @@ async def test_a_scan_of_the_objects_survives_the_replacement_of_the_machine(nod
 
 async def test_values_move_at_the_marks_of_the_member_with_the_least_memory(node):
     await until(lambda: node.machine.objects.marks("n1") == (QUOTA // 2, QUOTA * 3 // 4))
-    await node.write(SetMarks("removed", 0, 0))
-    await node.write(SetMarks("n2", 10_000, 15_000))
+    await node.write(SetThresholds("removed", 0, 0))
+    await node.write(SetThresholds("n2", 10_000, 15_000))
     await until(lambda: node.service.writes.throttle.stall_bytes == 15_000)
     await node.fill(20)
 

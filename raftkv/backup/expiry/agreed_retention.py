@@ -1,7 +1,7 @@
 """The retention of backups that the members agree on: the longest that any of them was started with.
 
 Deleting a backup can't be undone, and any member may come to lead. So each tells the others its setting with
-the command `NameRetention`, which stores it in the replicated `ObjectTable`. A setting is either a `Window`
+the command `ReportRetention`, which stores it in the replicated `ObjectTable`. A setting is either a `Window`
 of time or a count of the `Newest` snapshots. A voter that has said nothing has the default.
 """
 
@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Newest, Retention, Window, longest
 from raftkv.kv.objects import ObjectTable
-from raftkv.kv.operations.values import NameRetention
+from raftkv.kv.operations.values import ReportRetention
 from raftkv.model import Membership
 
 SETTLE_S: Final = 3.0  # Members that have just started need a moment to say that they don't have the default.
@@ -26,17 +26,17 @@ class AgreedRetention:
         self._by_member: dict[str, Retention] = {}  # the settings of which `agreed` is the longest
         self._changed_at = 0.0  # when those last changed; monotonic
 
-    def announcement(self, name: str, table: ObjectTable) -> NameRetention | None:
+    def announcement(self, name: str, table: ObjectTable) -> ReportRetention | None:
         """Returns the command that this member has to propose, if the log has another setting for it."""
         if (_announced_by(name, table) or DEFAULT_RETENTION) == self.own:
             return None
         seconds = self.own.seconds if isinstance(self.own, Window) else self.own.age_s
-        return NameRetention(name, seconds, self.own.count)
+        return ReportRetention(name, seconds, self.own.count)
 
     def update(self, name: str, membership: Membership, table: ObjectTable) -> None:
         """Recomputes `agreed`. The leader calls this before it starts a job that deletes."""
         by_member = {name: self.own}
-        if membership.level >= NameRetention.since:
+        if membership.level >= ReportRetention.since:
             for member in membership.names:
                 announced = _announced_by(member, table)
                 if announced is not None:

@@ -77,7 +77,7 @@ class Damage(msgspec.Struct, frozen=True, array_like=True):
 
 # Stands for all values in a store that replaces a lost one, until a pass has looked for each of them. The
 # leader sends the log there at once, but the values take longer. No object has this number.
-UNCHECKED: Final = Damage("value", "0", problem="has not been looked for yet")
+VALUES_UNVERIFIED: Final = Damage("value", "0", problem="has not been looked for yet")
 
 
 def merged(damage: Iterable[Damage]) -> tuple[Extent, ...]:

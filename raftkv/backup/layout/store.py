@@ -36,7 +36,7 @@ from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, is_full
 from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptDenials, ObjectErrors
 from raftkv.backup.layout.catalogue import Catalogue, decode
-from raftkv.backup.layout.damage import UNCHECKED
+from raftkv.backup.layout.damage import VALUES_UNVERIFIED
 from raftkv.backup.layout.documents import Loaded, checked, encode
 from raftkv.backup.layout.rebuild import rebuild_catalogue
 from raftkv.backup.older import format_1
@@ -167,12 +167,12 @@ class BackupStore:
     def probe(self, *, leads: bool, cluster_with_values: str = "") -> bool:
         """Returns whether there is a store. The leader accepts one that replaces a lost store. Until then,
         this raises StoreUnavailable on the other nodes. In such a replacement, the offloaded values of
-        `cluster_with_values` are marked as UNCHECKED until the leader has looked for them."""
+        `cluster_with_values` are marked as VALUES_UNVERIFIED until the leader has looked for them."""
         record, version = self._record()
         if record is not None and record.awaits_leader and leads:
             if cluster_with_values and cluster_with_values not in record.clusters:
                 # This lists the cluster, which accepts the store too. The next probe then clears the flag.
-                self.change(cluster_with_values, lambda known: replace(known, findings=(UNCHECKED,)))
+                self.change(cluster_with_values, lambda known: replace(known, findings=(VALUES_UNVERIFIED,)))
             self.save(RECORD, replace(record, awaits_leader=False), version)
         elif record is not None:
             self._check_accepted(record)

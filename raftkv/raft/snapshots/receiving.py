@@ -13,7 +13,7 @@ again.
       SnapshotOffer(manifest) ->
                               <- SnapshotFetch(id, chunk, offset), several at a time
       SnapshotPart(bytes)     ->   … until every chunk is verified and durable
-                              <- SnapshotInstalled(index), once the journal is aligned and synced
+                              <- SnapshotInstalled(index), once the journal durably continues from that index
 
 A *manifest* describes a snapshot and lists the *chunks* into which its data is split.
 """
@@ -63,7 +63,7 @@ class Owner(Protocol):
     """The engine's part in installing a snapshot."""
 
     def handle(self, act: Callable[[], None]) -> None:
-        """Runs `act` as an input of the engine."""
+        """Runs `act`, and then lets the Raft engine process its effects."""
 
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
         """Replaces the state with a snapshot that is durable and newer than the applied index."""
@@ -209,7 +209,7 @@ class CatchUp:
             self._fetch = None
 
     def run_job(self, fetch: _Fetch, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
-        """Runs `job` on the snapshot thread, and then `on_done` as an input of the engine. A failure ends the
+        """Runs `job` on the snapshot thread, and then `on_done` on the event loop. A failure ends the
         transfer instead, and the leader's next offer starts another."""
 
         def done(result: Any) -> None:

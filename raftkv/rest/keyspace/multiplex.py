@@ -27,7 +27,7 @@ from raftkv.api.routes import CONDITION_HEADERS
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError, RateLimited
 from raftkv.service.kv_service import LONG_BYTES
-from raftkv.wire.content import CLAIMS
+from raftkv.wire.content import INTEGRITY_HEADERS
 from raftkv.wire.parsing import body_too_large
 from raftkv.wire.request_head import PERSISTENT, REQUEST_LINE, Head
 from raftkv.wire.responses import JSON, NDJSON, Response, encode_lines, fields_of
@@ -38,8 +38,8 @@ BYTES_MAX: Final = 512 << 10  # This limits the body, and separately the values 
 HeaderName = Literal[
     "Accept-Encoding", "Content-Type", "Idempotency-Key", "If-Match", "If-None-Match", "Raftkv-Acknowledged"
 ]
-# Inner requests don't inherit these. `CLAIMS` are the digest and range headers of the outer body.
-_NOT_INHERITED: Final = frozenset({*get_args(HeaderName), *CLAIMS, "Content-Encoding", "Expect"})
+# Inner requests don't inherit these. `INTEGRITY_HEADERS` are the digest and range headers of the outer body.
+_NOT_INHERITED: Final = frozenset({*get_args(HeaderName), *INTEGRITY_HEADERS, "Content-Encoding", "Expect"})
 
 
 class InnerRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):

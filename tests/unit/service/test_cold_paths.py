@@ -24,7 +24,7 @@ from raftkv.kv.operations.values import (
     AbandonUpload,
     PutReference,
     ReserveObject,
-    SetMarks,
+    SetThresholds,
     SetValueMode,
     WithValues,
 )
@@ -313,7 +313,10 @@ async def test_a_member_announces_its_own_marks_once_and_obeys_the_lowest(monkey
     service.consensus.proposed.clear()
     for service.consensus.propose_error in (Overloaded("later"), None, None):
         await jobs["share_marks"]()
-    assert (service.consensus.proposed, service.writes.throttle.stall_bytes) == ([SetMarks("n1", 30, 40)], 2)
+    assert (service.consensus.proposed, service.writes.throttle.stall_bytes) == (
+        [SetThresholds("n1", 30, 40)],
+        2,
+    )
 
 
 @in_virtual_time

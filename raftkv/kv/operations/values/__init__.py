@@ -16,10 +16,10 @@ from raftkv.kv.operations.values.base import ObjectsChanged, ReservationLost
 from raftkv.kv.operations.values.garbage import CondemnObjects, ForgetObjects, HoldObjects, RetireObjects
 from raftkv.kv.operations.values.moves import Move, MoveValues, RecallValues, TrimHistory, WithValues
 from raftkv.kv.operations.values.settings import (
-    NameMirror,
-    NameRetention,
     NominateStore,
-    SetMarks,
+    ReportMirror,
+    ReportRetention,
+    SetThresholds,
     SetValueMode,
 )
 from raftkv.kv.operations.values.uploads import (
@@ -44,18 +44,18 @@ __all__ = [
     "HoldObjects",
     "Move",
     "MoveValues",
-    "NameMirror",
-    "NameRetention",
     "NominateStore",
     "ObjectReserved",
     "ObjectsChanged",
     "PutReference",
     "RecallValues",
+    "ReportMirror",
+    "ReportRetention",
     "ReservationLost",
     "ReserveObject",
     "ReserveUniqueObject",
     "RetireObjects",
-    "SetMarks",
+    "SetThresholds",
     "SetValueMode",
     "TrimHistory",
     "ValueCommands",
@@ -68,13 +68,13 @@ ValueCommands = (
     | ReserveObject
     | ReserveUniqueObject
     | NominateStore
-    | NameMirror
-    | NameRetention
+    | ReportMirror
+    | ReportRetention
     | ExtendReservation
     | AbandonObject
     | AbandonUpload
     | PutReference
-    | SetMarks
+    | SetThresholds
     | MoveValues
     | RecallValues
     | TrimHistory

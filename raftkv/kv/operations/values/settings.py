@@ -47,7 +47,7 @@ class SetValueMode(ValueCommand, frozen=True, tag="Vm"):
         return self.mode != objects.mode
 
 
-class SetMarks(ValueCommand, frozen=True, tag="Vk"):
+class SetThresholds(ValueCommand, frozen=True, tag="Vk"):
     """Tells the other members how much data `member` can hold in memory."""
 
     member: str
@@ -77,7 +77,7 @@ class NominateStore(ValueCommand, frozen=True, tag="Vn"):
         return ObjectsChanged(1)
 
 
-class NameMirror(ValueCommand, frozen=True, tag="Vy"):
+class ReportMirror(ValueCommand, frozen=True, tag="Vy"):
     """Tells the other members which mirror `member` was started with, so that they notice if they lack it."""
 
     since: ClassVar[int] = WITH_NAMED_STORES
@@ -93,7 +93,7 @@ class NameMirror(ValueCommand, frozen=True, tag="Vy"):
         return ObjectsChanged(1)
 
 
-class NameRetention(ValueCommand, frozen=True, tag="Vz"):
+class ReportRetention(ValueCommand, frozen=True, tag="Vz"):
     """Tells the other members which backups `member` keeps, so that none of them deletes those."""
 
     since: ClassVar[int] = WITH_STORE_LIST

@@ -12,7 +12,7 @@ from raftkv.backup.expiry.pruning import expired_ranges
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Newest, Window, prunable
 from raftkv.backup.layout.catalogue import Catalogue, Chain
 from raftkv.backup.layout.damage import Damage, Extent
-from raftkv.kv.operations.values import NameRetention
+from raftkv.kv.operations.values import ReportRetention
 from tests.unit.backup_samples import log_time_ms, upload_at
 from tests.unit.snapshot_samples import CLUSTER
 
@@ -55,12 +55,12 @@ def test_the_log_of_format_1_never_expires() -> None:
 @pytest.mark.parametrize(
     ("level", "announced", "learners", "agreed"),
     [
-        (NameRetention.since, {"n2": (20, 0)}, (), Window(20)),
-        (NameRetention.since, {"n2": (0, 3)}, ("n2",), Window(10, 3)),
-        (NameRetention.since, {"n1": (99, 0), "n2": (5, 0)}, (), Window(10)),
-        (NameRetention.since, {}, (), DEFAULT_RETENTION),
-        (NameRetention.since, {}, ("n2",), Window(10)),
-        (NameRetention.since - 1, {}, (), Window(10)),
+        (ReportRetention.since, {"n2": (20, 0)}, (), Window(20)),
+        (ReportRetention.since, {"n2": (0, 3)}, ("n2",), Window(10, 3)),
+        (ReportRetention.since, {"n1": (99, 0), "n2": (5, 0)}, (), Window(10)),
+        (ReportRetention.since, {}, (), DEFAULT_RETENTION),
+        (ReportRetention.since, {}, ("n2",), Window(10)),
+        (ReportRetention.since - 1, {}, (), Window(10)),
     ],
 )
 def test_the_longest_retention_of_any_member_applies(level: int, announced, learners, agreed) -> None:
@@ -78,7 +78,7 @@ def test_a_mismatch_is_reported_once_the_members_have_had_time_to_speak(
     monkeypatch, other_s, waited_s
 ) -> None:
     monkeypatch.setattr(agreed_retention, "time", Mock(monotonic=Mock(side_effect=[100, 100 + waited_s])))
-    retention, membership = AgreedRetention(Window(10)), Mock(level=NameRetention.since, names=("n1", "n2"))
+    retention, membership = AgreedRetention(Window(10)), Mock(level=ReportRetention.since, names=("n1", "n2"))
 
     retention.update("n1", membership, Mock(retention=lambda _: (other_s, 0)))
 
@@ -90,8 +90,8 @@ def test_a_mismatch_is_reported_once_the_members_have_had_time_to_speak(
     [
         (DEFAULT_RETENTION, None, None),
         (Window(10), (10, 0), None),
-        (Newest(3, 5), None, NameRetention("n1", 5, 3)),
-        (DEFAULT_RETENTION, (10, 0), NameRetention("n1", DEFAULT_RETENTION.seconds, 0)),
+        (Newest(3, 5), None, ReportRetention("n1", 5, 3)),
+        (DEFAULT_RETENTION, (10, 0), ReportRetention("n1", DEFAULT_RETENTION.seconds, 0)),
     ],
 )
 def test_a_member_announces_only_what_the_others_have_wrong(own, known, command) -> None:
