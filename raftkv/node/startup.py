@@ -189,7 +189,7 @@ class _Checkpoint:
         self._journal_directory = journal_directory
         self._machine: Machine | None = None  # None while it is not loaded
         self._written: Manifest | None = None  # by `commit`
-        self._term: int | None = None  # of the last entry applied after the snapshot; None if there is none
+        self._term: int | None = None  # the term of the last entry applied after the snapshot, if any
         self._membership: Membership | None = None  # the latest one among those entries
 
     @cached_property

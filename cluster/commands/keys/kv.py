@@ -60,10 +60,10 @@ from raftkv.client import (
     Item,
     NotFound,
     PastChange,
-    Put,
     SyncClient,
     ValueFile,
 )
+from raftkv.client.durations import seconds_text
 from raftkv.client.encoding import fields_of_key, key_text, to_json
 from raftkv.levels import WITH_EXPORTED_EXPIRY
 from raftkv.system.phrases import counted, phrase
@@ -677,9 +677,10 @@ def cas(
         return
     # A put can depend only on a revision, so comparing the value takes a transaction.
     compare = {"key": key, "target": "value", "op": "==", "value": expected}
-    result = client.txn(
-        [compare], [Put(key, value, content_type, ttl_s=ttl_s, lease=lease)], lock=lock, **retry
-    )
+    ttl = None if ttl_s is None else seconds_text(ttl_s)
+    fields = {"key": key, "value": value, "content_type": content_type, "ttl": ttl, "lease": lease}
+    write = {"put": {name: each for name, each in fields.items() if each is not None}}
+    result = client.txn([compare], [write], lock=lock, **retry)
     if not result.succeeded:
         click.echo("raftkv: precondition_failed: the value differs; nothing was written", err=True)
         sys.exit(EXIT_PRECONDITION)

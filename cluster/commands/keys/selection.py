@@ -66,7 +66,7 @@ def readable_parts(client: SyncClient, keys: Keys) -> list[Keys]:
     """Returns the keys and prefixes within `keys` that the client's token may read. Raises ClientError."""
     granted = [
         Keys(grant.get("key"), grant.get("prefix", ""))
-        for grant in client.own_token()["grants"]
+        for grant in client.own_token().get("grants", ())
         if grant["role"] in ("read", "admin") and ("key" in grant or "prefix" in grant)
     ]
     if any(each.contains(keys) for each in granted):
