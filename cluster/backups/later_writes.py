@@ -77,11 +77,18 @@ def in_backups(
 
 
 def _in_successors(disk: Salvaged, store: BackupStore, url: str) -> Iterator[LaterWrites]:
-    for cluster in store.clusters():
+    ancestors = {each.cluster for each in disk.predecessors}
+    for cluster in sorted(set(store.clusters()) - ancestors - {disk.recovered.cluster}):
         with suppress(RaftkvError):  # Damage to another cluster's backups must not stop a recovery.
             backup = Timeline(store, cluster)
             if disk.recovered.cluster in backup.predecessors():
                 yield _describe("the backup of a cluster that was created from this one", backup, url)
+            # Revisions jump with the clock, so an attempt that this cluster has superseded has lower ones.
+            elif (
+                ancestors.intersection(backup.predecessors())
+                and backup.last_revision > disk.recovered.machine.revision
+            ):
+                yield _describe("the backup of another replacement of the same cluster", backup, url)
 
 
 def _has_later_writes(backup: Timeline, disk: Salvaged, warn: Callable[[str], None]) -> bool:

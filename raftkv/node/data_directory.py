@@ -85,6 +85,7 @@ class DataDirectory:
             return OsDisk(path / "reserve")
 
         # If `cluster recover` was interrupted here, this brings back the data that it had set aside.
+        in_place.check_not_running(path)  # Opening the journal already writes to it.
         in_place.put_back(path)
         stored = load_or_create(path, name)
         verdict, original = load_verdict(path), load_original(path)
@@ -95,6 +96,7 @@ class DataDirectory:
                 journal = DiskWithReserve(disk, reserve.release_for_journal, reserve.reclaim)
                 opened = startup.open_state(journal, open_snapshots, keys=keys, log_bytes_kept=log_bytes_kept)
                 on_failure.callback(opened.wal.close)
+                in_place.check_not_running(path)
                 renewed = opened.store.renew_encryption()
             except OSError as error:
                 raise Fatal(

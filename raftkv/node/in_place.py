@@ -53,7 +53,7 @@ def set_aside(directory: Path) -> Path:
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Keeps a starting node from undoing a recovery that is still running. Raises Fatal."""
+    """Keeps the node from starting while a recovery is running. Raises Fatal."""
     with ExitStack() as stack:
         try:
             descriptor = os.open(directory / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
@@ -66,6 +66,14 @@ def locked(directory: Path) -> Iterator[None]:
         with suppress(OSError):  # Root may run this, but the node's account needs the file too.
             os.fchown(descriptor, directory.stat().st_uid, -1)
         yield
+
+
+def check_not_running(directory: Path) -> None:
+    """Raises Fatal during a recovery, which would discard whatever the node wrote. Repeat it while holding
+    the journal's lock, because that excludes any recovery that begins later."""
+    if os.path.exists(directory / _LOCK):
+        with locked(directory):
+            pass
 
 
 def put_back(directory: Path) -> None:

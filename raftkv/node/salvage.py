@@ -23,7 +23,7 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.opening import read_all
 from raftkv.journal.record import INDEX, LogEntry
 from raftkv.kv.machine import Machine
-from raftkv.model import BOOTSTRAP_INDEX, Membership, StoreList
+from raftkv.model import BOOTSTRAP_INDEX, Membership, Predecessor, StoreList
 from raftkv.node.startup import reconcile_log
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import MEMBERSHIP
@@ -51,6 +51,7 @@ class Salvaged:
     recovered: Recovered
     stores: StoreList | None = None
     voters: tuple[str, ...] = ()
+    predecessors: tuple[Predecessor, ...] = ()
 
 
 def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
@@ -106,6 +107,7 @@ def _final_state(
         recovered=recovered,
         stores=membership.stores,
         voters=membership.voters,
+        predecessors=membership.predecessors,
     )
 
 

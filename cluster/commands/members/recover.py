@@ -225,6 +225,8 @@ def recover(
         if has_values(machine):
             _copy_values(best, cluster, values, keys.keys, source_url=values_from, is_copy=copy)
         choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
+        if not copy:
+            _check_still_lost(old, assume_lost=assume_lost)
         if in_place:
             click.echo(f"kept: the old data, in {set_aside(data_dir)}")
         restored = restore(
@@ -311,12 +313,29 @@ def _still_serves(answers: Answers, voters: Sequence[str], *, assume_lost: bool,
     return False
 
 
+def _check_still_lost(old: Original, *, assume_lost: bool) -> None:
+    """Reading the backup store may have taken minutes, in which members may have returned."""
+    answers = _ask(old)
+    if returned := answers.serving or ([] if assume_lost else answers.successors):
+        raise BadRequest(
+            f"a cluster has come online at {', '.join(sorted(returned))} during the recovery. No data "
+            "directory was changed, so start this node again"
+        )
+
+
 def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[str]) -> Iterator[str]:
     voters = {*answers.leaderless, *stopped}.intersection(disk.voters)
     if len(voters) > 1 and len(voters) >= majority(len(disk.voters)):
         yield (
             f"the majority is not lost: {', '.join(sorted(voters))} form a quorum, so start them instead, "
             "which loses nothing. If they can't elect a leader, add --assume-lost"
+        )
+    was_recovered = bool(disk.predecessors) and disk.predecessors[0].abandoned
+    if was_recovered and len(disk.voters) == 1 and disk.voters[0] in stopped:
+        yield (
+            "this node is already recovered and is the only voter, so start it (with install.sh, omit "
+            "--recover). Recovering it again would stop any cluster that was recovered from another member "
+            "since. To do so anyway, add --assume-lost"
         )
     try:
         load_verdict(disk.directory)

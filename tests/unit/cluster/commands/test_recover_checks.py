@@ -9,9 +9,11 @@ from cluster.backups.later_writes import Position, in_backups
 from cluster.commands.members import reconcile, recover
 from cluster.diagnosis.old_members import Answers
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.errors import Fatal
-from raftkv.model import Member
+from raftkv.levels import WITH_PREDECESSORS
+from raftkv.model import Member, Predecessor
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.in_place import locked, set_aside
 from raftkv.node.restore import restore
@@ -111,6 +113,38 @@ def test_a_possible_quorum_or_a_successor_stops_it(survivor, answers):
 def test_a_disk_that_has_met_a_successor_is_not_recovered(survivor):
     (survivor.disk / "successor.json").write_text('{"cluster": "b", "address": "c", "is_replaced": true}')
     assert "already replaced" in survivor.recover("--strict", rejected=True)
+
+
+def test_members_that_return_during_the_comparison_stop_it(survivor):
+    survivor.ask.side_effect = [Answers(), Answers(serving=["n2"])]
+    survivor.recover(rejected=True)
+
+
+def test_the_node_cannot_start_while_the_members_are_asked(survivor):
+    def start_node(_):
+        with pytest.raises(Fatal, match="is running"):
+            DataDirectory.open(survivor.disk, "n1", NOT_ENCRYPTED, None)
+        return Answers()
+
+    survivor.ask.side_effect = start_node
+    survivor.recover()
+    DataDirectory.open(survivor.disk, "n1", NOT_ENCRYPTED, None).close()
+
+
+def test_a_recovered_node_is_not_recovered_again(survivor, tmp_path):
+    lost = replace(survivor.source.recover(), cluster="e" * 32, source_level=WITH_PREDECESSORS)
+    survivor.disk = tmp_path / "recovered"
+    restore(lost, {"n1": survivor.disk}, MEMBERS[:1], cluster=CLUSTER, abandons=True)
+    assert "already recovered" in survivor.recover("--strict", rejected=True)
+    survivor.recover("--strict", "--assume-lost")
+
+
+@pytest.mark.parametrize(("last", "is_later"), [(3, False), (9, True)])
+def test_the_backup_of_a_later_replacement_is_reported(survivor, tmp_path, monkeypatch, last, is_later):
+    Source(tmp_path, bucket=survivor.source.bucket, cluster="d" * 32).archive(last)
+    monkeypatch.setattr(Timeline, "predecessors", lambda _: ["e" * 32])
+    disk = replace(read_salvaged(survivor.disk), predecessors=(Predecessor("e" * 32, True),))
+    assert bool(in_backups(disk, [survivor.source.store.url], (), print)) == is_later
 
 
 def test_it_waits_for_members_that_are_restarting(survivor):
