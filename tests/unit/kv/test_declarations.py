@@ -22,6 +22,7 @@ TAGS = {
     8: "Qp Qt lo Lo",
     9: "at it Ix k>",
     10: "k}",
+    11: "J+ J> J- J! J<",
 }
 
 
@@ -44,8 +45,8 @@ def test_every_command_needs_the_level_that_introduced_it() -> None:
 
 def test_a_command_is_for_administrators_of_the_cluster_unless_it_is_listed() -> None:
     listed = {
-        "key": "p P d a at i it u L Lr Lo L- Vp",
-        "range": "x",
+        "key": "p P d a at i it u L Lr Lo L- Vp J+",
+        "range": "x J> J- J! J<",
         "between": "D",
         "writes": "l lo N e",
         "token": "k",

@@ -153,10 +153,10 @@ def test_a_restorable_span_needs_a_first_state_and_a_log_without_gaps() -> None:
     start, before_gap, end = RestorePoint(1, 0, 200), RestorePoint(7, 57, 700), RestorePoint(13, 63, 1300)
     at_3, at_7, at_10, at_11 = map(RestorePoint, (3, 7, 10, 11))
 
-    assert spans(BLOCKS, [], founded=1) == [Span(start, before_gap)]
-    assert spans(BLOCKS, [at_3, at_10, at_11], founded=1, floor=1) == [
+    assert spans(BLOCKS, [], bootstrap_index=1) == [Span(start, before_gap)]
+    assert spans(BLOCKS, [at_3, at_10, at_11], bootstrap_index=1, floor=1) == [
         Span(start, before_gap),
         Span(at_10, at_10),
         Span(at_11, end),
     ]
-    assert spans(BLOCKS, [at_3, at_7], founded=1, floor=4) == [Span(at_3, at_3), Span(at_7, before_gap)]
+    assert spans(BLOCKS, [at_3, at_7], bootstrap_index=1, floor=4) == [Span(at_3, at_3), Span(at_7, before_gap)]

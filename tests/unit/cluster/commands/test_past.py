@@ -13,6 +13,7 @@ import pytest
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations.history import Adopt
+from tests.unit.backup.restore.test_edges import add_cluster
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 from tests.unit.cluster.commands.test_cli import node, run, run_against
 from tests.unit.fake_node import Reply
@@ -123,6 +124,7 @@ def test_a_revision_that_a_restore_skipped_names_its_cluster(source, url, tmp_pa
     adoptions = map(encode, (Adopt(CLUSTER, point=0), Adopt(successor, point=7)))
     restored.log[9] = (TERM, b"\0" + encode_entry(log_time_ms(9), adoptions))
     restored.archive(12)
+    add_cluster(restored, successor, 12, CLUSTER)
     words = words.replace("URL", url).replace("DIR", str(tmp_path / "new"))
 
     result = run("backup", *words.split(), "--cluster", successor)
