@@ -30,7 +30,7 @@ from raftkv.access.issuers import (
     Issuers,
     JsonReader,
 )
-from raftkv.client import Client, environment
+from raftkv.client import Client, credentials
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady, Unauthenticated
 from raftkv.net.tls.credentials import Security
@@ -340,7 +340,7 @@ async def test_a_watch_continues_after_token_renewal(
     deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in a pod, the file is replaced long before the old token expires."""
-    monkeypatch.setattr(environment, "TOKEN_READ_SECONDS", 0.0)
+    monkeypatch.setattr(credentials, "CHECK_INTERVAL_S", 0.0)
     await deployment.create(
         grants=[{"role": "read", "prefix": "shop/"}, {"role": "write", "prefix": "shop/"}]
     )

@@ -27,7 +27,7 @@ PASSED_MIN = {
     "client": 300,
     "objects": 170,
     "embedding": 36,
-    "http": 348,
+    "http": 353,
     "etcd": 94,
     "operating": 204,
     "failover": 80,

@@ -137,7 +137,7 @@ def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certif
         slow = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
         await until(lambda: port.handshakes == 1)
         flood = []
-        with patch.object(port, "_grant_turns"):
+        with patch.object(port, "_grant_permits"):
             for count in range(1, 2 * CONNECTIONS_MAX):
                 flood.append(socket.create_connection(port.address))
                 flood[-1].sendall(b"\x16")

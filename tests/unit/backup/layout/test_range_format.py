@@ -159,4 +159,7 @@ def test_a_restorable_span_needs_a_first_state_and_a_log_without_gaps() -> None:
         Span(at_10, at_10),
         Span(at_11, end),
     ]
-    assert spans(BLOCKS, [at_3, at_7], bootstrap_index=1, floor=4) == [Span(at_3, at_3), Span(at_7, before_gap)]
+    assert spans(BLOCKS, [at_3, at_7], bootstrap_index=1, floor=4) == [
+        Span(at_3, at_3),
+        Span(at_7, before_gap),
+    ]
