@@ -197,6 +197,7 @@ def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> No
     assert "pkg:pypi/pip" not in addresses, "it lists a build-time dependency"
 
 
+@pytest.mark.soak
 def test_raftkv_builds_from_the_files_that_the_dockerfile_copies(tmp_path: Path) -> None:
     """Links to other parts of the repository dangle in the build stage. One module stands in for all."""
     build_stage = (ROOT / "cluster/Dockerfile").read_text().partition("FROM scratch")[0]

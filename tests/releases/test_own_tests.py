@@ -28,7 +28,7 @@ PASSED_MIN = {
     "objects": 170,
     "embedding": 36,
     "http": 353,
-    "etcd": 94,
+    "etcd": 107,
     "operating": 204,
     "failover": 80,
     "chart": 202,
