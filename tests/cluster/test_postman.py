@@ -90,7 +90,7 @@ def test_the_harmless_part_administers_nothing(local: LocalCluster, tmp_path: Pa
         and each["request"]["method"] not in ("GET", "HEAD")
         and each["response"]["code"] != 405
     }
-    assert changed == {"kv", "batch", "multiplex", "txn", "leases", "locks", "elections"}
+    assert changed == {"kv", "batch", "multiplex", "txn", "leases", "locks", "elections", "queues"}
 
 
 # --- responses against the OpenAPI document ----------------------------------------------------------------
