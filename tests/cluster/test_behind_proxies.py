@@ -134,6 +134,8 @@ def use_keys(client: SyncClient) -> None:
 def use_coordination(client: SyncClient) -> None:
     before = client.revision()
     assert not client.changed("news", after=before, timeout_s=0.01)
+    with client.register("services/a", "here", ttl_s=600):
+        assert client.get("services/a").value == b"here"
     with client.mirror("news/") as mirror:
         changes = client.watch(prefix="news/", after=before)
         for text in (b"first", b"second"):

@@ -23,8 +23,10 @@ class Multiplied(Result, frozen=True, gc=False, tag="m"):
 
 class Multiply(KeyWrite, frozen=True, tag="m"):
     name: ClassVar[str] = "multiply"
-    does: ClassVar[str] = "multiplies the number by `factor`"
-    takes: ClassVar[tuple[Parameter, ...]] = (Parameter("factor", "integer", "The multiplier.", default="2"),)
+    summary: ClassVar[str] = "multiplies the number by `factor`"
+    parameters: ClassVar[tuple[Parameter, ...]] = (
+        Parameter("factor", "integer", "The multiplier.", default="2"),
+    )
     result_type: ClassVar[type[Result]] = Multiplied
     reveals_value: ClassVar[bool] = True
 

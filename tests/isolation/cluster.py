@@ -10,6 +10,7 @@ import asyncio
 import base64
 import hashlib
 import json
+import warnings
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing
 from typing import Any, NamedTuple
@@ -230,7 +231,7 @@ class Cluster:
                     error = document if "code" in document else document["error"]
                     yield _rpc_error(error.get("code") or error["grpc_code"], error["message"])
                 else:
-                    yield ParseDict(document.get("result", document), RPCS[call.route].response())
+                    yield _parse(document.get("result", document), RPCS[call.route].response())
 
 
 def _rpc_error(code: int, message: str) -> Response:
@@ -250,3 +251,9 @@ def _decoded(body: bytes) -> Any:
         return [json.loads(line) for line in body.splitlines()]
     except ValueError:
         return body
+
+
+def _parse(document, message):
+    with warnings.catch_warnings():  # protobuf decodes standard Base64 as URL-safe, and Python 3.15 warns.
+        warnings.filterwarnings("ignore", "invalid character", FutureWarning)
+        return ParseDict(document, message)

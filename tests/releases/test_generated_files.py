@@ -28,6 +28,11 @@ def test_a_script_gets_the_results_of_its_release(release: Release, seeds: int, 
         with_compat = run(TODAY, release.compat) if release.compat else by_default
 
     assert sum(old["import"]["exit"] == old["export"]["exit"] == 0 for old in before) > seeds / 2
+    # Corrected: a shell that sources NDJSON runs its values, so a .env file has no such fallback.
+    for old, *results in zip(before, by_default, with_compat, strict=True):
+        if old["export"]["input"] == "exported-a.env " and old["export"]["text"].startswith("{"):
+            assert not any(new["export"]["text"].startswith("{") for new in results if not release.compat)
+            old["export"]["exit"] = 2
     # The variable only chooses between two results. Without it, what succeeded still does.
     for old, new in zip(before, by_default, strict=True):
         if old["import"]["exit"] == 0:

@@ -21,7 +21,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from tests.releases.workload.observing import describe_text, steps
+from tests.releases.workload.observing import align_revision, describe_text, steps
 
 FILES = {
     "in.json": '{"db": {"host": "a b", "port": 5432, "on": true, "tags": ["x", "y"]}, '
@@ -166,6 +166,7 @@ cat elect.out
 elect db me --ttl 600 -- sh -c 'kill -TERM $$$$'
 elect db me --ttl 600 -- true
 elect db --show
+align
 queue put mail one
 queue put mail two
 queue work mail --count 1 --ttl 600 -- sh -c '(cat; echo; env | grep ^RAFTKV_JOB | sort) > job.out'
@@ -180,6 +181,7 @@ queue work mail --count 1 --ttl 600 --attempts 1 -- sh -c 'exit 3'
 queue list mail --state dead -o json
 queue retry mail --all
 queue list mail
+align
 
 role set team --read c/ --write c/w/ -o json
 role list
@@ -337,6 +339,8 @@ def observe(table: str) -> dict[str, Any]:
 
 
 def _run(words: list[str], variables: dict[str, str]) -> Any:
+    if words == ["align"]:
+        return align_revision()
     match words:
         case ["cat" | "ls" | "settings", name] if not Path(name).exists():
             return "missing"

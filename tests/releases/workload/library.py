@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import raftkv.client
-from tests.releases.workload.observing import describe, steps
+from tests.releases.workload.observing import align_revision, describe, steps
 
 # Each line is an expression. `enter` begins a `with` block, and `leave` ends the latest one.
 # `fields` is for a result whose values differ from run to run.
@@ -119,6 +119,7 @@ enter(c.election("db", "me", ttl_s=600))
 c.leader_of("db")
 leave()
 c.leader_of("db")
+align()
 (queue := c.queue("jobs", ttl_s=600)).put("one")
 queue.jobs()
 enter(queue.take())
@@ -134,6 +135,7 @@ queue.jobs(state="dead")
 queue.retry(1)
 queue.delete(1)
 queue.jobs()
+align()
 
 c.set_role("python", [("read", "p/")])
 (token := c.create_token("python", [("read", "p/")]))
@@ -204,6 +206,7 @@ def observe() -> dict[str, Any]:
     with raftkv.client.SyncClient(token=token, timeout_s=100) as client:
         names = {name: getattr(raftkv.client, name) for name in raftkv.client.__all__}
         names |= {"c": client, "enter": enter, "leave": leave, "islice": islice, "fields": _fields}
+        names["align"] = align_revision
         return {name: describe(_evaluate(line, names)) for name, line in steps(STEPS)}
 
 

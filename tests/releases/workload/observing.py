@@ -6,6 +6,8 @@ import json
 import re
 from typing import Any
 
+from raftkv.client import SyncClient
+
 # Of these fields only the type counts. They are random, depend on timing, or are text for people.
 VARYING = re.compile(
     r"request_id|instance|detail|title|term|sha256|next_cursor|age_ms|seconds|hash"
@@ -56,3 +58,15 @@ def steps(table: str) -> list[tuple[str, str]]:
     return [
         (f"{line} ({count + 1})" if count else line, line) for line, count in zip(lines, repeats, strict=True)
     ]
+
+
+def align_revision() -> None:
+    """Writes until the revision is a multiple of 32.
+
+    The number of writes that a job takes is internal, and differs between releases. A call before and after
+    the steps of a queue keeps all later revisions comparable.
+    """
+    with SyncClient(timeout_s=100) as client:
+        while client.put("padding", "").revision % 32 != 31:
+            pass
+        client.delete("padding")

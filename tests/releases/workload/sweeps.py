@@ -30,6 +30,9 @@ def _refusals() -> Iterator[str]:
         if "header Raftkv-Route" in parameters:
             yield f"{request} | at n2 | Raftkv-Route: redirect | no body"
         for place, name in map(str.split, parameters):
+            # Any name is valid for a lock, and its expiry would change the revision at an arbitrary time.
+            if name == "key" and route.startswith(("POST /v1/locks", "POST /v1/elections")):
+                continue
             if place == "query":
                 yield f"{request}?{name}=-1 | no body"
 
