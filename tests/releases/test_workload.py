@@ -36,7 +36,7 @@ CORRECTED: dict[str, list[str]] = {
         r"^kv list > stdout > 6 > column 2 > was",
         r"^cat job.out > .*RAFTKV_JOB_TOKEN=.*, is .*RAFTKV_JOB_TOKEN=",
     ],
-    "library": [],
+    "library": [r"^enter\(queue.take\(\)\).* > a Job > token > was"],
 }
 # What the workload does not reach, and why. The tests below require everything else of the latest release.
 UNREACHED_ROUTES = {
