@@ -11,6 +11,8 @@ TESTS = ("test_store_procedures.py", "test_backup_procedures.py", "test_ceph_pro
 WITHOUT_PROCEDURE = {
     "values-in-store.md: Tiered storage and large values",
     "backup-and-restore.md: Revisions after a restore",
+    "backup-and-restore.md: S3 credentials and endpoint",
+    "backup-and-restore.md: IAM policy and SSE-KMS",  # Only AWS can evaluate the policy.
     "ceph.md: Back up to Ceph RADOS",
     "ceph.md: With Rook",  # `tests/chart/test_pods.py` has what can run without Rook.
 }
