@@ -15,6 +15,7 @@ from dataclasses import replace
 from raftkv.config.limits import Limits
 from raftkv.errors import ConfigError
 from raftkv.net.addresses import both_families
+from raftkv.net.servers import stop_listening
 from raftkv.net.tls.credentials import Credentials
 from raftkv.net.tls.port import SecurePort, listening_socket
 from raftkv.net.tls.slices import SlicedWrites
@@ -74,7 +75,7 @@ class Listeners:
 
     def close(self) -> None:
         for listener in self._open:
-            listener.close()
+            stop_listening(listener)
         self._open.clear()
 
 

@@ -34,6 +34,7 @@ from typing import TypeVar, cast
 from raftkv.errors import ConfigError
 from raftkv.levels import WITH_PINGS
 from raftkv.net.addresses import both_families
+from raftkv.net.servers import stop_listening
 from raftkv.net.throttled_log import ThrottledLog
 from raftkv.net.tls.port import SecurePort, listening_socket
 from raftkv.peers.admission import Hello, Rejection, check_duplicate
@@ -130,7 +131,7 @@ class Listener:
 
     def close(self) -> None:
         assert self._server is not None
-        self._server.close()
+        stop_listening(self._server)
         admitted = [each.connection for each in self.admitted.values()]
         for connection in [*admitted, *self.unauthenticated, *self._closing]:
             connection.abort()

@@ -21,6 +21,7 @@ from raftkv.config.load import Config
 from raftkv.model import Member
 from raftkv.net.addresses import Address, both_families, parse_address
 from raftkv.net.resolver import Resolver
+from raftkv.net.servers import stop_listening
 from raftkv.net.tls.credentials import Security
 from raftkv.node.copies import reject_address_of_original
 from raftkv.peers.identity import reject_foreign_directory
@@ -154,7 +155,7 @@ class _AddressCheck:
             if error.errno == errno.EADDRINUSE:
                 return False
             raise ProbeFailed(f"{flag} {host}:{port}: can't listen there: {describe(error)}") from error
-        self._stack.callback(server.close)
+        self._stack.callback(stop_listening, server)
         return True
 
     async def _serve_api(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
