@@ -1,6 +1,7 @@
 """A local cluster that restarts without options backs up to the same store, in the same way."""
 
 import json
+import os
 
 import pytest
 
@@ -10,6 +11,9 @@ from cluster.local.backup_settings import choose_backups, save_backups, trial_ce
 @pytest.fixture
 def data(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    # The S3 and Ceph servers of other tests set these until the end of the run, and so may a developer.
+    for name in [name for name in os.environ if name.startswith(("AWS_", "RAFTKV_", "CEPH_"))]:
+        monkeypatch.delenv(name)
     (tmp_path / "data/n1").mkdir(parents=True)
     (tmp_path / "data/n1/identity.json").touch()
     return tmp_path / "data"
