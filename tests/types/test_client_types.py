@@ -12,6 +12,9 @@ import pytest
 from raftkv.objects import typed
 from tests.documentation.examples import blocks
 
+# The examples annotate only what their frameworks require. Their calls to the client are still checked.
+WITHOUT_ANNOTATIONS = "# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls\n"
+
 
 def test_type_checker_accepts_a_program_that_uses_the_client():
     command = [sys.executable, "-m", "mypy", "-m", "tests.types.client", "-m", "tests.types.objects"]
@@ -26,7 +29,7 @@ def test_type_checker_accepts_the_examples_of_the_manual(tmp_path):
         for block in blocks(page.read_text()):
             if block.language == "python":
                 name = block.file or f"{page.stem.replace('-', '_')}_line_{block.line}.py"
-                (tmp_path / name).write_text("# mypy: allow-untyped-defs, allow-untyped-calls\n" + block.text)
+                (tmp_path / name).write_text(WITHOUT_ANNOTATIONS + block.text)
     result = subprocess.run(
         [sys.executable, "-m", "mypy", tmp_path], cwd=root, capture_output=True, text=True
     )
