@@ -27,7 +27,7 @@ says otherwise.
 
 - An **object** is immutable. A **register** changes only by compare-and-swap, so a delayed write or a deposed
   leader does no harm.
-- The cluster records the **identity** of its store, and writes nothing to a location that lacks it.
+- The cluster records the **id** of its store, and writes nothing to a location without that id.
 - A **range** is a segment of the log. It has the previous one's hash, which reveals gaps and divergence.
 - **Log time** advances only with the leaders' monotonic clocks, and decides what is old enough to delete, so
   a wrong wall clock can't delete a backup. If a wall clock was set back, some times are ambiguous, and a

@@ -51,9 +51,9 @@ class Stores:
         addresses: Addresses | None = None,
     ) -> None:
         self.own = own
-        self.own_id = ""  # The node announces this id, last found at `own`. It is empty if none was.
+        self.own_id = ""  # The store id last read at `own`, or "". The node announces it to the cluster.
         self.mirror = mirror
-        self._from_flags: dict[str, list[BackupStore]] = {}  # those two routes, by URL
+        self._from_flags: dict[str, list[BackupStore]] = {}  # the routes `own` and `mirror`, by URL
         for store in filter(None, (own, mirror)):
             self._from_flags.setdefault(store.url, []).append(store)
         self._open_bucket = open_bucket or _cannot_open
@@ -100,8 +100,10 @@ class Stores:
         """Reads the id of this node's own store into `own_id`, and returns it. Blocks, and raises
         StoreUnavailable.
 
-        A store without this cluster's backups says nothing about where the recorded one is. It may be what a
-        mount point shows while the right file system is not mounted."""
+        If that store has another id and none of this cluster's backups, the route is not remembered as
+        leading elsewhere. It may only be what a mount point shows while the right file system is not
+        mounted.
+        """
         found = self.own.id() or ""
         if found == recorded.id or self.own.has_backups(cluster):
             self._ids[self.own] = found
@@ -138,8 +140,8 @@ class Stores:
         def first_that_works(candidates: list[BackupStore]) -> BackupStore | None:
             for route in candidates:
                 try:
-                    # `ensure_identity` gives this id to a store that has lost its own. Only the best route is
-                    # trusted with that.
+                    # `ensure_identity` writes this id to a store whose own id is lost. That could mislabel
+                    # another store, so only the best route may do it.
                     if route is routes[0] or route.id() == identity.id:
                         route.ensure_identity(cluster, identity)
                         return route

@@ -31,7 +31,7 @@ _CHECKSUM_BYTES: Final = 32
 
 T = TypeVar("T")
 
-# Long work calls this before each transfer. Its owner thus sees progress, and can abort it by raising.
+# A long job calls this before each transfer, so that its caller sees progress and can abort it by raising.
 Step = Callable[[], None]
 
 
@@ -87,8 +87,8 @@ class Bucket(Protocol):
         """
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        """Returns the index that the first release kept instead of registers (`older/`), or an empty
-        one. Raises SnapshotDamaged.
+        """Returns the index of backups in the first release's store layout, *format 1* (`older/`), which has
+        no registers. It is empty if the store has none. Raises SnapshotDamaged.
         """
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
@@ -181,8 +181,9 @@ class KnownCatalogues(WrappedBucket):
     """Caches each cluster's catalogue (its index of backups), which the leader would otherwise download for
     every periodic check.
 
-    Encrypted or not, a register ends with a checksum of its content. So if the stored one still ends like
-    the remembered one, nobody has changed it. Threads share this; each step is one operation on a dict.
+    Encrypted or not, a register ends with a checksum of its content. If the stored register ends with the
+    same checksum as the cached one, it has not changed. Threads share the cache without a lock, because each
+    access is a single operation on a dict.
     """
 
     def __init__(self, bucket: Bucket) -> None:

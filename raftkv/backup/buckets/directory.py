@@ -83,7 +83,8 @@ class DirectoryBucket:
 
     def create(self, name: str, data: bytes) -> None:
         path = self._objects / name
-        # A deposed leader may write the same temporary file. The first release guards it with index.lock.
+        # The lock keeps a deposed leader from writing the same temporary file concurrently. Nodes that run
+        # the first release take `index.lock` for that purpose.
         with self._translate_errors(), self._locked(), contextlib.ExitStack() as locks:
             if (self._root / "index.lock").exists():
                 locks.enter_context(self._locked("index.lock"))
@@ -152,7 +153,9 @@ class DirectoryBucket:
             try:
                 yield
             finally:
-                fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing would leave it to a child forked meanwhile
+                # An explicit unlock, because a child that was forked meanwhile would keep the lock after
+                # `close`.
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
         finally:
             os.close(descriptor)
 

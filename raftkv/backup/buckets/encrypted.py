@@ -75,8 +75,9 @@ class EncryptedBucket(WrappedBucket):
         self._bucket.create(name, self._encrypted(name, data))
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
-        """A read can take several requests, between which `rekey` may replace the object. So only a second
-        failure shows damage."""
+        """Retries once after SnapshotDamaged. A read can take several requests, and if `rekey` replaces the
+        object between them, an intact object looks damaged.
+        """
         with suppress(SnapshotDamaged):
             return self._read(name, offset, size)
         return self._read(name, offset, size)
@@ -188,6 +189,8 @@ class EncryptedBucket(WrappedBucket):
 
 
 def _is_damaged_copy(known: bytes, found: bytes) -> bool:
-    """Whether `found` is a damaged copy of an id. Two keys' ids hardly ever share half of their bytes."""
+    """Whether `found` is the key id `known` with some bytes damaged. The ids of two different keys almost
+    never match in half of their bytes.
+    """
     equal = [ours for ours, theirs in zip(known, found, strict=True) if ours == theirs]
     return len(equal) >= len(known) / 2

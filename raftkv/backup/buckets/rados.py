@@ -21,7 +21,7 @@ The binding is Debian's `python3-rados`, tested with 16.2, 18.2 and 20.2. Its pi
 - An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
   more. Only an empty page marks the end.
 - An ioctx is bound to its pool's id. Once the pool is deleted, every object seems missing, even if a new pool
-  has that name. So a missing object is believed only while the pool exists.
+  has that name. So an object is reported as missing only after checking that the pool still exists.
 - A write that timed out may happen later. Each attempt to upload a snapshot has its own object names, log
   ranges are created exclusively, and registers use compare-and-swap, so such late writes do no harm.
 - `rados.OSError` is not the builtin one. `rados.Error` is caught.
@@ -215,11 +215,15 @@ class RadosBucket:
         run_concurrently(partial(remove_one, name) for name in names)
 
     def names(self, prefix: str) -> list[str]:
-        """The binding hides a timeout, so a last step that took long enough may have been one. But a single
-        step can also be a walk through all placement groups of a healthy pool. Asking for more tells them
-        apart: a complete listing ends again at once, and an interrupted one repeats its request."""
+        """Raises StoreUnavailable if the listing times out.
+
+        After a timeout, the binding ends the iteration without an error. A long wait after the last entry
+        therefore suggests a timeout, but a healthy pool can also take that long to scan its remaining
+        placement groups. Iterating again tells the two apart: a complete listing ends immediately, and an
+        interrupted one repeats its request.
+        """
         names = []
-        with self._io() as io, long_listing():
+        with self._io() as io, long_listing():  # Keeps a slow listing from being reported as a hang.
             entries = io.list_objects()
             for _ in range(2):
                 heard_at = time.monotonic()
@@ -338,7 +342,9 @@ def rook_monitors(conf: str) -> str:
 
 
 def with_current_monitors(url: str, environment: Mapping[str, str]) -> str:
-    """Completes a store's URL for another process, which has no open handle to ask. Blocks."""
+    """Adds the current addresses of Ceph's monitors to a store's URL, for use by another process. That
+    process has no open handle from which to learn them. Blocks.
+    """
     if url.startswith("rados://") and (monitors := _current_monitors(Location.parse(url, environment))):
         return f"{url}{'&' if '?' in url else '?'}{urlencode({'monitors': monitors})}"
     return url
@@ -440,7 +446,9 @@ class Connection:
         return outcome
 
     def _open_handle(self) -> _Handle:
-        """The configuration comes first, because an administrator may have pointed it to another Ceph."""
+        """Tries the monitors in the configuration first, because an administrator may have pointed it to
+        another Ceph cluster. If none is found there, tries those that an open handle knows.
+        """
         location = self._location
         try:
             return _Handle(self._rados, location, self._timeout_s)
@@ -475,7 +483,7 @@ class _Handle:
             # If the keyring is missing, the library disables authentication, and Ceph's rejection hides the
             # real cause.
             _check_readable("keyring", location.keyring)
-            # Rook hands out a key without the keyring around it.
+            # Rook, the Kubernetes operator for Ceph, provides a bare key instead of a keyring.
             options["keyfile" if _has_bare_key(location) else "keyring"] = location.keyring
         listed = rook_monitors(location.conf) if location.conf else ""
         if monitors := location.monitors or listed:
@@ -530,8 +538,8 @@ class _Handle:
         return ",".join(f"[{each}]" for each in addresses)
 
 
-# All buckets share these, because a follower may first open its second store (`--mirror`) long after the
-# monitors have changed.
+# All buckets share these handles. A follower may first open its second store (`--mirror`) long after the
+# monitors have changed, and must then learn their addresses from another bucket's handle.
 _open_handles: Final[weakref.WeakSet[_Handle]] = weakref.WeakSet()
 _handles_lock: Final = threading.RLock()  # guards that set, and each handle's count of users
 

@@ -17,7 +17,7 @@ Credentials, region, endpoint and CA come from the standard AWS configuration, n
 This module replaces two features of boto3:
 
 - Retries. After a write without a response, boto3 would send it again, fail the condition because of its own
-  first attempt, and report a conflict. Here the object is read to see whose write it has.
+  first attempt, and report a conflict. This module reads the object back to see if that attempt succeeded.
 - Messages. boto3's own can contain the endpoint's URL with a password, or what a credential program printed.
   Only the server's explanation is passed on.
 """
@@ -300,7 +300,7 @@ class S3Bucket:
         current = self.load(name)
         if current is not None and current.data == data:
             return current.version
-        if name.startswith(_PROBE):  # Nobody would have replaced what that attempt wrote.
+        if name.startswith(_PROBE):  # Nothing overwrites a probe, so the earlier attempt did not succeed.
             return None
         raise StoreUnavailable(
             f"{self.url}: a write of {name} failed, and may have happened before another writer changed it",
@@ -503,7 +503,7 @@ _BY_KEY: Final = {key: handling for keys, handling in _TABLE.items() for key in 
 def handling_of(error: Exception, code: str, status: int) -> Handling:
     """The most specific key decides. `status` is 0 without a response."""
     if code == "SSLError" and "EOF" in str(error):
-        code = "HTTPClientError"  # The connection broke, which is no matter of trust.
+        code = "HTTPClientError"  # The connection broke. The certificate is not at fault.
     keys = (code, str(status), f"{status // 100}xx", *(kind.__name__ for kind in type(error).__mro__))
     return next(_BY_KEY[key] for key in keys if key in _BY_KEY)
 
@@ -530,7 +530,9 @@ def keeps_old_versions(versioning: str, rules: Sequence[Rule], prefix: str) -> b
 
 
 def _covers_some(rule: Rule, prefix: str) -> bool:
-    """raftkv's objects have no tags, and no slash in their names."""
+    """Whether the rule applies to any of the store's objects. Those have no tags, and no slash in their names
+    after `prefix`.
+    """
     selector, selected = rule.get("Filter", {}), _prefix(rule)
     if rule.get("Status") != "Enabled" or selector.get("Tag") or selector.get("And", {}).get("Tags"):
         return False

@@ -30,8 +30,8 @@ MEASURED_BYTES_MIN: Final = 128 << 10  # The time of a smaller transfer is mostl
 FACTORS: Final = (1, 3, 9, 27, 81)
 
 BLOCKED: Final = "blocked"  # the reason of an ObjectUnreadable whose requests get no response
-# For this long, a request for an object that was found blocked fails at once. A removal can wait longer than
-# a read, and would delay the backups each time.
+# After an object is found blocked, requests for it fail immediately for this long. Removals are retried less
+# often, because they are not urgent and each timeout would delay the backups.
 BLOCKED_READ_S: Final = 30.0
 BLOCKED_REMOVAL_S: Final = 3_600.0
 # These failures can concern a single object: a bad sector, its permissions, or a flipped bit in its header.
@@ -59,21 +59,22 @@ class AdaptiveTimeout:
         if size < MEASURED_BYTES_MIN:
             yield 1
             return
-        needed_s = CONCURRENCY * size * self._seconds_per_byte  # Other requests may come to share the link.
+        needed_s = CONCURRENCY * size * self._seconds_per_byte  # Concurrent requests may share the link.
         factor = next((each for each in FACTORS if each * self._timeout_s >= needed_s), FACTORS[-1])
         began = self._clock()
         try:
             yield factor
         except StoreUnavailable as error:
-            if error.reason == "timed_out":  # The next attempt needs twice as long, and so a higher factor.
+            if error.reason == "timed_out":  # Lower the estimated rate, so a retry gets a higher factor.
                 self._seconds_per_byte = 2 * factor * self._timeout_s / (CONCURRENCY * size)
             raise
         self._seconds_per_byte = (self._clock() - began) / size
 
 
 class ListingWatch:
-    """Tells whoever waits for a job that it is in a `long_listing`, and so is silent without being stalled.
-    `on_progress` is called when one begins and ends."""
+    """Lets the code that monitors a job see that the job is in a `long_listing`, during which it reports no
+    progress but is not hung. `on_progress` is called when a listing begins and when it ends.
+    """
 
     def __init__(self, on_progress: Callable[[], None]) -> None:
         self._on_progress = on_progress
@@ -91,7 +92,7 @@ class ListingWatch:
         self.is_listing = is_listing
 
 
-# Several jobs share a bucket, so only the calling thread says whose listing it is.
+# The watch of the job that runs in this thread. It can't be a field of the bucket, which several jobs share.
 _watch: Final[ContextVar[ListingWatch]] = ContextVar("listing_watch")
 
 
@@ -148,14 +149,15 @@ class ObjectErrors(WrappedBucket):
             raise ObjectUnreadable(f"{name} can't be read: {error}", reason=error.reason) from error
 
     def has(self, name: str) -> bool:
-        """Reads the first byte. Unlike a listing, this proves it if the object is not there."""
+        """Whether the object's first byte can be read. Unlike a listing, this never misses one."""
         with suppress(SnapshotMissing, SnapshotDamaged):
             return bool(self.read(name, 0, 1))
         return False
 
     def listing(self, prefix: str) -> list[str]:
-        """Like `names`, for a caller that can do with any part of them. Ceph lists one placement group after
-        another, so a single one that is inactive blocks every listing."""
+        """Like `names`, but returns [] if the listing times out while the store is otherwise working. Ceph
+        lists one placement group after another, so a single inactive one blocks every listing.
+        """
         try:
             return self._bucket.names(prefix)
         except StoreUnavailable as error:

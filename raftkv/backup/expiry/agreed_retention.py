@@ -1,8 +1,9 @@
 """The retention of backups that the members agree on: the longest that any of them was started with.
 
-Deleting a backup can't be undone, and any member may come to lead. So each tells the others its setting with
-the command `ReportRetention`, which stores it in the replicated `ObjectTable`. A setting is either a `Window`
-of time or a count of the `Newest` snapshots. A voter that has said nothing has the default.
+Deleting a backup can't be undone, and any member may become the leader. So each member announces its setting
+with the command `ReportRetention`, which stores it in the replicated state (`ObjectTable`). A setting is
+either a `Window` of time or a count of the `Newest` snapshots. A voter that has announced nothing is assumed
+to have the default.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations.values import ReportRetention
 from raftkv.model import Membership
 
-SETTLE_S: Final = 3.0  # Members that have just started need a moment to say that they don't have the default.
+# A mismatch is reported only after this long, so that members that have just started can announce a setting.
+SETTLE_S: Final = 3.0
 
 
 class AgreedRetention:
@@ -36,7 +38,7 @@ class AgreedRetention:
     def update(self, name: str, membership: Membership, table: ObjectTable) -> None:
         """Recomputes `agreed`. The leader calls this before it starts a job that deletes."""
         by_member = {name: self.own}
-        if membership.level >= ReportRetention.since:
+        if membership.level >= ReportRetention.since:  # All members support that command.
             for member in membership.names:
                 announced = _announced_by(member, table)
                 if announced is not None:

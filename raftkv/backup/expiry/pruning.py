@@ -35,7 +35,7 @@ from raftkv.backup.layout.stored_log import LogReader, Scanned
 @dataclass(frozen=True, slots=True)
 class Pruned:
     snapshots: tuple[str, ...]  # the ids of the removed snapshots
-    unfinished: tuple[str, ...]  # the names of the uploads that were aborted, or deleted before this prune
+    unfinished: tuple[str, ...]  # the names of aborted or previously deleted uploads (`layout/uploads.py`)
     log_index: int = 0  # Retention needs no log entry up to this one.
 
 
@@ -63,8 +63,8 @@ def prune(
 
     superseded, log_index = _confirm_prunable(snapshots, keep, now_log_ms, spared, step)
     expired = [each.upload for each in superseded]
-    # A full store may have no space to record the removal of the snapshots until the log is gone too. So that
-    # is tried before and after.
+    # A full store may have no space to record the removal of the snapshots until the log is gone too. So the
+    # snapshots are deleted both before and after the log is pruned.
     with unless_full():
         snapshots.delete_all(expired)
     prune_log(snapshots.store, snapshots.cluster, log_index)
@@ -75,8 +75,9 @@ def prune(
 
 def release_values(snapshots: PublishedSnapshots, index: int) -> Restorable:
     """Gives up the restore points before `index`, except for snapshots, so that their offloaded values can be
-    deleted. Returns what remains. A full store can't record that, but it still applies, because deleting
-    values frees space."""
+    deleted. Returns the restore points that remain. If the store is too full to record the change, the result
+    still reflects it, because deleting those values frees space.
+    """
     with unless_full():
         snapshots.change(lambda known: raise_floor(known, index))
     return Restorable.of(raise_floor(snapshots.catalogue(), index))
@@ -107,7 +108,7 @@ def prune_log(store: BackupStore, cluster: str, index: int) -> None:
     """Removes the ranges that end at or before `index`, and forgets the losses among those entries."""
     expired = list(expired_ranges(store, cluster, index))
     for extent, _ in reversed(expired):  # so that an interrupted removal finds the rest without a listing
-        with suppress(ObjectUnreadable):  # It is left behind, rather than the whole log after it.
+        with suppress(ObjectUnreadable):  # One object whose requests hang must not stop the pruning.
             store.guarded.remove([object_name(cluster, extent.first)])
     catalogue = store.catalogue(cluster)
     gone = [each.extent for each in expired] + [lost for lost in catalogue.lost if lost.last <= index]

@@ -15,9 +15,9 @@ The log is pruned only in whole segments, so it may begin before the floor. The 
 may be gone. The catalogue, the store's index of backups, therefore records the floor, and `raftkv backup
 status` does not offer earlier restore points.
 
-The floor rises when a newer snapshot is in the store, and a full store takes none. So there, an object also
-expires by its age: once it was retired before the backup window began, only a *pinned* snapshot, which is
-exempt from retention, keeps it.
+The floor rises only after a newer snapshot is uploaded, which is impossible if the store is full. In a full
+store, an object therefore also expires by age: if it was retired before the backup window began, it is kept
+only for a *pinned* snapshot, one that is exempt from retention.
 """
 
 from __future__ import annotations
@@ -76,8 +76,9 @@ def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:
 
 
 def needed_by(catalogue: Catalogue, first_index: int = NO_END) -> Callable[[StoredObject], bool]:
-    """Returns a test for the objects that are live, or that a backup in the catalogue refers to. The states
-    from `first_index` on count even if the store has yet to get them."""
+    """Returns a predicate that is true for live objects, and for those that a backup in the catalogue refers
+    to. The states from `first_index` on count as backups even if they have not been uploaded yet.
+    """
     starts = [*(chain.first - 1 for chain in catalogue.log), *(each.index for each in catalogue.snapshots)]
     restorable, oldest = Restorable.of(catalogue), min([first_index, *starts])
     return lambda each: (

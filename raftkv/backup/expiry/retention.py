@@ -103,7 +103,7 @@ def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int
             # The oldest of the `count` snapshots that stay in any case can still be the base.
             candidates = intact[: max(len(intact) - keep.count, 0) + 1]
             before_window = _count_until(candidates, horizon_ms(keep, now_log_ms))
-            if before_window == 0:  # Only the log leads to the first restore points of the window.
+            if before_window == 0:  # The window begins before the oldest snapshot, so keep the whole log.
                 return Prunable(_thinned(catalogue, candidates, now_log_ms), log_index=0)
             base = candidates[before_window - 1]
             thinned = _thinned(catalogue, candidates[before_window - 1 :], now_log_ms)
@@ -122,8 +122,9 @@ def _replaces(base: Upload, snapshot: Upload) -> bool:
 def _count_until(snapshots: Sequence[Upload], log_time_ms: int) -> int:
     """Returns how many of the oldest snapshots are known to have no entry from after that time.
 
-    Only commands carry a time. An election or a change of members may follow the last one much later, so
-    what counts is when the snapshot was sent."""
+    A snapshot's `log_time_ms` is that of its last command, because only commands carry a time. An election or
+    a membership change may follow much later, so the time at which its upload began counts too.
+    """
     times_ms = (max(snapshot.log_time_ms, snapshot.sent_log_ms) for snapshot in snapshots)
     return max((count for count, time_ms in enumerate(times_ms, 1) if time_ms <= log_time_ms), default=0)
 

@@ -101,11 +101,12 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
     log: tuple[Chain, ...] = ()
     written_by_format: int = 2  # the store format of the log; format 1 did not record where it ends
     rebuilt: bool = False  # it was rebuilt from the remaining objects, and nothing was published since
-    is_behind: bool = False  # it was rebuilt, and no repair pass has compared it with another store's yet
+    is_behind: bool = False  # it was rebuilt, and the leader has yet to compare it with another store's
     values_floor: int = 0  # before this index, only snapshots still have their values (`restorable.py`)
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
     # The damaged value objects, and the details of damage to snapshots and the log. An older release drops
-    # this field, and the leader's next repair pass fills it again.
+    # this field when it rewrites the catalogue, and the leader's next repair pass (`replicas/replica.py`)
+    # fills it again.
     findings: tuple[Damage, ...] = ()
     damaged_ms: int = 0  # the Unix time at which new damage was last found, or 0 if none was
     scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time
@@ -130,7 +131,9 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
 
     @cached_property
     def damage(self) -> tuple[Damage, ...]:
-        """The record of damage. It includes what an older release or a command has found."""
+        """All known damage: the damaged value objects, snapshots and log entries. An older release or a
+        backup command may mark a snapshot or log entries as damaged without adding to `findings`.
+        """
         known = {each.key: each for each in self.findings}
         backups = [
             Damage("snapshot", each.snapshot, each.index, each.index, each.damage, is_lost=True)
@@ -243,7 +246,9 @@ def restorable_since_s(catalogue: Catalogue) -> float | None:
 
 
 def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[ChunkLocation]) -> Catalogue:
-    """Records the result of reading `upload` back. Its damaged `chunks` also damage whatever shares them."""
+    """Records the result of reading `upload` back. Snapshots that share its damaged `chunks` are marked as
+    damaged too.
+    """
     affected = (
         snapshot
         for snapshot in catalogue.snapshots
@@ -253,8 +258,9 @@ def with_damage(catalogue: Catalogue, upload: Upload, damage: str, chunks: set[C
 
 
 def with_findings(catalogue: Catalogue, findings: tuple[Damage, ...]) -> Catalogue:
-    """Replaces the record of damage. Whether a snapshot or a log entry is in it depends only on whether it
-    was read back, so for those this sets just the details."""
+    """Replaces `findings`. Which snapshots and log entries count as damaged depends only on `Upload.damage`
+    and `Catalogue.lost`, so for those this changes only the details.
+    """
     return replace(catalogue, findings=replace(catalogue, findings=findings).damage)
 
 
@@ -290,8 +296,10 @@ def begin_chain(catalogue: Catalogue, first: int, ended: int) -> Catalogue:
 
 
 def summarized(section: Section, heads: Sequence[Head]) -> Section:
-    """Fills in the times and the size from the section's readable ranges. At an end where entries are lost,
-    the given time stays, so that a search for their times looks here and fails."""
+    """Fills in the section's times and size from the headers of its readable ranges. If entries are lost at
+    either end, the section keeps its time for that end. A search for the time of a lost entry then still
+    leads to this section, and reports the loss.
+    """
     times_ms = [time_ms for head in heads for time_ms in head.bounds_ms]
     if not heads or heads[0].first > section.first:
         times_ms.append(section.earliest_ms)

@@ -7,10 +7,10 @@ available restore points all derive from it, and the leader's periodic repair *p
 
     suspect ---a read fails---> lost ---another store has it---> no entry
 
-Only a read makes something *lost*. What a listing omits, or what another node reports, is read first. A value
-object that gets no response stays a suspect for a while, because the remedy for a lost value, overwriting or
-deleting its key, can't be undone. The restore points that need it are withdrawn immediately, since a restore
-would fail meanwhile.
+Only a failed read marks something as *lost*. What a listing omits, or another node reports as damaged, is a
+*suspect* until it has been read. A value object whose requests hang stays a suspect for a while, because the
+remedy for a lost value, overwriting or deleting its key, can't be undone. The restore points that need the
+object are withdrawn immediately, since a restore would fail in the meantime.
 """
 
 from __future__ import annotations
@@ -75,8 +75,9 @@ class Damage(msgspec.Struct, frozen=True, array_like=True):
         return replace(self, found_ms=found_ms, retry_ms=now_ms + pause_ms)
 
 
-# Stands for all values in a store that replaces a lost one, until a pass has looked for each of them. The
-# leader sends the log there at once, but the values take longer. No object has this number.
+# A placeholder for all value objects in a store that replaces a lost one, until a repair pass has checked
+# each of them. The leader uploads the log to that store immediately, but copying the values takes longer. No
+# real object has the number 0.
 VALUES_UNVERIFIED: Final = Damage("value", "0", problem="has not been looked for yet")
 
 

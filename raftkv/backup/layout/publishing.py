@@ -65,8 +65,8 @@ def is_worth_sending(catalogue: Catalogue, upload: Upload, log_index: int) -> bo
 
 
 def claim(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
-    """Registers the upload. It shares nothing if a snapshot that it depends on was deleted meanwhile. Raises
-    StoreFenced.
+    """Registers the upload, and aborts all other unfinished ones. If a chunk that it wants to share was
+    deleted meanwhile, it shares nothing. Raises StoreFenced.
     """
     check_leads(catalogue, upload.term, upload.publisher)
     stored = {location for snapshot in catalogue.snapshots for location in snapshot.locations()}
@@ -145,8 +145,9 @@ def with_gone(catalogue: Catalogue, gone: Sequence[Upload]) -> Catalogue:
 
 
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
-    """Returns the uploads that have objects to remove: those that were never swept, those whose late writes
-    have all arrived, and those with fewer shared chunks than at their last sweep (`lent`)."""
+    """Returns the uploads that have objects to remove: those that were never swept, those that were aborted
+    more than `GRACE_MS` ago, and those with fewer referenced chunks than their last sweep left (`lent`).
+    """
     needed = referenced_chunks(catalogue)
     return [
         upload

@@ -78,8 +78,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     last: int  # `first - 1` if the range is empty, which only the newest one may be
     base_term: int  # the term of the entry before `first`
     # The hex SHA-256 of the previous range, or "" at the start of a chain. It is `PATCH` in a range that
-    # replaces lost ones with the entries from another store. That store cuts its log differently, so only the
-    # terms link a patch to its neighbours.
+    # replaces lost ones with entries from another store. That store divides its log into different ranges, so
+    # only indexes and terms link a patch to its neighbours, and no hash does.
     previous: str
     raw_bytes: int  # the size of the body before compression
     log_time_ms: int = 0  # as of the entry before `first`; after a gap, only an upper bound
@@ -87,11 +87,12 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     revision: int = 0  # the revision after entry `last`, or 0 if unknown
     earliest_ms: int = 0  # the Unix times between which the entries were made
     latest_ms: int = 0
-    # The latest leaders that wrote to the store. A later one needs their offsets to date the entries that
-    # they never sent. A term whose clock stepped appears twice, with its lowest and highest offset.
+    # The clock offsets of the latest leaders that wrote to the store. A later leader needs them to date the
+    # entries that those leaders never uploaded. A term whose wall clock jumped appears twice, with its lowest
+    # and highest offset.
     leaders: tuple[LeaderOffset, ...] = ()
-    # A Unix time by which nothing after `last` was committed. It is 0 in a sealed range, and while the leader
-    # has a backlog.
+    # The stored log has every entry that was committed by this Unix time. It is 0 in a sealed range, and
+    # while the leader has more entries to upload.
     as_of_ms: int = 0
     times: tuple[AppliedBy, ...] = ()  # only in format 1, in place of `clocks`
     format: int = FORMAT

@@ -55,8 +55,8 @@ def _uploads(bucket: Bucket, cluster: str, names: list[str], now_ms: int) -> Ite
     by_upload: dict[str, list[re.Match[str]]] = {}
     for name in names:
         match = _UPLOAD_OBJECT.fullmatch(name)
-        # In the first release's format, a name has only the first digits of the cluster's id, at the end of
-        # the snapshot's.
+        # In the first release's format, an object's name does not begin with the cluster id. But every
+        # snapshot id ends with the first 8 digits of the cluster id.
         if match and match["cluster"] in (cluster, None) and match["snapshot"].endswith(cluster[:8]):
             by_upload.setdefault(match["upload"], []).append(match)
     for name, objects in by_upload.items():

@@ -22,9 +22,9 @@ Removing an upload takes three steps, so that the next sweep can finish one that
     3  record   how many chunks are left; the catalogue may then forget the upload (`publishing.swept`)
 
 A full store has no space for step 1, so there step 2 comes first. Another process may then be about to share
-the chunks. A sweep therefore deletes the manifest, and then checks which chunks are shared. A publisher
-does the opposite: it records the chunks that it shares, and then checks that the manifest exists. So at least
-one of the two notices the other.
+the chunks that are being removed. To prevent that, a sweep deletes the manifest, and then checks which chunks
+are shared. An upload does the opposite: it records the chunks that it shares, and then checks that the
+manifest exists. So at least one of the two notices the other.
 """
 
 from __future__ import annotations
@@ -287,7 +287,9 @@ class PublishedSnapshots(SnapshotReader):
         return self.publish(source, snapshot, term=term, publisher="copy", sent_log_ms=sent_log_ms, step=step)
 
     def _claim(self, manifest: Manifest, upload: Upload, step: Step) -> Upload:
-        """Registers the upload in the catalogue, and returns it with the chunks that it shares."""
+        """Registers the upload in the catalogue, and returns it with the chunks that it shares. Chunks are
+        shared only once the store has a format that releases without this feature reject.
+        """
         may_share = self.store.prepare_sharing(manifest.membership.level)
         overlap = self._find_overlap(manifest) if may_share else None
         requested = upload if overlap is None else replace(upload, shared=overlap.shared)
@@ -301,8 +303,9 @@ class PublishedSnapshots(SnapshotReader):
         return with_locations(upload, manifest, shared)
 
     def _check_not_being_swept(self, earlier: Upload) -> None:
-        """Raises SnapshotMissing if a sweep has begun to delete the snapshot. In a full store it does so
-        before the catalogue says it, beginning with the manifest."""
+        """Raises SnapshotMissing if a sweep has begun to delete the snapshot. In a full store, a sweep
+        deletes the manifest before the catalogue marks the snapshot as gone.
+        """
         self._bucket.read(earlier.manifest_object)
 
     def _can_read_shared(self, upload: Upload, manifest: Manifest, step: Step) -> bool:
@@ -355,8 +358,9 @@ class PublishedSnapshots(SnapshotReader):
             self.delete_all([self.catalogue().snapshot(snapshot)])
 
     def pin(self, snapshot: str, reason: str, pin: Pin = Pin.OWN) -> None:
-        """Keeps the snapshot whatever its age. The pin is also stored as an object, so that it survives the
-        loss of the catalogue. Raises SnapshotMissing or StoreUnavailable.
+        """Keeps the snapshot whatever its age. `pin` says whether the pin was made in this store or copied
+        from another. It is also stored as an object, so that it survives the loss of the catalogue. Raises
+        SnapshotMissing or StoreUnavailable.
         """
         assert reason
         self._bucket.write([(self.catalogue().snapshot(snapshot).pin_object, reason.encode())])
@@ -377,7 +381,8 @@ class PublishedSnapshots(SnapshotReader):
 
     def _abort(self, upload: Upload, cause: RaftkvError) -> None:
         """Removes as much of a failed upload as possible. `remove_unfinished` does the rest later."""
-        # Unless the store has refused it, a commit may still arrive. No object may then go before the mark.
+        # A commit that timed out may still take effect, so the upload must be marked as aborted before any of
+        # its objects is removed. Only if a full store has rejected the write may the objects go first.
         mark: Callable[[Decision], object] = self._mark_gone if is_full(cause) else self.change
         with suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
             mark(lambda known: publishing.abort(known, upload, self.store.now_ms()))
@@ -393,8 +398,10 @@ class PublishedSnapshots(SnapshotReader):
         return gone
 
     def _mark_gone(self, decide: Decision) -> None:
-        """Stores a decision that marks uploads as gone. If the store is full, their objects free space. That
-        may take several deletions, so the mark counts in this process even before it can be stored."""
+        """Stores a decision that marks uploads as gone. If the store is too full for that, their objects are
+        removed first, to free space. That may not free enough, so this process treats the uploads as gone
+        even before the catalogue can record it.
+        """
         try:
             self.change(decide)
             return
@@ -404,7 +411,7 @@ class PublishedSnapshots(SnapshotReader):
         gone = [upload for upload in decide(self.catalogue()).uploads if upload.state == "gone"]
         with suppress(ObjectUnreadable):
             self.store.guarded.remove([upload.manifest_object for upload in gone])
-        self._remove_objects(decide(self.catalogue()), gone)  # It is read again, for new claims.
+        self._remove_objects(decide(self.catalogue()), gone)  # Reloaded, to see newly shared chunks.
         self.store.record_finding(self.cluster, "gone", partial(publishing.with_gone, gone=gone))
         self.store.flush(self.cluster)
 

@@ -62,8 +62,9 @@ class StoreRecord(msgspec.Struct, frozen=True):
     id: str
     clusters: tuple[str, ...]
     format: int = FORMAT
-    # Set by `raftkv backup create-store`. That may have run on a node that only lacks a mount, so no node
-    # uses the store before the leader has found it too.
+    # Set by `raftkv backup create-store`, which creates an empty replacement for a lost store. It may have
+    # been run by mistake on a node where the real store is only unmounted. So no node uses the replacement
+    # until the leader has found it too.
     awaits_leader: bool = False
 
 
@@ -165,13 +166,17 @@ class BackupStore:
         self._check_accepted(record)
 
     def probe(self, *, leads: bool, cluster_with_values: str = "") -> bool:
-        """Returns whether there is a store. The leader accepts one that replaces a lost store. Until then,
-        this raises StoreUnavailable on the other nodes. In such a replacement, the offloaded values of
-        `cluster_with_values` are marked as VALUES_UNVERIFIED until the leader has looked for them."""
+        """Returns whether there is a store at this URL.
+
+        If it is an empty replacement for a lost store (`awaits_leader`), the leader accepts it here. Until
+        then, this raises StoreUnavailable on the other nodes. In a replacement, the offloaded values of
+        `cluster_with_values` are marked as unverified until the leader has checked which of them exist.
+        """
         record, version = self._record()
         if record is not None and record.awaits_leader and leads:
             if cluster_with_values and cluster_with_values not in record.clusters:
-                # This lists the cluster, which accepts the store too. The next probe then clears the flag.
+                # This also adds the cluster to the record, which counts as accepting the store. It changes
+                # the record's version, so the `save` below fails, and the next probe clears the flag.
                 self.change(cluster_with_values, lambda known: replace(known, findings=(VALUES_UNVERIFIED,)))
             self.save(RECORD, replace(record, awaits_leader=False), version)
         elif record is not None:
@@ -264,7 +269,8 @@ class BackupStore:
         elif (record := self.load(RECORD, StoreRecord)).version is None:
             catalogue = format_1.read_catalogues(self.bucket).get(cluster)
         elif self._created_empty is not None and record.document == self._created_empty:
-            # No cluster has come since the listing in `create`, and another one may take long.
+            # `create` has just listed the store and found it empty, and no cluster was added since. Skip the
+            # rebuild, whose listing may take long.
             catalogue = Catalogue(cluster=cluster, rebuilt=True)
         return Loaded(catalogue or rebuild_catalogue(self.bucket, cluster, self.now_ms()), version)
 

@@ -94,7 +94,7 @@ class NewestRange:
             return True
         if entries:
             return self.range.payload_at(self.last) == payload
-        # The entry is in the range that was just sealed, but the header has its timestamp.
+        # The last entry is in the range that was just sealed, but this range's header has its timestamp.
         has_log_time = head.previous and payload[:1] == ranges.COMMANDS
         return not has_log_time or log_time_of(payload[1:]) == head.log_time_ms
 
@@ -117,7 +117,7 @@ class LogReader:
         self.cluster = cluster
         self._store = store
         self._bucket = store.bucket
-        self._reader = store.guarded  # for reads that continue without an unreadable range
+        self._reader = store.guarded  # reports one unreadable range as damage, and not as an outage
         self._register = ranges.register_name(cluster)
 
     @property
@@ -408,7 +408,8 @@ class StoredLog(LogReader):
         if agrees and existing.head.previous == head.previous:
             return existing
         if agrees and self._continues_at(head):
-            # It was sealed just after the store was rolled back, and follows a range that is gone.
+            # The existing range was sealed just after the store was rolled back to an older copy of itself.
+            # Its hash link points to a range that is gone.
             return None
         name = object_name(self.cluster, head.first)
         raise other_history(self.url, f"has different entries in {name} than this cluster's log") from None

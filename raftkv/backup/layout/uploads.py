@@ -78,9 +78,9 @@ class Pin(Enum):
     """Where a snapshot's pin, which exempts it from retention, comes from. A mirror (a second backup store)
     has to tell a removed pin from a lost one."""
 
-    NEVER = "never"  # This includes a snapshot that was published again in a store that had lost its pin.
-    OWN = "own"
-    COPIED = "copied"  # A mirror has it from the cluster's store, and it ends when it is removed there.
+    NEVER = "never"  # No pin is known, as in a snapshot that was uploaded again after its pin was lost.
+    OWN = "own"  # It was pinned in this store.
+    COPIED = "copied"  # It was copied from another store, and is removed here when it is removed there.
     REMOVED = "removed"
 
 

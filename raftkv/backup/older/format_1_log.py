@@ -115,8 +115,8 @@ class CompatibleLog(StoredLog):
 def _end_at(sealed: Range) -> NewestRange:
     """Returns the empty range after `sealed`, at which the next addition begins.
 
-    That range is never stored. It has the digest and size of `sealed`, which was written in its place: the
-    log shipper counts that size as sent.
+    That range is never stored. It carries the digest and size of `sealed`, because `log_shipper.py` adds the
+    size of the returned range to its count of uploaded bytes.
     """
     head = replace(head_after(sealed, sealed.head), last=sealed.head.last, clocks=())
     return _without_register(Range(head, entries=(), sha256=sealed.sha256, bytes=sealed.bytes))

@@ -11,9 +11,10 @@ A *register* is an object that changes by compare-and-swap, and a *move* is a mi
 *mirror* is an optional second backup store (`--mirror`). A *value object* is a numbered object in the backup
 store that holds offloaded values. The *scrub* is the leader's periodic verification of the backup store.
 
-A running cluster has its list of stores (`StoreList`) and its record of damage (`layout/damage.py`). The
-registers are kept in sync with those, because an older member knows nothing else, and because commands read
-them without a node. Followers of every release also report possibly damaged objects in `<cluster>.scrub`.
+A running cluster keeps the same facts in its membership (`StoreList`) and in its record of damage
+(`layout/damage.py`). The registers are kept in sync with those, because members with an older release read
+only the registers, and so do backup commands that run without a node. Followers of every release also report
+possibly damaged objects in `<cluster>.scrub`.
 """
 
 from __future__ import annotations
@@ -50,15 +51,15 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
     previous: tuple[StoreIdentity, ...] = ()
     is_finished: bool = False
     finished_ms: int = 0  # Unix time
-    took_backups: bool = False  # whether all those of the previous store were copied
+    took_backups: bool = False  # whether all backups in the previous store were copied
     unreadable: tuple[str, ...] = ()  # the backups that were left there because they could not be read
     left_behind: tuple[str, ...] = ()  # the other clusters in the previous stores, which did not move
     attempt: str = ""  # random, to tell whether two URLs lead to the same place
     former_url: str = ""  # another URL of this very store, which the cluster has used until now
     # False if the previous store has a diverged log, and so must not be marked as superseded.
     continues_history: bool = True
-    # As a mirror, this store may have kept objects for its own backups that the cluster no longer lists.
-    # Their numbers are below this one.
+    # If this store was the mirror before the move, it may have kept value objects for its own backups that
+    # the cluster no longer lists. Their numbers are below this one.
     inherited_below: int = 0
     loss: Loss = Loss()
     accepted: tuple[int, ...] = ()  # the objects that an administrator has given up
@@ -210,7 +211,9 @@ def clear_superseded(store: BackupStore, cluster: str) -> None:
 
 
 class _MirrorRecord(msgspec.Struct, frozen=True):
-    """The register `<cluster>.mirror` in the store. Below protocol level 7, only it lists the mirror."""
+    """The register `<cluster>.mirror` in the primary store. It is the only record of the mirror until all
+    members support a list of stores in the membership (protocol level 7).
+    """
 
     mirror: StoreIdentity
 
@@ -263,7 +266,7 @@ def has_scrubbed_values(store: BackupStore, cluster: str) -> bool:
 
 
 def report_suspects(store: BackupStore, cluster: str, numbers: Collection[int]) -> bool:
-    """Has the leader read these value objects. Returns False after a conflict."""
+    """Asks the leader to verify these value objects. Returns False if another writer changed the register."""
     name = f"{cluster}.scrub"
     record, version = store.load(name, _ScrubRecord)
     record = record or _ScrubRecord()

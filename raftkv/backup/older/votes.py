@@ -20,7 +20,7 @@ from raftkv.model import StoreIdentity
 
 @dataclass(frozen=True, slots=True)
 class Votes:
-    """The votes as the node `name` sees them. Its own flags count, even if the log lacks them yet."""
+    """The votes as the node `name` sees them. Its own vote is `own_url`, even before the log has it."""
 
     name: str
     own_url: str
@@ -35,7 +35,7 @@ class Votes:
         return self.own_url == self.recorded.url
 
     def is_announced(self, own_id: str, *, uses_own_store: bool) -> bool:
-        """Whether the others know this node's vote, and the id of the store that it has found."""
+        """Whether the replicated state has this node's vote, and the id of the store that it has found."""
         url, found = self.table.nominee(self.name) or self.recorded.url, self.table.found_store(self.name)
         return url == self.own_url and (found == own_id or (not found and uses_own_store))
 

@@ -95,7 +95,7 @@ def spans(
         if first.first == bootstrap_index + 1 and floor <= bootstrap_index:
             bases.insert(0, RestorePoint(bootstrap_index, time_ms=max(0, first.earliest_ms)))
         if bases:
-            end_ms = max(last.latest_ms, bases[0].time_ms)  # A snapshot is younger than its last entry.
+            end_ms = max(last.latest_ms, bases[0].time_ms)  # A snapshot is taken after its last entry.
             result.append(Span(bases[0], RestorePoint(last.last, last.revision, end_ms)))
     return sorted((*result, *(Span(point, point) for point in uncovered)), key=lambda span: span.begin.index)
 
@@ -103,8 +103,10 @@ def spans(
 def without(
     offered: Iterable[Span], hole: Extent, snapshots: Sequence[RestorePoint], blocks: Sequence[Block]
 ) -> Iterator[Span]:
-    """Cuts the states of `hole` out of the spans. What is left begins and ends where the time is known: a
-    span ends with a block or a snapshot, and the next one begins at a snapshot, or is only the last state."""
+    """Removes the states in `hole` from the spans. The remaining spans must begin and end at points whose
+    time is known. So the part before the hole ends with a block or a snapshot. The part after it begins at a
+    snapshot, or if there is none, consists of only the span's last state.
+    """
     ends = [*snapshots, *(RestorePoint(block.last, block.revision, block.latest_ms) for block in blocks)]
     for span in offered:
         begin, end = span.begin, span.end
@@ -185,7 +187,9 @@ def index_at(
 def _index_after(
     time_ms: int, block: Block, following: Block | None, as_of_ms: int, snapshots: Mapping[int, int]
 ) -> int:
-    """The time is after the block's last entry, so something must show that no other entry came before it."""
+    """Returns the index for a time after the block's last entry. Raises NotRestorable unless the log or a
+    snapshot shows that no entry which the store is missing could belong to that state.
+    """
     end = RestorePoint(block.last, block.revision, block.latest_ms)
     if following is not None:
         return _index_in_gap(time_ms, end, following, snapshots) if following.follows_gap else block.last
@@ -202,15 +206,16 @@ def _count_begun(time_ms: int, blocks: Sequence[Block], times: Times) -> int:
     """Counts the blocks up to the last one with an entry that may have been written by `time_ms`."""
     count = max((number for number, block in enumerate(blocks, 1) if block.earliest_ms <= time_ms), default=0)
     if count and all(earliest_ms > time_ms for _, (earliest_ms, _) in times(blocks[count - 1])):
-        return count - 1  # A block that once began with lost entries has too early a bound.
+        return count - 1  # `earliest_ms` is too early in a block whose first entries were once lost.
     return count
 
 
 def _index_in_gap(
     time_ms: int, before: RestorePoint | None, following: Block, snapshots: Mapping[int, int]
 ) -> int:
-    """A snapshot at the end of a gap was the state from its own time until the log continued. For any other
-    time in the gap, this raises NotRestorable."""
+    """Returns the last index of the gap, if a snapshot with that index was taken by `time_ms`: that snapshot
+    was the cluster's state until the next entry. For any other time in the gap, raises NotRestorable.
+    """
     end = following.first - 1
     if end in snapshots and snapshots[end] <= time_ms:
         return end

@@ -142,8 +142,10 @@ def clusters_in(store: BackupStore) -> list[str]:
 def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False) -> str:
     """Returns the one cluster whose id starts with `prefix`. Raises SnapshotMissing or BadRequest.
 
-    A command that `only_reads` prefers an original to its copies, unless one has outlived it. Any other must
-    not guess: someone who is cleaning up after a copy would delete the original's backups."""
+    A command that `only_reads` prefers an original to its copies, unless a copy has backups that are more
+    than `OUTLIVED_MS` newer. A command that writes must not guess: someone who is cleaning up after a copy
+    would delete the original's backups.
+    """
     clusters = clusters_in(store)
     named = [cluster for cluster in clusters if cluster.startswith(prefix)]
     originals = without_copies(store, named) if only_reads else named
@@ -381,9 +383,12 @@ class History(Timeline):
         return replayer.at_index(index).machine.revision
 
     def _at_revision(self, revision: int, replayer: Replayer) -> Replay:
-        """Offloaded values move between the store's objects without a new revision. So the first state with
-        this one may need an object that is gone, although the status offers a later state with the same
-        revision."""
+        """Reaches a state with this revision, preferring one whose offloaded values still exist.
+
+        Several log entries can have the same revision, because values move between the store's objects
+        without a new one. The first such state may need an object that is gone, while a later one is
+        restorable.
+        """
         replay = replayer.at_revision(revision)
         if self.lacks_values(replay.machine.applied_index):
             for later in self.around(replay.machine.applied_index)[-1:]:
@@ -397,7 +402,7 @@ class History(Timeline):
         if self.last_index == 0:
             raise SnapshotMissing("the backup store contains no snapshot and no log of this cluster")
         replay = replayer.at_index(self.last_index)
-        if self.end_is_unknown and self.catalogue.written_by_format > 1:
+        if self.end_is_unknown and self.catalogue.written_by_format > 1:  # Format 1 never records the end.
             gone = f"{self.cluster}.log is gone, so the end of the log is unknown"
             raise NotRestorable(f"{gone}: newer entries may have been there", [replay.point])
         if self.end_is_unknown:

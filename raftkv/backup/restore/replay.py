@@ -124,6 +124,7 @@ class Replayer:
                 (replay.point, *self._snapshot_after(goal)),
             )
         if goal.unit == "revision" and replay.machine.revision != goal.number:
+            # A restored cluster skips ahead to a higher revision, so some revisions never existed.
             raise NotRestorable(
                 f"cluster {self._timeline.cluster} never had {goal}: when it was restored, it skipped to "
                 f"revision {replay.machine.revision}",

@@ -78,7 +78,9 @@ class Timeline:
 
     @property
     def end_is_unknown(self) -> bool:
-        """Whether the store may have had a log whose newest part is lost."""
+        """Whether the newest part of the log may be lost: the store has or may have had a log, but the object
+        that records where it ends is missing or damaged.
+        """
         log_expected = bool(self.catalogue.log) or self.catalogue.rebuilt
         return log_expected and (self.newest is None or not self.newest.stated)
 
@@ -162,8 +164,9 @@ class Timeline:
         return self.spans(self.all_blocks)
 
     def is_restorable(self, index: int) -> bool:
-        """Whether the state at this index can be restored. Near states that have lost an offloaded value,
-        this is more exact than the spans, which end where the time is known."""
+        """Whether the state at this index can be restored. Next to states that have lost an offloaded value,
+        this accepts more than `offered`, whose spans are shortened to points with a known time.
+        """
         readable = spans(
             self.all_blocks, self.snapshot_points(), BOOTSTRAP_INDEX, self.catalogue.values_floor
         )
@@ -201,8 +204,9 @@ class Timeline:
     def index_at(self, time_ms: int) -> int:
         """Returns the last log index of the state at `time_ms`. Raises NotRestorable.
 
-        The log decides if it can. But it may have a gap there, or lead to a neighbouring state that can't be
-        restored. The exact time of a point that the status lists then selects that point."""
+        The times in the log decide if possible. If they give no answer, or a state that can't be restored,
+        and `time_ms` is exactly the time of one of the `listed_points`, that point is chosen.
+        """
         named = [each.index for each in self.listed_points() if each.time_ms == time_ms]
         try:
             index = self._index_in_log(time_ms)
@@ -214,7 +218,8 @@ class Timeline:
 
     def _index_in_log(self, time_ms: int) -> int:
         snapshot_times, blocks, newest = self._snapshot_times(), self.all_blocks, self.newest
-        # `as_of_ms` vouches for the whole log, so it says nothing about blocks that lack the last entries.
+        # `as_of_ms` says that the log is complete up to that time, which holds for `blocks` only if they
+        # include the last entries.
         has_end = newest is not None and bool(blocks) and blocks[-1].last >= newest.last
         if newest is not None and not has_end:  # An idle cluster's last entries may be expired or lost.
             idle_since_ms = snapshot_times.get(newest.last)
@@ -237,8 +242,10 @@ class Timeline:
             raise NotRestorable(str(error), self._snapshots_around(time_ms)) from error
 
     def _snapshot_times(self) -> dict[int, int]:
-        """Returns, by each snapshot's index, a time by which the cluster had its state. That may be long
-        before the snapshot was taken, which is known if the log was pruned there."""
+        """Returns, by each snapshot's index, a time by which the cluster had reached that state. It is
+        normally the time at which the snapshot was taken. If the log was pruned at that index, it is the time
+        of the last pruned entry, which may be much earlier.
+        """
         times = {point.index: point.time_ms for point in self.snapshot_points()}
         for chain in self.catalogue.log:
             if chain.pruned_ms and chain.first - 1 in times:
@@ -261,17 +268,19 @@ class Timeline:
             raise
 
     def _check_gaps(self, time_ms: int, blocks: Sequence[Block], last: int) -> None:
-        """Raises NotRestorable if later entries that never reached the store may have been written by
-        `time_ms`. That can happen if a leader's clock was behind its predecessor's. One that is ahead is
-        harmless, and every clock seems so after an outage, during which the cluster's own clock, which stamps
-        the entries, stands still.
+        """Raises NotRestorable if entries in a gap after index `last` may have been written by `time_ms`.
+
+        That can happen if a leader's wall clock was behind its predecessor's. Clocks are compared by their
+        offsets from the cluster's own clock, which stamps the entries. A larger offset than the predecessor's
+        is harmless, and is normal after an outage, because the cluster's clock stands still without a
+        leader.
         """
         for before, after in pairwise(blocks):
             is_gap = after.first != before.last + 1
             if not is_gap or after.first <= last + 1:
                 continue
             leaders = self.log.leaders_at(after.first, self.newest)
-            # How far each leader's clock was behind that of an earlier one, or its own before a step.
+            # How far each leader's clock was behind an earlier leader's, or how far it was set back.
             lags_ms = [
                 offset_ms - later_offset_ms
                 for (term, offset_ms), (later_term, later_offset_ms) in product(leaders, repeat=2)

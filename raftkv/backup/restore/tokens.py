@@ -119,9 +119,12 @@ def _apply_token_commands(machine: Machine, payload: bytes) -> None:
 
 
 class Download(msgspec.Struct, frozen=True, kw_only=True):
-    """The tokens at the time of a download. It has either all `records` of the newest table of tokens, or
-    only the `valid_ids`, since a node never hands out the others' hashes. It is outdated once the store has a
-    log entry after `index`."""
+    """The tokens at the time of a download.
+
+    It has either `records`, the complete table of tokens, or only `valid_ids`, the ids of the tokens that
+    were still valid. A download through a node has only the ids, because the node's API lists tokens without
+    the hashes that the table needs. This object is ignored once the store has a log entry after `index`.
+    """
 
     time_ms: int
     index: int = 0

@@ -7,8 +7,9 @@ the log. Each needs to know something from the other:
 - A log segment ends where the newest stored snapshot ends, so that retention can cut it there.
 - No snapshot is sent to a store whose log has another history, because a restore would mix the two.
 
-Both wait until the cluster has recorded the store in its membership, except with the first release's store
-format (`registration.py`). They pause when the cluster is about to leave the store.
+Both wait until the cluster has recorded the store in its membership. A cluster that may still have members
+with the first release records no store, and does not wait (`registration.py`). Both pause when the cluster is
+about to switch to another store.
 
 A store has *another history* if its log has diverged from the cluster's, for example after the nodes' disks
 were rolled back. The *catalogue* is a backup store's index of a cluster's snapshots and log.
@@ -118,8 +119,9 @@ class Backup:
 
     @property
     def restorable(self) -> Restorable:
-        """The restore points whose values must be kept. It advances only while `advance` gets a
-        `retired_index`."""
+        """The restore points whose offloaded values must be kept. Old ones are given up only while `advance`
+        gets a `retired_index`, that is, while an unused object is waiting to be deleted.
+        """
         return self._snapshot_shipper.restorable
 
     @property
@@ -193,8 +195,9 @@ class Backup:
         self.released_index = max(self.released_index, index)
 
     def note_losses(self, losses: tuple[str, ...]) -> None:
-        """Reads the store again if its known losses differ from these, which its periodic verification has
-        found."""
+        """Reads the catalogue again if the losses in this node's copy differ from `losses`, which the
+        periodic verification of the store has found.
+        """
         if losses != self._snapshot_schedule.catalogue.losses:
             self._snapshot_shipper.recheck_store()
 
@@ -212,8 +215,9 @@ class Backup:
 
     @property
     def _has_open_gap(self) -> bool:
-        """Whether the stored log has a gap that no snapshot covers yet. Only a leader that has read the store
-        knows. A former one would never see the gap close."""
+        """Whether the stored log has a gap that no snapshot covers yet. It is False except on a leader that
+        has read the catalogue, because a former leader would never see the gap close.
+        """
         return self._log_shipper.catalogue is not None and self._snapshot_schedule.open_gap
 
     def stop(self) -> None:

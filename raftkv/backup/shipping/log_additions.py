@@ -5,9 +5,9 @@ a bounded slice of the applied entries, and what a restore needs to find a resto
 revision after the last one, and the clocks that date them.
 
 A write that leaves no backlog also states a time up to which the stored log is complete. That time is one
-election timeout ago: before it, no other leader can have committed anything that this one doesn't know. An
-idle leader writes such a *heartbeat* even without any entries, so that a restore to a recent time is known to
-be complete.
+election timeout ago, because until then no other leader can have committed an entry that this one is missing.
+An idle leader writes such a *heartbeat* even without any entries, so that a restore to a recent time is known
+to be complete.
 
 An entry carries only its *log time*, from the cluster's own clock, which never goes back and has no date. The
 stored log therefore records the offset between wall time and log time, as a `Clock` for each run of entries.
@@ -34,7 +34,8 @@ from raftkv.backup.shipping.worker import LONG_AGO
 SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a job of its own
 SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
 HEARTBEAT_S: Final = 10.0  # how often an idle leader confirms that the stored log is complete
-# Every write to a store may cost money. So that pause grows to this share of the idle time, up to a maximum.
+# Every write to a store may cost money. So the heartbeat interval grows to this share of the time for which
+# the cluster has been idle, up to a maximum.
 HEARTBEAT_IDLE_SHARE: Final = 0.1
 HEARTBEAT_S_MAX: Final = 300.0
 REVISIONS_MAX: Final = 10_000  # Bounds memory in an outage. A range may leave its revision unknown.
@@ -50,7 +51,8 @@ class _Applied(NamedTuple):
 
 
 class Additions:
-    """Remembers what the journal doesn't say about its entries, until they are sent.
+    """Builds the additions. It remembers the revisions and clock offsets of unsent entries, which the journal
+    does not record.
 
     `clock` is monotonic and `wall_clock` is Unix time, in seconds. `lease_s` is an election timeout.
     """
@@ -65,7 +67,7 @@ class Additions:
         # The last applied entry of each tick, in order, until it is sent. Slices prefer to end at these.
         self._revisions: deque[_Applied] = deque(maxlen=REVISIONS_MAX)
         self._applied_at = clock()  # Since when the cluster has been idle.
-        self._heartbeat_at = LONG_AGO  # When the latest addition was cut.
+        self._heartbeat_at = LONG_AGO  # When the latest addition was built.
         self._led_at = 0.0  # The Unix time of this node's latest tick as the leader.
 
     def on_applied(self, now: Position) -> None:

@@ -55,7 +55,8 @@ from raftkv.model import BOOTSTRAP_INDEX
 
 log = logging.getLogger("raftkv.backup")
 
-# More unsent bytes than this are sent at once, since a small node retains only about ten times as many.
+# If more bytes than this are unsent, they are uploaded without waiting for the interval, because a node with
+# little memory keeps only about ten times as many in its journal.
 WAITING_BYTES_MAX: Final = 1 << 20
 RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
 FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
@@ -64,7 +65,7 @@ FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the store
 BUSY_FOLLOWER_POLL_S: Final = 1.0
 LAGGING_INTERVALS: Final = 5  # the archive counts as lagging once it is this many intervals behind
 LAGGING_S_MIN: Final = 5.0  # but no sooner than this, however short the interval
-STALL_TIMEOUT_S: Final = 30.0  # longer than any store's own timeout
+STALL_TIMEOUT_S: Final = 30.0  # A job is reported as hung after this. Every store's own timeout is shorter.
 
 
 class _Stage(Enum):
@@ -203,7 +204,7 @@ class LogShipper:
         if not may_send or self._worker.is_busy or self._stopped:
             return
         if self._is_flushing and now.term is None and not self.unsent_entries:
-            return  # A former leader may be behind the store, which is no sign of another history.
+            return  # A former leader may be behind the store, and would mistake that for another history.
         if isinstance(self._role, _Leader):
             self._advance_leader(self._role, now, snapshot)
         else:
@@ -214,6 +215,7 @@ class LogShipper:
         if now.applied > self._applied:
             self._additions.on_applied(now)
         if self._is_flushing and now.term is None and (term := now.applied_term) == self._led_term:
+            # A stopping node that wrote the last applied entry keeps uploading, even if it no longer leads.
             if isinstance(self._role, _Follower):
                 self._role = _Leader(term)
         elif now.term != self._role.term:
@@ -238,7 +240,7 @@ class LogShipper:
         self._history.on_new_term()
         if now.term is None:
             self._role = _Follower()
-            self.failures.clear()  # The next leader sends now.
+            self.failures.clear()  # Uploading is the next leader's job.
             self._history.on_deposed()
             return
         if isinstance(self._role, _Leader):
@@ -312,7 +314,9 @@ class LogShipper:
             self._additions.on_read(newest)
 
     def _on_matched(self, leader: _Leader) -> None:
-        """The stored log is this cluster's. It may still have lost its end, like an older copy of itself."""
+        """Notes that the stored log is this cluster's. If it ends before `archived`, the store has lost
+        entries, for example because it was replaced by an older copy of itself.
+        """
         leader.stage = _Stage.MATCHED
         last = 0 if leader.newest is None else leader.newest.last
         if last < self.archived:
@@ -461,7 +465,8 @@ class HistoryCheck:
         if not newest.ends_with(entry.term, payload):
             self._differing_index = newest.last
         elif payload is not None and payload[:1] == COMMANDS:
-            # Only commands refute an earlier proof. A no-op, for example, is alike in two histories.
+            # Only matching commands clear an earlier proof. Other entries, such as a no-op, can be equal in
+            # two different histories.
             self._differing_index = None
 
     def _reject(self, problem: str) -> None:

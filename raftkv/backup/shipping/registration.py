@@ -34,7 +34,8 @@ class Committed(msgspec.Struct, frozen=True):
 
     recorded: StoreIdentity | None = None  # None until a leader has recorded a store
     level_1: bool = False  # whether the protocol level is 1
-    # Whether it has offloaded values. If so, a restored cluster may record only the store that they are in.
+    # Whether the cluster has offloaded values. If so, a restored cluster may record only a store that has
+    # them.
     has_values: bool = False
 
 

@@ -86,7 +86,7 @@ class ShipperInput(msgspec.Struct, frozen=True):
     # The entry that last retired a value object which still exists. That object can be deleted only
     # after a later snapshot is in the store, so even an idle cluster needs one.
     retired_index: int = 0
-    # The restore points before it have lost values that expired while the store was full.
+    # The restore points before this index were given up, because their values expired in a full store.
     released_index: int = 0
     catalogue: Catalogue | None = None  # The log shipper has read it in this term.
 
@@ -426,7 +426,8 @@ class SnapshotSchedule:
             return False
         if snapshot.index < now.released_index:
             return True
-        # What an earlier leader has released is not known, so for its snapshots the age decides.
+        # This node doesn't know which restore points an earlier leader has released. So a snapshot from an
+        # earlier term is assumed to be affected if it is older than the retention window.
         has_expired = snapshot.log_time_ms < horizon_ms(self.keep(), now.log_time_ms)
         return has_expired and snapshot.term < now.term and snapshot.index < now.retired_index
 
@@ -606,9 +607,11 @@ class SnapshotJob:
         return outcome
 
     def _just_unpinned(self) -> set[str]:
-        """Returns the snapshots whose exemption from retention (their pin) was removed since the last job.
-        They stay until the next one. Otherwise the second store (`--mirror`) might never see them unpinned,
-        take them for lost, and keep its copies for ever."""
+        """Returns the snapshots whose pin, an exemption from retention, was removed since the last job.
+
+        They are kept until the next job, so that the second store (`--mirror`) can copy the removal.
+        Otherwise it would assume that the pinned snapshots were lost, and keep its copies for ever.
+        """
 
         def unpinned(catalogue: Catalogue) -> set[str]:
             return {each.snapshot for each in catalogue.snapshots if each.pin is Pin.REMOVED}
@@ -616,7 +619,9 @@ class SnapshotJob:
         return unpinned(self.snapshots.catalogue()) - unpinned(self.schedule.catalogue)
 
     def _release_values(self, pruned: Pruned) -> Restorable:
-        """Gives up the restore points that retention doesn't need, but only if an object waits for that."""
+        """Gives up the restore points that retention doesn't need, but only if a retired value object is
+        waiting to be deleted.
+        """
         now = self.schedule.now
         if not now.retired_index:
             return self.restorable

@@ -45,7 +45,9 @@ class Worker:
         on_error: Callable[[BaseException], None],
         size: int = 0,
     ) -> None:
-        """A job that sends `size` bytes without reporting progress counts as stalled that much later."""
+        """Starts a job. If it sends `size` bytes without reporting progress, the time until it counts as
+        stalled is extended by what that transfer takes on a slow link.
+        """
         assert not self.is_busy
         self.is_busy, self.steps, self._progress_at = True, 0, self._clock()
         self._transfer_s = slowest_transfer_s(size)
