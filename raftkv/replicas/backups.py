@@ -40,8 +40,10 @@ from raftkv.backup.layout.uploads import OBJECT_BYTES_MAX, Pin, Upload, encode_w
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.snapshot.codec import Manifest
 
-HEARTBEAT_MS_MAX: Final = 300_000  # the longest that an idle mirror's log may claim to end before the store's
-_UNSECTIONED: Final = 0  # the schedule's number for the ranges that are in no section
+# While the cluster is idle, the time up to which a copy's log is marked as complete lags the origin's by at
+# most this much.
+HEARTBEAT_MS_MAX: Final = 300_000
+_UNSECTIONED: Final = 0  # the key in `scheduled_sizes` for the ranges that are in no section
 
 
 class StoredBackups:
@@ -68,7 +70,8 @@ class StoredBackups:
         )
 
     def verify_unlisted(self, listed: Container[str], *, recent_log: bool, whole_log: bool) -> None:
-        """Reads back the snapshots that lack an object. Only those that a listing omits are looked for.
+        """Reads back each snapshot of which an object is missing. Only objects that are not in `listed`, a
+        listing of the store, are checked individually.
 
         With `recent_log`, it also reads the log after the newest snapshot. With `whole_log`, it looks for
         missing ranges everywhere, which costs a request for each range."""
@@ -150,7 +153,9 @@ class StoredBackups:
         objects keep their names, as other snapshots may share them. Raises SnapshotMissing if no store has
         the manifest."""
         manifest = copies.manifest(snapshot.snapshot)
-        if len(manifest.chunks) != snapshot.chunks:  # A rebuilt catalogue had to guess its objects.
+        # If the catalogue was rebuilt while this snapshot's manifest was unreadable, its chunk count was
+        # inferred from object names. A wrong count means that the objects can't be repaired in place.
+        if len(manifest.chunks) != snapshot.chunks:
             return None
 
         def supply(number: int) -> bool:
@@ -165,7 +170,8 @@ class StoredBackups:
                 self._store.guarded.rewrite(name, data[part * OBJECT_BYTES_MAX :][:OBJECT_BYTES_MAX])
             return True
 
-        if damage.found_ms and not supply(damage.piece):  # Nothing has changed since the last attempt.
+        # On a retry, start with the chunk that no store had last time, and stop if it is still missing.
+        if damage.found_ms and not supply(damage.piece):
             return damage.piece
         if missing := [number for number in range(snapshot.chunks) if not supply(number)]:
             return missing[0]
@@ -178,17 +184,24 @@ class StoredBackups:
         return None
 
     def note_forgotten(self, other: Catalogue) -> list[Upload]:
-        """Compares a rebuilt catalogue with that of another store. Records a missing start of the log as
-        lost, and returns the snapshots that this store must have had. Older ones would lack their values."""
+        """Compares this store's catalogue, which was rebuilt from its remaining objects, with that of another
+        store. If the other log begins earlier, the difference is recorded as lost here.
+
+        Returns the other store's snapshots that this one should have too. Those before `values_floor` are
+        left out unless their pin was copied, because their offloaded values may be gone from this store.
+        """
         own = self._store.change(self._cluster, partial(raise_floor, index=other.values_floor))
         if own.log:
             self._note_unread_start(other, own.log[0].first)
         return [each for each in other.intact if each.index >= other.values_floor or each.pin is Pin.COPIED]
 
     def copy_pin(self, upload: Upload, copied: Upload) -> None:
-        """Pins or unpins the `copied` snapshot to match the origin's `upload`. A pin that was made in the
-        mirror itself stays, whatever happens in the store. A copied one stays too if the store has only lost
-        it."""
+        """Pins or unpins the `copied` snapshot to match the origin's `upload`.
+
+        A pin that was made in the copy itself (`Pin.OWN`) stays. A copied pin is removed only if
+        the origin has recorded an unpin (`Pin.REMOVED`). If the origin knows of no pin at all (`Pin.NEVER`),
+        it may have lost the pin, so nothing changes.
+        """
         if upload.pin is Pin.NEVER:
             return
         has_same_reason = copied.pinned == upload.pinned
@@ -258,8 +271,9 @@ class StoredBackups:
         self._store.change(self._cluster, partial(with_patch, patch=Extent(first, last)))
 
     def extend_log(self, compared: Comparison) -> None:
-        """Appends the origin's later entries. It copies entries rather than objects, because a store that was
-        replaced cuts the same log into other ranges. What the origin has lost becomes a gap."""
+        """Appends the origin's later entries. It copies entries rather than objects, because the two stores
+        may divide the same log into different ranges. Entries that the origin has lost become a gap.
+        """
         origin, end = compared.origin, compared.copy.newest
         snapshot, floor = origin.catalogue.newest_intact, origin.catalogue.values_floor
         own_floor = compared.copy.catalogue.values_floor
@@ -327,8 +341,12 @@ def _may_have(catalogue: Catalogue, entries: Extent) -> bool:
 
 
 def _is_heartbeat_due(newest: NewestRange, end: NewestRange) -> bool:
-    """Whether to tell the copy that its log is complete up to a later time. Every write to a store may cost
-    money, so an idle cluster does that each time the pause has doubled."""
+    """Whether to record in the copy that its log is complete up to a later time. Every write to a store may
+    cost money, so an idle cluster does that only each time its idle time has doubled.
+
+    `newest` and `end` are the ends of the origin's and the copy's log. An end is not `stated` if the object
+    that records it is lost or damaged.
+    """
     source, copied = newest.range.head, end.range.head
     if not newest.stated:
         return False

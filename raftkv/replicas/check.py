@@ -210,7 +210,8 @@ def _with_values(
         if old is None or (each.extent.overlaps(index, index) and not old.extent.overlaps(index, index)):
             entries[each.key] = each
     for each in known.damaged_values:
-        # Wrong bytes with right checksums may belong to a key that this state doesn't have.
+        # A digest mismatch is found per key. It may affect a key that this state doesn't have, so a
+        # successful check of this state does not clear it.
         if each.number in readable and each.problem != DIGEST_MISMATCH:
             del entries[each.key]
         elif each.number in unused and each != VALUES_UNVERIFIED and each.first < index <= each.last:

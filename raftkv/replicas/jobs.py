@@ -61,7 +61,9 @@ class Member(Protocol):
 
 
 class Job:
-    """A job's thread and its health."""
+    """A job's thread and its health. A listing of a store reports no progress, so `ListingWatch` notes when
+    one is running, and the job then gets a longer limit before it counts as hung.
+    """
 
     def __init__(self, name: str, run: Run, member: Member) -> None:
         self._name = name
@@ -137,8 +139,9 @@ async def take_inventory(member: Member, origin: Catalogue, own: Catalogue) -> I
     """Lists the value objects that a store must have, and those that are optional. `own` lists the store's
     backups, and `origin` those of the store that it copies from.
 
-    A retired object must exist only if a backup refers to it, since a restore does not copy the others. The
-    journal counts as a backup of the origin, because a store that was replaced is about to get all of it.
+    A retired object must exist only if a backup refers to it, since a restore copies no other retired
+    objects. The states in the journal count as backups too, because an empty store that replaces a lost one
+    is about to receive the whole journal.
     """
     in_origin, in_own = needed_by(origin, member.first_index()), needed_by(own)
     inventory = Inventory(sizes={}, optional=set(), next_number=member.machine.objects.next_number)

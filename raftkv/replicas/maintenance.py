@@ -161,9 +161,9 @@ class Maintenance:
     def explained(self, archive: ArchiveStatus) -> ArchiveStatus:
         """Completes the status of the backups with what these jobs know.
 
-        If the cluster's store fails and this node's `--snapshots` names another, what matters is why the
-        cluster does not move there. Until the migration has been tried, advice about the old store would
-        mislead.
+        If backups to the cluster's store fail and this node's `--snapshots` names another store, the operator
+        needs to know why the cluster does not migrate there, so that error is reported instead. Until the
+        migration has been tried, no error is reported, because advice about the old store would mislead.
         """
         move = self.migration.status()
         if self._member.leading_term() is not None:

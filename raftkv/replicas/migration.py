@@ -55,7 +55,7 @@ log = logging.getLogger("raftkv.values")
 
 POLL_S: Final = 0.05  # The three waits below are counted in polls of this length.
 COMPARE_POLLS: Final = 100  # A new leader compares its log with the store's within its first few ticks.
-FIND_POLLS: Final = 100  # The others look for the new store in each of their rounds.
+FIND_POLLS: Final = 100  # The other members look for the new store in each of their rounds.
 # The wait for a running upload. No log is archived meanwhile, so a longer upload postpones the switch.
 IDLE_POLLS: Final = 600
 KEYS_LISTED_MAX: Final = 10_000  # so that the record of the migration stays small
@@ -181,11 +181,11 @@ class Migration:
             return  # The switch is under way.
         mirror = await self._values.mirror.as_source(cluster)
         await self._check_target(membership, can_copy=old is not None or mirror is not None)
-        # If this node has encryption keys and found the old store unencrypted, anybody could have written its
-        # backups.
+        # The old store's backups are not copied if this node has encryption keys but could open that store
+        # only without them (`old` is then not `backup.store`). Anybody could have written those backups.
         origin = old if old is backup.store and await self._takes_backups(backup, cluster) else None
         identity = await self._job.call(partial(target.identify, cluster, None))
-        if identity == recorded:  # This node's own route to it was down for a moment.
+        if identity == recorded:  # It is the recorded store after all, and was only briefly unreachable.
             return
         # A store that was emptied while the migration waited lacks what was copied.
         if identity != self._target:
@@ -213,7 +213,8 @@ class Migration:
         except BaseException:
             backup.resume()
             raise
-        kept = membership.copies if backup.divergence is None else ()  # They have the old store's history.
+        # If the old store has another history, so do its mirrors, and they are dropped from the list.
+        kept = membership.copies if backup.divergence is None else ()
         copies = tuple(each for each in kept if each.id != identity.id)
         backup.switch_to(
             StoreList(identity, copies, membership.leaving if record is None else record.previous)
@@ -242,8 +243,12 @@ class Migration:
     async def _wait_until_found(
         self, membership: Membership, recorded: StoreIdentity, store: StoreIdentity
     ) -> None:
-        """Raises StoreUnavailable unless a majority of the voters finds this store at its URL. Backups alone
-        don't need that, since only the leader writes them, unless the votes can't tell the stores apart."""
+        """Raises StoreUnavailable unless a majority of the voters finds this store at its URL.
+
+        Without offloaded values, only the leader writes to the store, so the check is skipped. It is still
+        needed if the old and the new store have the same URL, because the votes then can't tell them
+        apart.
+        """
         votes = partial(self._votes, membership, recorded)
         is_needed = self._member.machine.objects.is_configured or votes().are_ambiguous
         if not (is_needed and self._needs_vote(membership)):
@@ -287,8 +292,9 @@ class Migration:
         await self._job.call(partial(markers.record_switch, target, cluster, next_number, unreadable))
 
     def _pause(self, backup: Backup) -> None:
-        """Stops the backups to the old store. From then on, journals drop no entry that the new store would
-        not get."""
+        """Stops the backups to the old store. The journals keep entries until they are archived, so from then
+        on they keep every entry that the new store still needs.
+        """
         assert self._job.term is not None
         backup.pause(self._job.term)
 
@@ -304,7 +310,8 @@ class Migration:
         if not set(sources) <= set(self._sources):
             replica.retry_now()
         self._sources = sources
-        # An earlier store may be unencrypted, so only the mirror is trusted with manifests.
+        # An earlier store may be unencrypted, so anybody could have written to it. Snapshots and log entries
+        # are therefore copied only from the origin and the mirror.
         trusted = (
             [] if origin is None else [each for each in sources if each in (origin, self._stores.mirror)]
         )
@@ -376,7 +383,9 @@ class Migration:
         self._reserved_below.clear()
 
     async def _has_early_uploads(self, recorded: StoreIdentity) -> bool:
-        """Whether an object that was reserved before the switch may still be written."""
+        """Whether an upload of values that began before the switch may still write to an old store. Each
+        upload first reserves an object number, until the deadline `time_ms`.
+        """
         limit = self._reserved_below.setdefault(recorded, self._member.machine.objects.next_number)
         now_ms = self._member.log_time_ms()
         async for found in scan_objects(lambda: self._member.machine):

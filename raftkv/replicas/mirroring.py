@@ -55,8 +55,8 @@ class _Known:
     losses: tuple[str, ...] = ()  # What the last round could not repair.
     # The value objects that are damaged in the cluster's store, and whose copies here were verified.
     damaged_in_store: frozenset[int] = frozenset()
-    # The store's catalogue and the mirror's objects that the cluster no longer lists, after the last pruning.
-    # While both stay the same, only the passing of time can make more of the mirror obsolete.
+    # As of the last pruning: the primary store's catalogue, and the objects in the mirror that the cluster no
+    # longer lists. While both stay the same, only the passing of time can make more of the mirror obsolete.
     pruned_for: tuple[Catalogue, list[int]] | None = None
     pruned_at: float = 0.0  # monotonic
 
@@ -107,13 +107,13 @@ class Mirroring:
             values.mirror.on_not_leading()
             return False
         if values.stores.mirror_of(membership.store) is None:
-            return False  # The alarm about this node's flags says why.
+            return False  # This node's `--mirror` is the cluster's primary store. An alarm reports that.
         try:
             return await self._round(membership.cluster, membership.stores)
         except StoreUnavailable as error:
             if self._known is not None and is_full(error) and self._state is _State.CAUGHT_UP:
-                # A pass that fails early never learns of the members' latest uploads, so pruning could not
-                # free them. One more listing shows them.
+                # While the mirror is full, passes fail before they notice the objects that members have just
+                # uploaded there, so pruning could not free those. List it once more to find them.
                 self._known.replica.invalidate_listing()
             self._state = _State.OTHER_HISTORY if error.reason == OTHER_HISTORY else _State.UNCONFIRMED
             if self._known is not None and not is_full(error):  # It may be another store when it is back.
@@ -135,16 +135,16 @@ class Mirroring:
         unmirrored_bytes = values.mirror.unmirrored_bytes
 
         await job.call(partial(store.ensure_identity, cluster, listed.primary))
-        if not values.may_delete():  # A round prunes, which is safe only if the store has this history.
+        if not values.may_delete():  # A round prunes, so the store's log must be known to match this node's.
             return False
         known = await self._identify(cluster, listed, store)
         compared = await known.replica.compare(store)
-        if compared.copy.last_index < known.index:  # It was replaced, or went back to an older copy.
+        if compared.copy.last_index < known.index:  # The mirror was replaced or rolled back.
             self._state, self._known = _State.UNCONFIRMED, None
             return True
 
         done = await self._catch_up(known, compared, [store, *await values.reach_all(listed.leaving)])
-        if self._state is not _State.CAUGHT_UP:  # It may be a former store, and marked as superseded.
+        if self._state is not _State.CAUGHT_UP:  # A former primary store is marked as superseded.
             await job.call(partial(clear_superseded, self._mirror, cluster))
         known.index = max(compared.copy.last_index, known.replica.backups.copied_index)
         known.replica.backups.copied_index = 0
@@ -166,7 +166,8 @@ class Mirroring:
         """Runs a pass, and prunes the mirror. A full mirror is pruned all the same."""
         keep, now_log_ms = self._values.retention.agreed, self._member.log_time_ms()
         prune = partial(self._prune, known, compared, keep, now_log_ms)
-        # The store's pass may have found the copy here unreadable too, but records only its own store.
+        # An object that is damaged in the primary store is verified here too. The primary's repair pass may
+        # have found this copy unreadable as well, but it records damage only in its own store.
         damaged_in_store = frozenset(each.number for each in compared.origin.catalogue.damaged_values)
         settings = Pass(
             compared=compared,

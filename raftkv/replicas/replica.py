@@ -6,19 +6,19 @@ It includes the record of known damage. A *value object* is a numbered object in
 offloaded values. The cluster lists these in its replicated *object table*, and stores each in one or more
 *parts*. A *state* is the cluster's data at one log index.
 
-The cluster's store, its mirror and the target of a migration are all replicas. One that is new, was lost,
-went back to an older copy or has a bad sector is simply behind. The scrub, the mirror and a migration differ
-only in the settings of their passes (`Pass`).
+The cluster's store, its mirror and the target of a migration are all *replicas*. Whether a replica is new,
+was emptied, was rolled back or has a bad sector, a pass handles it in the same way: it supplies what is
+missing. The scrub, the mirror and a migration differ only in the settings of their passes (`Pass`).
 
 A store *should have* the backups in its own catalogue, those of the store that it copies from (its *origin*),
 and the value objects that the keys and all those backups need. To find out what it *has*, a pass
 
-- reads what is due, which spreads the whole store over the scrub's interval (`schedule.py`),
-- reads what somebody suspects, and what is in the record of damage once its next attempt is due,
-- and asks for whatever a listing omits. A listing only saves requests, and never proves a loss.
+- reads the objects that are due, so that the whole store is read once per scrub interval (`schedule.py`),
+- reads those that were reported as damaged, and retries those in the record of damage when that is due,
+- and checks whether each object that a listing omits exists. A listing saves requests, but proves no loss.
 
-Values come first, then the record of those that no store has, and then the backups that refer to them. So a
-store does not offer a restore point whose values it lacks.
+A pass copies values first, then records those that no store has, and only then copies the backups that refer
+to them. So a store never offers a restore point whose values are missing.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Outcome:
 
     catalogue: Catalogue  # The catalogue after the pass, including its record of damage.
     bytes: int = 0  # The size of the values that were read.
-    repaired: list[int] = field(default_factory=list)  # A first copy is no repair.
+    repaired: list[int] = field(default_factory=list)  # not those that were copied here for the first time
     unavailable: list[int] = field(default_factory=list)  # They were looked for in every store, in vain.
     has_read_due: bool = False
     has_more: bool = False  # whether the next pass is due at once
@@ -139,10 +139,10 @@ class Replica:
         self._relist_at = -math.inf  # monotonic
         self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` at the last listing
 
-        # What failed to be copied is not tried again until there is a reason to.
+        # A copy that has failed is not repeated in every pass. `retry_now` makes the next pass try again.
         self._retries_now = True
-        self._uncopied: set[str] = set()  # snapshots
-        self._extended: object = None  # what the two logs were like when the last pass found nothing to copy
+        self._uncopied: set[str] = set()  # the ids of the snapshots that could not be copied
+        self._extended: object = None  # both logs' versions and catalogues before the log was last copied
 
     def invalidate_listing(self) -> None:
         """Makes the next pass list the store, because it may have lost more than is known."""
@@ -153,7 +153,7 @@ class Replica:
         self._retries_now = True
 
     async def compare(self, origin: BackupStore) -> Comparison:
-        """Raises StoreUnavailable if this store has another history."""
+        """Raises StoreUnavailable if this store's log has diverged from that of `origin`."""
         return await self._job.call(
             partial(compare, origin, self.store, self._cluster, lambda: self._member.machine.applied_index)
         )
@@ -273,7 +273,8 @@ class Replica:
         due = [each for each in damage if each.retry_ms <= now_ms]
         for each in sorted(due, key=lambda each: each.retry_ms):
             if time.monotonic() > until:
-                # Objects that block would otherwise keep the job busy for ever.
+                # Only new damage makes the next pass due immediately. Otherwise retries of objects whose
+                # requests hang would keep the job busy for ever.
                 work.outcome.has_more |= not each.retry_ms
                 return
             self._job.step()
@@ -455,7 +456,8 @@ class Replica:
         tables = self._tables_of(self.store if compared is None else compared.origin.store)
         for number, each in work.damage.items():
             known = before.get(number)
-            # The table does not say when the last key left the object.
+            # The object table does not record when the last key stopped referring to the object, so the
+            # snapshots are searched for that index.
             if each.last != NO_END and (known is None or known.last == NO_END):
                 work.damage[number] = replace(each, last=tables.last_use(number, each.extent, catalogue))
             if each.is_lost and not (known and known.is_lost) and work.settings.is_primary:
@@ -492,14 +494,16 @@ class Replica:
             if upload.snapshot in intact:
                 self.backups.copy_pin(upload, intact[upload.snapshot])
             elif upload.snapshot not in present and not upload.damage:
-                with suppress(SnapshotMissing):  # This records the damage, for the origin's pass.
+                with suppress(SnapshotMissing):  # This records the damage in the origin, for its repair.
                     PublishedSnapshots(origin.store, self._cluster).verify(upload.snapshot)
             elif upload.snapshot not in present:
                 self._uncopied.add(upload.snapshot)
 
     def _refill(self, work: _Work) -> None:
-        """Copies backups back from other stores after this store's catalogue was lost and rebuilt. Only their
-        catalogues still list the backups that were lost with it."""
+        """Copies backups back from other stores after this store's catalogue was lost and rebuilt. Only the
+        other stores' catalogues still list the backups that were lost with it. A pin (an exemption from
+        retention) that another store had copied from this one is restored too.
+        """
         snapshots, sources = self.backups.snapshots, work.backup_sources()
         is_uploading = any(each.state == "uploading" for each in snapshots.catalogue().uploads)
         if is_uploading or (work.sources and not sources):  # A copy would abort that upload.

@@ -34,12 +34,12 @@ def next_batch(
     for due_ms, number in times:
         if due_ms > now_ms:
             break
-        # A timestamp can't say that only some of the pieces with that time were read.
+        # Progress is a single timestamp, so a batch must include all pieces that are due at the same time.
         if bytes_max <= 0 and due_ms > after_ms:
             return DueBatch(numbers, after_ms, has_more=True)
         numbers.append(number)
         after_ms, bytes_max = due_ms, bytes_max - sizes[number]
-    # Every write to a store may cost money, so time alone does not count as progress.
+    # If nothing was read, `until_ms` does not advance: storing it would take a write, which may cost money.
     return DueBatch(numbers, now_ms if numbers else min(until_ms, now_ms), has_more=False)
 
 

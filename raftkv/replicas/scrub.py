@@ -88,7 +88,7 @@ class Scrub:
             by_number = {each.number: each for each in known.damage if each.is_lost}
             if lost := used_by_keys(self._member, by_number):
                 damage = replica.describe(by_number[lost[0]])
-            if overdue := replica.store.guarded.overdue:
+            if overdue := replica.store.guarded.overdue:  # an object whose requests have timed out before
                 error = error or describe_blocked(overdue, replica.store.url)
             error = error or next((replica.describe(each) for each in known.damage if not each.is_lost), "")
         if not (self._has_values or error):
