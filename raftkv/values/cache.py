@@ -31,8 +31,8 @@ ENTRY_BYTES: Final = 200  # the digest, the headers of two bytes objects, and a 
 GAP_BYTES_MAX: Final = 32 << 10  # Reading past a smaller gap is cheaper than another call to the store.
 READ_BYTES_MAX: Final = 1 << 20  # The limit for one read that fetches several values.
 READS_AT_ONCE: Final = 16  # The limit for one request, so that the reads of others queue behind only a few.
-# Requests that need more reads than that are limited too, since each holds its first values until it has the
-# last.
+# At most this many requests that need more than `READS_AT_ONCE` reads run concurrently, since each keeps its
+# first values in memory until it has the last.
 LONG_FETCHES_MAX: Final = 4
 PENDING_MAX: Final = 50_000  # The limit for values that wait for a read. Only a hung store reaches it.
 

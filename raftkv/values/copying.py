@@ -57,8 +57,10 @@ def has_any_of(store: BackupStore, cluster: str) -> bool:
 def supply_part(
     target: Objects, sources: Sequence[Objects], number: int, part: int, size: int
 ) -> tuple[bytes, str]:
-    """Reads a part of an object of `size` bytes in `target`, or else copies it there from the first source
-    that has it intact. Returns it, and the reason why it had to be copied, or "". Raises ValueLost."""
+    """Reads one part of an object of `size` bytes from `target`. If that fails, copies the part there from
+    the first source that has it intact. Returns the part, and why it had to be copied, or "". Raises
+    ValueLost.
+    """
     try:
         return target.read_part(number, part, size), ""
     except ValueLost as defect:
@@ -176,7 +178,7 @@ def lost_keys(machine: Machine, source: Objects, lost: Lost) -> Iterator[Key]:
 
 
 def affects_keys(machine: Machine, source: Objects, lost: Lost) -> bool:
-    """Whether a key needs what is lost. If only the history does, there is nothing left to repair."""
+    """Whether a current key has lost its value. A loss that affects only the revision history is ignored."""
     return bool(lost) and next(lost_keys(machine, source, lost), None) is not None
 
 

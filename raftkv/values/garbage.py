@@ -4,21 +4,21 @@ The replicated table of objects (`kv/objects.py`) takes each one through these s
 state no longer refers to it, *condemned* once no reader or backup needs it, and *forgotten* once it has been
 deleted from the store.
 
-    needed by             is kept by
-    a key                 the object's live bytes
-    the history           the last revision that removed a reference to it
-    a stored response     a search of the responses kept for retries, before the object is retired
-    a short read          `GRACE_MS`, which outlasts the deadline of a request
-    a long read           a hold in the log, which the reader's node renews (`Holds`)
-    a restore point       `backup/expiry/restorable.py`
+    needed by              is kept by
+    a key                  the object's count of referenced bytes (`live`)
+    the revision history   the last revision that removed a reference to it
+    a stored response      a search of the responses kept for retries, before the object is retired
+    a short read           `GRACE_MS`, which outlasts the deadline of a request
+    a long read            a hold in the log, which the reader's node renews (`Holds`)
+    a restore point        `backup/expiry/restorable.py`
 
 The leader finds the candidates. The state machine checks them again, and only an object that a committed
 entry has condemned is deleted. So a deposed leader that continues collecting does no harm.
 
-A writer that was paused can write a part of an object after that was deleted, and die before it reports that.
-So the leader also lists the store every hour, and deletes the parts of objects that the table has forgotten.
-Such an object was condemned before, and its number is never reused, so the cluster can't need it. Only a
-store that used to be the cluster's second store (`--mirror`) may still need it for its own backups
+A writer that was paused can write a part of an object after the object was deleted, and then die without
+reporting it. So the leader also lists the store every hour, and deletes the parts of objects that the table
+has forgotten. Such an object was condemned before, and its number is never reused, so the cluster can't need
+it. Only a store that used to be the cluster's second store (`--mirror`) may still need it for its own backups
 (`inventory.py`).
 
 All of this trusts the table. So nothing is collected until the log in the store is known to match this
@@ -155,8 +155,10 @@ class Collector:
             self._sweep_at_ms = self._log_time_ms() + SWEEP_MS
 
     async def _age_history(self, batch: list[StoredObject]) -> None:
-        """Trims the history if its oldest change has expired, and an object may wait for that. By itself, the
-        history ages only when an entry changes something, which never happens in an idle cluster."""
+        """Trims the revision history if its oldest change has expired, and an object may be kept only for the
+        history. Otherwise changes expire only when an entry modifies something, which never happens in an
+        idle cluster.
+        """
         history = self._machine().history
         waits_for_history = any(each.state == "live" and each.live == 0 for each in batch)
         if not waits_for_history or history.window is None:

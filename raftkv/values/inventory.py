@@ -8,8 +8,8 @@ The replicated table (`kv/objects.py`) lists every object from its reservation u
 then *forgets* it. A job's thread can't read that table, so it gets an inventory (`replicas/jobs.py`).
 
 The table forgets an object once the cluster's store no longer needs it. A mirror may need it for longer: for
-a pin of its own, or for restore points that the store has lost. The table's record of the object is gone by
-then, but every snapshot has the table of its time:
+a snapshot that is pinned only there, or for restore points that the cluster's store has lost. The table's
+record of the object is gone by then, but every snapshot contains the table as it was at that time:
 
     pinned snapshot        base     floor
           |                  |        |==========  every restore point
@@ -17,7 +17,7 @@ then, but every snapshot has the table of its time:
 
 The *floor* is the oldest log index that must stay restorable, and the *base* is the last snapshot up to it.
 
-A mirror can become the cluster's store, so a store's pins may need forgotten objects too.
+A mirror can become the cluster's store, so pinned snapshots there may need forgotten objects too.
 
 A damaged snapshot may be repaired, so it keeps its objects until it is deleted. While its table is
 unreadable, any object may be one of them.

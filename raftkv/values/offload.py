@@ -7,7 +7,7 @@ more whose last write is no longer in the revision history. It also takes those 
 written in key order into a new pack, which is only the values, end to end. While tiered storage is being
 turned off (the mode `draining`), the same cursor *recalls* every packed value into memory instead.
 
-The fuller memory is, the more the offloader gives up to free memory:
+The fuller memory is, the more the offloader sacrifices to free it. By share of the quota:
 
     quota      writes that grow are rejected
     9/10       values move even if the mirror is down
@@ -84,8 +84,9 @@ Pairs = list[tuple[Key, Record]]  # in key order
 
 @dataclass(frozen=True, slots=True, order=True)
 class Marks:
-    """Watermarks: the sizes of the data in memory (`Machine.bytes`), from which values move out and writes
-    slow down."""
+    """Watermarks for the size of the data in memory (`Machine.bytes`). Above `move`, values are offloaded.
+    Above `stall`, large writes are slowed down.
+    """
 
     move: int
     stall: int
@@ -216,8 +217,8 @@ class Offloader:
         try:
             await self._pack(batch)
         except StoreUnavailable as error:
-            # A full store gets the same batch again. The rest of the round may have nothing to write, and its
-            # success would look like a recovery.
+            # If the store is full, retry the same batch. Otherwise the rest of the round might have nothing
+            # to write and succeed, which would look as if the store had recovered.
             if is_full(error):
                 self._cursor.repeat_batch()
             raise
@@ -434,8 +435,8 @@ async def write_and_commit(
             await store.mirror.write_pack(number, pack)
         result = await propose(MoveValues(number, size, moves))
     except StoreUnavailable as error:
-        # A full store is cleaned up at once. Otherwise an attempt each second would take what space is
-        # left, and count its whole pack as garbage.
+        # In a full store, the partial pack is removed immediately. Otherwise the attempts, one each second,
+        # would use up the remaining space, and each would count as a whole pack of garbage.
         if is_full(error) and store.level >= AbandonUpload.since:
             await store.background.submit(lambda objects: objects.remove(number, size))
             abandon = AbandonUpload(number, size=0)

@@ -82,7 +82,7 @@ class ValueStore:
         # For the scrub to verify: the numbers of objects that were found missing or damaged. Any thread may
         # add one. Only the scrub removes them.
         self.suspects: Final[set[int]] = set()
-        self.lost: frozenset[int] = frozenset()  # On the leader, those in the store's record of damage.
+        self.lost: frozenset[int] = frozenset()  # On the leader, the objects that are recorded as lost.
 
         self.reads = Pool("values-read", READ_THREADS, run, self._bind)
         self.transfers = Pool("values-transfer", TRANSFER_THREADS, run, self._bind)
@@ -140,7 +140,7 @@ class ValueStore:
 
     @property
     def ready(self) -> bool:
-        """Whether objects may be written: all members support offloaded values, and has recorded a store."""
+        """Whether objects may be written: all members support offloaded values, and a store is recorded."""
         return self.level >= WITH_STORED_VALUES and self.recorded is not None
 
     def may_delete(self) -> bool:
@@ -178,7 +178,7 @@ class ValueStore:
                 self.stores.check_recorded(membership)
             self.suspects.add(error.number)
 
-        bucket = self.stores.of(membership.store).guarded
+        bucket = self.stores.of(membership.store).guarded  # It tells an unreadable object from an outage.
         return Copies(bucket, membership.cluster, partial(self._other_buckets, membership), on_lost)
 
     def _other_buckets(self, membership: Membership) -> Iterator[Bucket]:
@@ -216,13 +216,15 @@ class ValueStore:
             # During a rotation of the backup key, another node may be able to read it.
             if error.reason == "other_key":
                 raise StoreUnavailable(str(error.__cause__), reason=error.reason) from error
-            if error.reason == BLOCKED:  # Waiting may help.
+            if error.reason == BLOCKED:  # Requests for this object hang, which may be temporary.
                 raise StoreUnavailable(str(error.__cause__), reason="timed_out") from error
             raise
 
 
 def reserving(size: int, ttl_ms: int, level: int) -> ReserveObject:
-    """Returns the command that allocates a new object's number in a cluster at this protocol level."""
+    """Returns the command that allocates a new object's number. `level` is the highest protocol version that
+    all members support.
+    """
     if level < ReserveUniqueObject.since:
         return ReserveObject(size, ttl_ms)
     unix_ms, nonce = max(0, int(time.time() * 1000)), secrets.randbits(NONCE_BITS)
