@@ -40,7 +40,7 @@ class Group:
         self.frame_bytes = FRAME_OVERHEAD_BYTES + sum(map(len, parts))
 
 
-@dataclass(slots=True)  # Each write makes one, and a frozen one takes four times as long.
+@dataclass(slots=True)  # Not frozen: each write creates one, which would take four times as long.
 class Batch:
     """The work of one call of `Wal.write`."""
 

@@ -103,7 +103,7 @@ def open_journal(
         except DiskFull:
             if writer.has_failed:
                 raise
-            # The log is read again, because the first reading has left out what `overflow` took.
+            # The log is read again, because the first read left out the entries that went to `overflow`.
             layout = Layout()
             recovered = read_all(disk, keys, layout=layout)
             if not layout.can_resume(keys):

@@ -143,8 +143,9 @@ class Replay:
     def _applicable(self, oldest: list[LogEntry]) -> list[LogEntry]:
         """Adds the base to the oldest held entries, or takes it out, as a state machine needs them.
 
-        Entry 1 must be applied, because no snapshot need cover it, even if only a `Carry` has supplied it.
-        Any other base must not: its payload may be a placeholder, and a snapshot has to cover it.
+        Entry 1 must be applied even if only a `Carry` has supplied it, because there may be no snapshot that
+        covers it. Any other base must not be applied: a snapshot covers it, and its payload may be a
+        placeholder.
         """
         assert self._base is not None
         base_index = self._base[INDEX]

@@ -91,7 +91,7 @@ class Reserve:
             self.renew_journal_part()
 
     def reclaim(self) -> None:
-        """Takes back what a failed snapshot has left, before the journal can use it for a segment."""
+        """Reserves again the space that a failed snapshot has freed, before the journal can take it."""
         self._refill(self._wanted_files - JOURNAL_FILES)
 
     def _refill(self, files: int) -> None:

@@ -302,7 +302,8 @@ class Wal:
         """Replaces the staged records by those that lead from the state `before` to the log in memory. The
         two agree on the entries below `first_index`."""
         staging = Staging(before, self._staging.released)
-        # Even without entries there must be a record, whose sync reaches the positions of the dropped ones.
+        # There must be at least one record, even without entries. Its sync advances `durable_position` past
+        # the records that are dropped here, for which callers may be waiting.
         staging.add_hard_state(self.term, self.voted_for)
         if first_index < before.next_index:
             staging.add_truncation(first_index)
@@ -313,8 +314,9 @@ class Wal:
 
     def allow_spaced_frames(self, allowed: bool) -> None:
         """*Spaced* frames have filler bytes, so that stored zeros can't look like a torn write (`frame.py`).
-        The first release cannot read them, so a node forbids them while the cluster uses that release's
-        protocol."""
+        The first release cannot read them, so a node forbids them while any member may still run that
+        release.
+        """
         self._writer.allow_spaced_frames(allowed)
 
     @property

@@ -163,7 +163,8 @@ class Writer:
             self._open = _OpenSegment(
                 file, last, self._key, offset=end, sequence=self._first_sequence, limit=limit
             )
-            # The head of a torn frame goes last, because only the head explains the bytes after it.
+            # The header of a torn frame is erased last. After a crash in between, recovery needs it to
+            # recognize the bytes that follow as a torn write, and not as damage.
             head_end = min(end + FRAME_HEAD_BYTES, len(data))
             file.write(0, data[:head_end].ljust(len(data), b"\0"))
             self._sync(file)
@@ -295,7 +296,7 @@ class Writer:
                 on_failure.pop_all()
         except OSError as error:
             failure = journal_failure(error, self._disk.directory, action, size)
-            if not isinstance(failure, DiskFull):  # Nothing was written then, so it may be retried.
+            if not isinstance(failure, DiskFull):  # After DiskFull nothing was written, so a retry is safe.
                 self._fail(failure)
             raise failure from error
         return file, preallocated
