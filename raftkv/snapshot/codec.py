@@ -19,8 +19,8 @@ chunk only once. A reader accepts any chunk boundaries.
 
 Sections are in the order of their numbers. A recently written record belongs to two of them: the items (the
 current keys and values) and the revision history. Format 6 stores such a *shared* record only in the history.
-Formats 7 and 8 add the optional sections for quotas and long-lived idempotency keys, and are written only if
-those have records. `older_formats.py` lists the others.
+Formats 7 and 8 add the optional sections for quotas and for *long-lived* idempotency keys (those with a TTL
+of their own), and are written only if those have records. `older_formats.py` lists the earlier formats.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `format` and their `cutting` (the version of the rule for chunk
@@ -101,7 +101,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     time_ms: int  # Unix time on the writer's clock, for display only
     log_time_ms: int
-    sequence: int  # The idempotency table's sequence number.
+    sequence: int  # The next position in the expiry queue of idempotency keys.
     membership: Membership
     keys: int
     data_bytes: int

@@ -45,8 +45,8 @@ from raftkv.snapshot.loader import stored_chunk
 from raftkv.snapshot.older_formats import FORMAT_WITH_RENEWALS
 from raftkv.snapshot.store import Reader, damaged
 
-# The version of the chunking rule. Only conversions have this one, so nobody compares the hash with that of
-# another snapshot.
+# The value of `Manifest.cutting`, the version of the rule for chunk boundaries. Only conversions have 0, so
+# their hashes are never compared with those of other snapshots.
 _CUTTING: Final = 0
 _OMISSIONS: Final = {Section.QUOTAS: "quotas", Section.LONG_LIVED_OUTCOMES: "long-lived idempotency keys"}
 

@@ -16,7 +16,7 @@ from typing import Final
 from raftkv.kv.image import Section
 from raftkv.levels import WITH_LOGGED_LEASES, WITH_ROLES
 
-FIRST_FORMAT: Final = 1  # has the sections up to QUEUE
+FIRST_FORMAT: Final = 1  # has only the keys and the results that are stored under idempotency keys
 FORMAT_WITH_TOKENS: Final = 2
 FORMAT_WITH_HISTORY: Final = 3  # has leases too
 FORMAT_WITH_ROLES: Final = 4

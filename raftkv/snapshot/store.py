@@ -261,7 +261,7 @@ class SnapshotWriter:
             membership=self._membership,
             keys=counts[Section.ITEMS],
             data_bytes=self._chunker.item_bytes,
-            idempotency_records=counts[Section.PLAIN] + counts[Section.OUTCOMES],
+            idempotency_records=counts[Section.PLAIN] + counts[Section.OUTCOMES],  # the stored responses
             bytes=sum(chunk.bytes for chunk in self._chunks),
             raw_bytes=sum(chunk.raw_bytes for chunk in self._chunks),
             sha256=self._digest.hexdigest(),
