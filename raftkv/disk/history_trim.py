@@ -22,7 +22,8 @@ log = logging.getLogger("raftkv.service.capacity")
 
 class _State(Enum):
     IDLE = auto()
-    # A trim continues until the history is at its minimum, or the next writes would need another.
+    # Once begun, a trim continues until the history is at its minimum. Otherwise the next writes would soon
+    # require another.
     TRIMMING = auto()
     WRITING = auto()  # One step of the trim is in flight.
 

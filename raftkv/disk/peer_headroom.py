@@ -2,8 +2,8 @@
 
 Followers must store whatever the leader accepts. Once too many of them are full, not even a delete commits.
 So a leader must stop accepting data when the followers that it needs for a majority run short, however much
-headroom it has itself. The leader's health records say which members respond and which acknowledge entries
-(`stores`). Each member reports its own headroom.
+headroom it has itself. The leader's health records say which members respond (`responds`), acknowledge
+entries (`stores`) and are out of disk space (`lacks_disk`). Each member reports its own headroom.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ class PeerHeadroom:
         }
 
     def snapshot_space_of_full_members(self) -> list[int]:
-        """Returns how large a snapshot each member could still receive whose journal is blocked by a full
-        disk."""
+        """For each member whose journal is blocked by a full disk, returns the size of the largest snapshot
+        that it could still receive.
+        """
         reports = self._health.current_reports().values()
         return [report.space_bytes for report in reports if report.space_bytes is not None]
 
@@ -45,6 +46,7 @@ class PeerHeadroom:
         if self._headroom_of_majority(headroom_by_peer) is None:
             return Stage.AMPLE
         full = {record.name for record in self._health.records if record.lacks_disk}
+        # These members need an operator, so their shortage will not end automatically.
         lasting = {peer: headroom for peer, headroom in headroom_by_peer.items() if peer in full}
         return Stage.RECLAIMING if self._headroom_of_majority(lasting) is None else Stage.LOW
 
@@ -68,7 +70,8 @@ class PeerHeadroom:
         core = self._core
         if not core.is_leader:
             return None
-        # The headroom on a disk that hangs is of no use. One that only waits for space will be needed again.
+        # A member whose disk hangs can't help to commit, whatever its headroom. One that is only waiting for
+        # disk space counts, because it will be needed again.
         reachable = {
             record.name
             for record in self._health.records

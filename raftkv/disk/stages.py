@@ -141,9 +141,10 @@ def running_out_of(headroom: DiskHeadroom) -> Literal["bytes", "inodes"] | None:
 
 
 def counts_on_compression(headroom_bytes_min: int) -> bool:
-    """Whether the headroom assumes that the next snapshot compresses. Only a snapshot's size before
-    compression is a strict bound. But an operator who has waived the minimum wants all of the volume, so then
-    the headroom allows only for `compressed_snapshot_bytes`."""
+    """Whether the headroom assumes that the next snapshot compresses. Normally it does not, because only the
+    size before compression is a strict bound. But an operator who has set the minimum to `HEADROOM_BYTES_MIN`
+    or less wants to use the whole volume, so the estimate of `compressed_snapshot_bytes` applies then.
+    """
     return headroom_bytes_min <= HEADROOM_BYTES_MIN
 
 
@@ -192,14 +193,14 @@ def trim_delay_s(
 ) -> float:
     """How long a shortage may last before the leader trims the history, or infinity if there is no reason to.
 
-    `stage` and `disk` are the worst that the leader depends on. `low_headrooms` are those of all other
-    members that are short, and `spaces` the sizes of the snapshots that those with a full disk could still
-    receive.
+    `stage` and `disk` are the worst among the leader and the followers that it needs for a majority.
+    `low_headrooms` has the headroom of each other member that is short of space. `spaces` has, for each
+    member whose disk is full, the size of the largest snapshot that it could still receive.
     """
     if not holds(disk.headroom.bytes, value_bytes=0):
         return 0.0  # Even the headroom for deletes is running out.
     if stage is Stage.RECLAIMING and not _recovers(disk, trimmed_bytes=0):
-        return 0.0  # Only the trim ends this shortage, so any other leader would make it too.
+        return 0.0  # Only a trim ends this shortage, so waiting for another leader would not avoid it.
     if stage >= Stage.RECLAIMING:
         return TRIM_DELAY_S
     # A trim shortens the history on every member. For a member that the quorum does not need, that is done
