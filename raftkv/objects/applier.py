@@ -69,7 +69,7 @@ class RunningCall:
     encoded: bytes
     version: int  # Its nested calls use this code version.
     origins: Origins | None  # None only if `rule` is NESTED, under which nothing counts as a hook.
-    rule: Rule
+    rule: Rule  # How its writer recognizes hooks: by declaration, by guessing, or not at all (NESTED).
     is_replay: bool  # whether its entry is from before the replica started
     missing_version: ReplicaError | None = None  # kept here, because the method may catch it
 
@@ -196,8 +196,12 @@ class Applier:
             self._applying = None
 
     def _check_replayed_error(self, call: LoggedCall, error: Exception) -> None:
-        """The log doesn't say whether a call raised when it was made. If it didn't, the code has changed
-        since, and the call's effect is lost. Only a field that a stored value lacks is proof of a change."""
+        """Handles an exception from a call that was logged before this replica started.
+
+        The log doesn't say whether the call also raised when it was made. If it didn't, the code has changed
+        since, and the call's effect is lost. The replica stops only if such a change is certain, which is
+        when a stored dataclass instance is missing a field. Otherwise this logs a warning.
+        """
         if isinstance(error, AttributeError) and self._is_stored_field(error.obj, error.name):
             advice = "Give the field a plain default, or set it in __setstate__"
             if not hasattr(error.obj, "__dict__"):

@@ -63,8 +63,9 @@ DISPUTED_SEGMENTS_MAX: Final = 32  # One transaction disputes at most this many.
 APPEND_OPERATIONS: Final = 5  # the comparisons and writes of an append
 ORIGIN_OPERATIONS: Final = 2  # Each origin adds a comparison and a write.
 
-# A flag in an entry's ID that announces a checkpoint in place of `CHECKPOINT_SUFFIX`, so that processes of
-# release 0.3.0 don't compare it.
+# A flag in an entry's ID that announces a checkpoint in place of `CHECKPOINT_SUFFIX`. Processes of release
+# 0.3.0 ignore the flag, and so don't compare that checkpoint with their own state, which has attributes that
+# later releases leave out.
 QUIET_CHECKPOINT: Final = "~checkpoint"
 
 # The first line of an entry is one of these two. A suffix announces that its writer is taking a checkpoint.
@@ -256,8 +257,8 @@ class Log:
         conditions, writes = self._append_transaction(entry, open_segment)
         open_order = self.prefix + _order_key(open_segment)
         conditions.append(Compare(open_order, "mod_revision", "<", swap.revision + 1))
-        # The open segment stays until `truncate`. Readers would take its deletion for a `raftkv backup
-        # revert`.
+        # The open segment stays until `truncate`. If it were deleted here, readers would stop, assuming that
+        # `raftkv backup revert` had rewritten the log.
         writes += [
             self._delete_before(_checkpoint_key, entry.segment),
             self._delete_before(_order_key, open_segment),

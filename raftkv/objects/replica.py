@@ -101,7 +101,8 @@ class Replica:
         if self._thread is None:
             raise TypeError("use `async with` for a Replica with a Client, or pass a SyncClient")
         sizes = self._thread.run_within(self._read_sizes())
-        self._thread.run(self._start(sizes))  # Loading a large state blocks the loop, but is no stall.
+        # Unlike `run_within`, `run` does not fail if the loop is blocked, as it is by loading a large state.
+        self._thread.run(self._start(sizes))
         return self
 
     def __exit__(

@@ -98,7 +98,8 @@ class Result(Completion[T]):
 
 class Refresh(Result[None]):
     """The result of `Replica.refresh`, which the event loop fails after `timeout_s`. If a callback blocks the
-    loop, the waiting thread fails it instead, a little later."""
+    loop, the waiting thread fails it instead, `STALL_S` later.
+    """
 
     def __init__(self, home: Home, timeout_s: float) -> None:
         super().__init__(home)

@@ -152,7 +152,8 @@ def _refers_to(caller: FrameType, callee: FrameType) -> bool:
     for name, value in (*named.items(), *members):
         if isinstance(value, type) and _name_of(value) in _scopes_of(callee):
             return True
-        # A variable that was assigned a function with another name is a place to register a hook.
+        # A variable that holds a function of another name, as in `on_change = notify`, counts as a registered
+        # hook, so the names must match.
         if isinstance(value, FunctionType) and value.__name__ == name and callee.f_code in _codes_of(value):
             return True
     return False

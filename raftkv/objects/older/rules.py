@@ -105,7 +105,8 @@ class HookRule:
             # The exception to rule 2: following this writer would make the processes with hooks diverge.
             self._warn_of_old_writer()
         else:
-            # A writer that has seen no trace of 0.4.0 must not lead the others back to 0.3.0's rule.
+            # Every guessed rule counts as GUESSED here, so that `release` decides. Otherwise a writer that
+            # has seen no trace of 0.4.0 could make the other processes go back to 0.3.0's rule.
             self._log_rule = Rule.GUESSED if is_guessed else entry.rule
 
     def note_call_of_hook(self, rule: Rule) -> None:
@@ -235,10 +236,11 @@ def _shows_hook_of_0_3_0(
 ) -> bool:
     """Returns whether the calls of `method` are those that 0.3.0 stores for a hook that `cause` runs.
 
-    Such a call has no flag, so it may as well be one that a program of 0.4.0 has made itself. It takes both
-    of these to tell them apart:
+    Such a call has no flag, so it could also be an ordinary call that a program of 0.4.0 has made. A *cause*
+    is a stored call of the same method as `cause`. Both of these conditions must hold:
 
-    - No call of the method lacks a cause. Unless the log `is_whole`, it may begin with the calls for one.
+    - No call of `method` comes before the first cause. If the beginning of the log is missing (`is_whole` is
+      false), the calls for one earlier cause are tolerated.
     - For each cause, an entry repeats a call of another entry, as a second process with the hook does. A hook
       may ignore some arguments, so if the log has causes that are equal to this one, only those count.
     """

@@ -82,9 +82,9 @@ class Checkpointer:
 
     def restore(self, contents: Contents, *, is_disputed: bool) -> None:
         """Puts the objects into the state before the first stored entry."""
-        # That entry is from the checkpoint's writer, and `Rule.NESTED` shows that it behaves like release
-        # 0.2.0. Attributes that PySyncObj would not save, and that start out differently in each process,
-        # then keep their local values.
+        # The first entry is from the checkpoint's writer. If its rule is NESTED, that writer behaves like
+        # release 0.2.0: it has no hooks, and never saves the attributes that PySyncObj would not save.
+        # Those of them that start out differently in each process then keep their local values.
         keeps_per_process = bool(contents.entries) and contents.entries[0].rule is Rule.NESTED
         self._checkpoints.restore(contents.checkpoint, keeps_per_process=keeps_per_process)
         self._comparisons.clear()

@@ -69,7 +69,8 @@ class Outbox:
         self._unapplied: dict[str, Outgoing] = {}
         self._results: deque[tuple[Call, Applied]] = deque()  # the first one waits for the call of a hook
         self._why_closed: str | None = None  # None until `close`
-        # No call may be queued after the queue has been failed. gevent does not replace this kind of lock.
+        # The lock keeps `add` from queuing a call after `close` has failed the queued ones. It comes from
+        # `_thread`, because gevent's monkey patching does not replace that kind.
         self._lock = RLock()
 
     @property

@@ -65,7 +65,7 @@ class Player:
         self._outbox = outbox
         self._checkpointer = checkpointer
         self._sizes = sizes
-        self._copies_results = not Compat.LIVE_RESULTS.enabled()
+        self._copies_results = not Compat.LIVE_RESULTS.enabled()  # RAFTKV_COMPAT can turn copying off.
 
         self.revision: int | None = None  # The last update's revision, or None before the first.
         self.segment = OpenSegment()

@@ -216,8 +216,9 @@ class Replicator:
             self._monitor.notify()
 
     async def _append_within_quota(self, batch: CallBatch) -> None:
-        """Like `_append`, but frees space if there is none. If that fails, a prefix's quota fails the calls.
-        They wait for a cluster that is full, as for one that is down."""
+        """Like `_append`, but frees space if there is none. If the batch still exceeds the prefix's quota,
+        its calls fail. If the whole cluster is full, they wait, as they do while it is down.
+        """
         quota = self._quota
         is_nearly_full = await quota.needs_checkpoint(batch)
         if not (quota.rejection(batch) or await self._append(batch, forces_checkpoint=is_nearly_full)):
@@ -235,8 +236,9 @@ class Replicator:
 
     async def _swap(self, batch: CallBatch) -> bool:
         """Appends the batch and replaces the log with a checkpoint, in one transaction. Returns False if even
-        that does not fit. A swap can't free the open segment, so it gets a second attempt after closing
-        that."""
+        that does not fit. Such a *swap* can't delete the open segment, so if it is rejected, the segment is
+        closed and the swap is tried once more.
+        """
         for may_close in (True, False):
             state = self._checkpointer.serialize() if self._player.segment.number != NO_SEGMENT else None
             revision, position = self._player.revision or 0, self._player.applied_bytes
@@ -305,7 +307,7 @@ class Replicator:
         return None
 
     def _entry_for(self, batch: CallBatch, *, starts_checkpoint: bool) -> Entry:
-        # Release 0.3.0 takes some local attributes for state, and would dispute a checkpoint without them. If
+        # Release 0.3.0 treats some local attributes as state, and would dispute a checkpoint without them. If
         # the objects have such attributes (`has_candidates`), the checkpoint is announced in a *quiet* form,
         # which that release ignores.
         is_quiet = starts_checkpoint and self._consumers.has_candidates

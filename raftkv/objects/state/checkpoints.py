@@ -69,9 +69,10 @@ class Checkpoints:
         return self._save(self._encode(skips_unsavable=True))
 
     def leave_unsavable_local(self) -> None:
-        """Gives up on the attributes that can't be encoded, if PySyncObj would not save them either. That is
-        right for a program of release 0.2.0, which never saved them. A later one may rely on the log for
-        them."""
+        """Stops saving the attributes that can't be encoded, if PySyncObj would not save them either. That is
+        correct only for a program of release 0.2.0, which never saved them. A later program may depend on
+        replaying the log to rebuild them, so its checkpoint must fail instead.
+        """
         for name, attributes in self._objects.items():
             _warn_not_saved(name, attributes.leave_unsavable_local())
 
