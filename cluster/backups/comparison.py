@@ -180,7 +180,8 @@ class RevertPlan:
         """Returns the writes that need no space, and then the others. In that order, a revert fits into every
         quota that its result fits into.
 
-        Keys with a lease are deleted last, because a TTL ends with its last key and a put may still need it.
+        Keys with a lease are deleted last. A lease that was created for a key's TTL is removed together with
+        its last key, and a put in this plan may still need to attach a key to it.
         """
         return self._phases(lambda write: write.is_deletion and write.has_lease)
 

@@ -74,8 +74,8 @@ def drill(
         directories=layout.node_dirs(),
         store=Destination(own_store(directory).as_uri()),
         keys=DiskKeys(tuple(keys), encrypts=bool(keys)),
-        # "long" restores the state unchanged. Other choices may record in it that revision numbers are to
-        # stay short, and it would then differ from the backup.
+        # "long" restores the state unchanged. Other choices may set a flag in the state that keeps revision
+        # numbers short, and it would then differ from the backup.
         revisions="long",
         is_drill=True,
     )

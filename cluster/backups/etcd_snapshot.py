@@ -65,9 +65,10 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     keys, leases = count_survivors(machine, report)
     content = phrase(counted(keys, "key"), ", ", counted(leases, "lease"))
     report(phrase(f"etcd snapshot: revision {machine.revision}, ", content))
-    # Revisions jump ahead at a restore. Data that an early raftkv release (protocol level) may have restored
-    # before must jump to 16 digits. Data from etcd is new to raftkv, so it gets the current level, which
-    # allows shorter revision numbers.
+    # A restored cluster skips ahead to a higher revision. If an early raftkv release may have restored this
+    # data before, the new revisions need 16 digits. The source's protocol version (`level`) tells whether
+    # that is possible. A snapshot that etcd wrote has none, so it gets the current version, which allows
+    # shorter revisions.
     level = PROTOCOL if loaded.level is None else loaded.level
     return Recovered(
         machine,

@@ -83,7 +83,9 @@ def _in_successors(disk: Salvaged, store: BackupStore, url: str) -> Iterator[Lat
             backup = Timeline(store, cluster)
             if disk.recovered.cluster in backup.predecessors():
                 yield _describe("the backup of a cluster that was created from this one", backup, url)
-            # Revisions jump with the clock, so an attempt that this cluster has superseded has lower ones.
+            # Both clusters were restored from a common ancestor. A restore skips ahead to a revision that is
+            # derived from the wall clock, so an earlier, abandoned restore has lower revisions than this
+            # cluster, and is ignored.
             elif (
                 ancestors.intersection(backup.predecessors())
                 and backup.last_revision > disk.recovered.machine.revision
