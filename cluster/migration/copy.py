@@ -249,7 +249,7 @@ class _Leases:
                     return
                 try:
                     await self._client.keep_lease(f"{lease:x}")
-                except NotFound:  # One of the stores was unavailable for longer than the TTL.
+                except NotFound:  # etcd or raftkv was unavailable for longer than the TTL.
                     self.note_lost(lease)
 
         try:
