@@ -432,12 +432,14 @@ class Administration(Mixin):
         """Starts a long-running operation and polls for its result.
 
         An operation exists only on the node that runs it. One that needs the leader is requested again if
-        that node steps down, restarts or stops responding. If it is still running, the request joins it."""
+        that node steps down, restarts or stops responding. If the operation is still running, the repeated
+        request joins it."""
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
         start, clock = Request("POST", path, _local_query(local)), asyncio.get_running_loop().time
         for retries_left in reversed(range(OPERATION_ATTEMPTS_MAX)):
             response = await requests.send(start, deadline, only=endpoint)
-            location = URL(response.headers.get("location", ""))  # It is absolute if it names the leader.
+            # The URL is absolute if only the leader may run the operation.
+            location = URL(response.headers.get("location", ""))
             node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
             may_retry = location.absolute and retries_left > 0
             document = response.json()

@@ -48,10 +48,12 @@ CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
 # A stream sends this much before its response begins. By default, nginx accepts 1 MiB.
 BUFFERED_BYTES_MAX: Final = 512 << 10
 RESPONSE_BEGINS_S: Final = 0.5  # how long a stream then waits for the response to begin
-BUFFERING_ASSUMED_S: Final = 10.0  # Later streams skip that wait, but not for ever: a node may just be slow.
+# After that wait has timed out, streams skip it for this long. The cause may have been a slow node rather
+# than a proxy, so they don't skip it forever.
+BUFFERING_ASSUMED_S: Final = 10.0
 # The timeout for one line. It is shorter than the retention period of idempotency keys.
 LINE_SECONDS_MAX: Final = 100.0
-SILENCE_SECONDS_MAX: Final = 10.0  # a stream that owes a response counts as lost after this long
+SILENCE_SECONDS_MAX: Final = 10.0  # A stream counts as lost if a sent line gets no response for this long.
 SILENCE_DOUBLINGS_MAX: Final = 2
 _PROBLEM_HEADERS: Final = {"content-type": "application/problem+json"}
 
@@ -127,7 +129,8 @@ class _BatchSender:
         self._source_error: Exception | None = None  # what the source has raised
         # Each consecutive timeout doubles the next one, since a large line may just be slow.
         self._silent_streams = 0
-        self._has_responded = False  # a response proves the endpoints right, so longer waits are worthwhile
+        # Once a node has responded, the endpoints are known to be correct, so lines may wait longer.
+        self._has_responded = False
         self._buffered_until = -math.inf  # until then, a proxy is assumed to hold back each request
         self._upgrade_deadline = math.inf  # Lines wait until this time for a cluster upgrade to finish.
 
@@ -171,12 +174,13 @@ class _BatchSender:
         request = Request("POST", "/v1/batch", headers={"Content-Type": "application/x-ndjson"})
         attempts = Attempts(write=True, keyed=True, random=self._requests.random)
         origin = nodes.choose(to_leader=True)
-        # A paused node must leave time for the others.
+        # Limit the first attempt, so that a paused node doesn't use up the time for trying other nodes.
         attempt_timeout_s = ATTEMPT_SECONDS_FIRST if len(nodes.endpoints) > 1 else math.inf
         while await self._window.wait_for_lines():
             done_before = self._window.finished_count
             timeout_s = min(attempt_timeout_s, self._open_timeout_s())
             body = _Body(self._window, is_buffered=clock() < self._buffered_until)
+            # Lines that may have been applied must be resent under the same identity (see below).
             pinned = self._credentials if self._window.may_have_applied_lines else None
             self._credentials = self._requests.connections.credentials.current(pinned)
             opened = await self._requests.open_once(
@@ -304,8 +308,8 @@ class _Body:
         self.has_response_timed_out = False
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yields lines until the source ends. Stops early if the response doesn't begin, or if a line must be
-        retried, so that the retry can go to another node."""
+        """Yields lines until the caller's operations end. Stops early if the response doesn't begin, or if a
+        line must be retried, so that the retry can go to another node."""
         window = self._window
         if await window.wait_for_lines() and not window.has_retries:
             yield window.pop_chunk(BUFFERED_BYTES_MAX)

@@ -15,5 +15,6 @@ def is_claim(key: str, lease: str | None) -> bool:
     """
     if lease is None:
         return False
+    # A lock's key is NAME/LEASE_ID, as in etcd. The claim on a job is QUEUE/taken/JOB_ID.
     claims_lock = key.endswith(f"/{lease}")
     return claims_lock or _QUEUE_CLAIM.search(key) is not None

@@ -1,8 +1,8 @@
 """`RAFTKV_COMPAT`: the behaviours of earlier releases that contradict a later release's.
 
 A program that worked with one release works with all later ones. In seven cases no behaviour can keep that
-promise, because two published releases disagree. The later one is then the default, and `RAFTKV_COMPAT=0.2`
-or `0.1` lets a program of the earlier one run without an edit.
+promise, because two published releases disagree. The later release's behaviour is then the default, and
+`RAFTKV_COMPAT=0.2` or `0.1` lets a program that was written for the earlier release run unchanged.
 
 This list never grows: a new behaviour comes as an option or a warning. It lives in the client because the
 client is also packaged alone.

@@ -2,8 +2,8 @@
 
 A lock is held as long as its lease is renewed. The client counts the lease's TTL from when it sent the
 request, so it gives up the lock before the cluster grants it to another client. This alone doesn't protect
-data: a process can be paused between its check and its write. With `client.put(…, lock=lock)` the cluster
-fences the write.
+data: a process can be paused between its check and its write. With `client.put(…, lock=lock)`, the cluster
+rejects the write if the lock has been lost.
 """
 
 from __future__ import annotations
@@ -305,7 +305,8 @@ class Keepalive:
             except NotFound as error:
                 self._error = error
             except Exception as error:  # noqa: BLE001 (after any error, the holder must be stopped in time)
-                self._error = self._error or error  # The last attempts are too short to reveal the cause.
+                # Keep the first error. Later attempts have so little time left that they only time out.
+                self._error = self._error or error
 
 
 async def release_lease(client: Coordination, lease: str, ttl_s: float, *, is_late: bool = False) -> bool:
@@ -368,9 +369,9 @@ class _State(Enum):
     """A `Lock` goes through these in order, and then is IDLE again. One that is not acquired skips GRANTED,
     and one that is lost skips RELEASING."""
 
-    IDLE = auto()  # Only now may a block enter the lock.
+    IDLE = auto()  # An `async with` block may be entered only in this state.
     WAITING = auto()
-    GRANTED = auto()  # It may have expired since.
+    GRANTED = auto()  # The lease may have expired since the grant.
     RELEASING = auto()
 
 
@@ -461,7 +462,8 @@ class Lock:
                     raise
                 continue
             except NotFound:  # The lease has expired, for example while a process was paused.
-                # That says nothing about the lock, so ask again. Without a wait, it counts as a late grant.
+                # That says nothing about the lock, so ask again. If the caller's wait was already over when
+                # the request was sent, handle this like a grant that arrived after its TTL (below).
                 if sent_at < deadline:
                     continue
             else:
@@ -485,9 +487,10 @@ class Lock:
         """Waits for the lock with long requests, as long as the client has too many waiters for short ones.
         Returns whether it holds the lock.
 
-        The node renews the lease meanwhile, but the client can't tell when it last did. So a grant that comes
-        after the first renewal was due only ends this wait, and the caller asks for it again. The caller's
-        short request also decides about an error.
+        The node renews the lease meanwhile, but the client can't tell when it last did. So if the grant
+        arrives after the first renewal was due, this returns False, and `_acquire` confirms the grant with a
+        short request. After an error it also returns False, and that short request shows whether the error
+        persists.
         """
         while True:
             wait_s = min(self._client._lock_waiters / LOCK_REQUESTS_PER_S, WAIT_S_MAX, deadline - now_s())
@@ -504,7 +507,7 @@ class Lock:
                 if now_s() - self._client._long_poll_answered_at < self._requests.timeout_s:
                     continue
             except BadRequest:
-                pass  # The node may allow no such wait.
+                pass  # The wait may exceed the node's `--timeout-seconds-max`.
             else:
                 if now_s() - sent_at <= self._ttl_s / KEEPALIVES_PER_TTL:
                     self._note_grant(response, sent_at)
@@ -559,7 +562,8 @@ class Lock:
         if error is None or isinstance(error, Exception) or is_own_cancellation:
             detail = f"the lock {self.name} was lost while it was in use: {self._keepalive.cause}"
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "unknown", retryable=False)) from error
-        # Any other exception ends the task or the program. As LockLost it could be swallowed.
+        # Any other exception ends the task or the program. If it were converted to LockLost, a handler for
+        # ordinary errors could swallow it.
 
     async def _release(self, *, is_late: bool = False) -> bool:
         """Releases the lock, or leaves the queue of waiters. Returns True if the lease was already gone."""

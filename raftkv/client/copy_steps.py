@@ -45,7 +45,7 @@ class Pair:
 
     @property
     def is_copied(self) -> bool:
-        """Whether the destination already has the result, as it does after an interrupted run."""
+        """Whether the destination is already equal to the source, as it is after an interrupted run."""
         old, new = self.existing, self.source
         if new.lease and self.overwrites and not self.moves:
             return False  # The destination's own TTL may be much shorter or longer.
@@ -85,7 +85,8 @@ class Step:
         return True
 
     def growths(self) -> Iterator[list[tuple[str, Size]]]:
-        """Yields the effect of each of its requests on the quotas."""
+        """Yields the change in size of each key, one list per request, for checking the quotas. An upload and
+        the deletion of its source are separate requests."""
         puts = [
             (each.destination, _size(each.destination, each.source) - _size(each.destination, each.existing))
             for each in self.pairs
@@ -99,7 +100,7 @@ def transaction(
     pairs: Sequence[Pair], start_revision: int, lifetimes: Mapping[str, Json]
 ) -> tuple[list[Json], list[Json]]:
     """Returns the comparisons and the operations. `start_revision` is the revision at which the copy began.
-    `lifetimes` has the `ttl` or `lease` of the new keys, by the lease of their sources."""
+    `lifetimes` maps the lease ID of a source key to the `ttl` or `lease` field for its destination."""
     compare: list[Json] = []
     operations: list[Json] = []
     run: Json | None = None  # the comparison that covers the previous destination
@@ -126,7 +127,7 @@ def has_revision(key: str, revision: int) -> Json:
 
 
 def not_written_after(revision: int) -> Json:
-    """Returns a comparison without its keys."""
+    """Returns a comparison to which the caller must add a key, a prefix or a range."""
     return {"target": "mod_revision", "op": "<", "value": revision + 1}
 
 

@@ -239,11 +239,14 @@ class _Copy:
                     in_flight_max = 1  # A step may need the space that an earlier one frees.
         if (shortage := headroom.shortage()) is not None:
             raise shortage
+        # A single key gets here if its value is too large for a transaction.
         atomic = not self._prefix and not self._moves  # one upload
         if dry_run:
             return self._result(total, atomic=atomic)
         done = await self._write_all(in_flight_max, _ignore if atomic else lambda n: on_progress(n, total))
-        if self._moves and self._prefix:  # This includes keys that were created behind the listing.
+        # Report the keys that remain in the source, including any that were created after the listing had
+        # passed their position.
+        if self._moves and self._prefix:
             left = self._client.list(self._source, keys_only=True)
             self._counts.conflicts += [
                 item.key async for item in left if item.key not in self._counts.skipped
@@ -260,13 +263,16 @@ class _Copy:
         return Copied(keys, counts.unchanged, len(counts.skipped), conflicts, atomic, revision)
 
     async def _check_permissions(self) -> int:
-        """Returns the current revision. Reading is checked by the reads themselves."""
+        """Checks write permissions, and returns the current revision. Read permissions are checked when the
+        keys are read."""
         names = (self._destination, self._source) if self._moves else (self._destination,)
         return await self._authorize([{"delete": self._selector(name)} for name in names])
 
     async def _authorize(self, operations: Sequence[Json]) -> int:
         """Raises BadRequest unless the operations are permitted, and returns the current revision. A node
-        authorizes a branch even if it doesn't run, so the client needs no second copy of the rules."""
+        checks the permissions of a transaction's branch even if that branch doesn't run. So this sends the
+        operations under a condition that is always false, and the client needs no copy of the permission
+        rules."""
         never = {"key": self._source, "target": "version", "op": "<", "value": 0}
         return (await self._client.txn([never], operations)).revision
 
@@ -405,7 +411,8 @@ class _Copy:
         return done
 
     async def _write(self, pairs: Sequence[Pair]) -> int:
-        """Writes what it can, and returns how many keys that was. Bisection isolates those that changed."""
+        """Returns the number of keys written. If the transaction fails because a key has changed, each half
+        of the pairs is retried separately, until that key is isolated."""
         if len(pairs) == 1:
             return await self._write_one(pairs[0])
         if await self._commit(pairs):
@@ -479,8 +486,8 @@ class _Copy:
         return written.revision
 
     async def _delete_uploaded(self, pair: Pair, copy_revision: int) -> int:
-        """Completes a move, and returns 1 if that succeeds. After a conflict the copy stays, because a second
-        move may have seen it and deleted the source."""
+        """Completes a move, and returns 1 if that succeeds. After a conflict the destination is not deleted,
+        because a concurrent move may have seen it and deleted the source."""
         source = pair.source
         both = has_revision(source.key, source.mod_revision), has_revision(pair.destination, copy_revision)
         if await self._transact(both, [{"delete": {"key": source.key}}]):

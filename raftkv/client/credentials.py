@@ -160,7 +160,9 @@ class _WatchedFiles(Generic[T]):
                     log.warning('credentials_reload_failed reason="%s" using=previous', error)
                 self._failed_contents, self._retry_at = contents, monotonic() + CHECK_INTERVAL_S
             else:
-                self._contents = contents  # It follows the value, because other threads may share both.
+                # Set this after `value`. Otherwise another thread could find the contents unchanged, and
+                # return the old value.
+                self._contents = contents
                 log.info('credentials_reloaded files="%s"', ",".join(map(str, filter(None, self._paths))))
         return self.value
 
@@ -189,7 +191,7 @@ class _TlsFiles(_WatchedFiles[_Tls]):
     """Builds a new context whenever the files change, because OpenSSL can't remove a CA from an existing one.
 
     The program holds the `original` context and may adjust it, for example to load an encrypted key. A
-    context can't be copied, so such calls are recorded and repeated on its successors. A subclass would be
+    context can't be copied, so such calls are recorded and repeated on each new context. A subclass would be
     the usual way to record them, but it breaks if gevent patches `ssl` after this module is imported.
     """
 

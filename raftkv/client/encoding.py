@@ -1,6 +1,6 @@
 """Converts keys and values between Python and the JSON of the HTTP API. PURE.
 
-The store holds arbitrary bytes, but JSON carries only text. So each has two forms on the wire:
+The cluster stores arbitrary bytes, but JSON carries only text. So each has two forms on the wire:
 
                in Python    if it is UTF-8    otherwise
     a key      str          "key"             "key_base64"
@@ -156,8 +156,8 @@ def fields_of_value(value: bytes) -> Json:
 
 
 def _shortest_fields_of_value(value: bytes) -> Json:
-    """Like `fields_of_value`, but also uses base64 where that is shorter. A node's limits allow for
-    base64, while JSON escapes can make a value six times as long."""
+    """Like `fields_of_value`, but also uses base64 where that is shorter. A node's size limits leave room for
+    the overhead of base64, while JSON escapes can make a value six times as long."""
     fields = fields_of_value(value)
     if "base64" in fields or len(value) <= _SHORT_VALUE_BYTES_MAX:
         return fields

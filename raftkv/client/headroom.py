@@ -110,7 +110,8 @@ class Headroom:
         )
 
     def predict_error(self, writes: Iterable[tuple[str, Size]]) -> ClientError | None:
-        """Returns the error that one transaction with these growths would get now. It counts nothing."""
+        """Returns the error that one transaction would get now, given the change in size of each key. Unlike
+        `charge`, it does not reduce the headroom."""
         for limit, total in self._totals(writes):
             if total > max(limit.remaining, 0):
                 return limit.error(total - limit.remaining)
@@ -127,7 +128,8 @@ class Headroom:
             limit.charge(total)
 
     def shortage(self) -> ClientError | None:
-        """Returns an error if one of the counted writes did not fit. It names what all of them need."""
+        """Returns an error if one of the counted writes did not fit. The error says how much more space would
+        let all of them fit."""
         return next((limit.error(limit.shortfall) for limit in self._limits if limit.shortfall), None)
 
     def _totals(self, writes: Iterable[tuple[str, Size]]) -> Iterable[tuple[_Limit, int]]:

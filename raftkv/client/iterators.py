@@ -1,8 +1,9 @@
 """The iterator of listings and watches, which neither a timeout nor an error ends.
 
 An exception finishes an asynchronous generator. So after `asyncio.wait_for(anext(items), 1)` has timed out
-once, a listing would look complete. Here a task of its own reads the generator, and continues if the caller
-is cancelled. The generator yields whole pages, since each *step*, the fetch of its next result, costs a task.
+once, a listing would look complete. Here a separate task reads the generator, and continues if the caller is
+cancelled. Each read, called a *step*, creates a task, so the generator yields whole pages rather than single
+items.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ Pages: TypeAlias = AsyncGenerator[Sequence[T], None]
 
 
 class LastPage(list[T]):
-    """A page that is known to be the last. That saves a step, and a `SyncClient` two thread switches."""
+    """A page that is known to be the last. That saves a step, and for a `SyncClient` also two thread
+    switches."""
 
 
 class LikeAsyncGenerator(AsyncGenerator[T, None]):
@@ -95,7 +97,7 @@ class PagedIterator(LikeAsyncGenerator[T]):
             self._ready += page or ()
 
     async def _caller_cancelled(self) -> None:
-        """A subclass may cancel the step too."""
+        """Runs when the reader is cancelled. A subclass may override it to cancel the step too."""
 
     async def _cancel_step(self) -> None:
         if self._step is not None and self._step.cancel():

@@ -105,9 +105,10 @@ class LoopThread:
         self.run_within(asyncio.sleep(0))
 
     def finish(self, call: Coroutine[Any, Any, object], *, quietly: bool = False) -> None:
-        """Runs the end of a block. If the loop is blocked, this stops waiting, but the call still runs, or a
-        lock would be renewed for ever. It then raises OutcomeUnknown, unless `quietly`. In a forked process
-        it does nothing, because the block is the parent's."""
+        """Runs the coroutine that exits a `with` block, such as the release of a lock. If the loop is
+        stalled, this stops waiting and raises OutcomeUnknown, unless `quietly`. The coroutine is not
+        cancelled, or the lock would be renewed forever. In a forked process this does nothing, because the
+        block belongs to the parent."""
         if self.is_forked:
             call.close()
             return
@@ -121,7 +122,7 @@ class LoopThread:
             raise stalled(may_have_written=True)
 
     def close(self) -> None:
-        if self.is_forked:  # the lock may be held by a thread that this process lacks
+        if self.is_forked:  # The lock may be held by a thread that exists only in the parent.
             self._closed = True
             return
         with self._lock:
@@ -188,8 +189,8 @@ class _Call(Generic[T]):
     def wait_unless_stalled(self, timeout_s: float) -> bool:
         """Returns True once the call has ended, or False if the loop is stalled after the timeout.
 
-        A call that outlasts its timeout on a running loop, such as an upload, is making progress. It gets the
-        whole timeout for each further stall.
+        A call that outlasts its timeout on a running loop, such as an upload, is making progress. From then
+        on, it is given up only if the loop stalls for a whole timeout.
         """
         if self._ended.wait(timeout_s):
             return True
@@ -279,7 +280,8 @@ class _Runner:
         finally:
             created.set()
         while True:
-            # A task passes these on after it has failed with them. Its caller gets them from the task.
+            # If a task raises one of these, asyncio also raises it from `run_forever`. The caller gets it
+            # from the task, so the loop just continues.
             with suppress(KeyboardInterrupt, SystemExit):
                 self.loop.run_forever()
                 break

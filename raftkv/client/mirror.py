@@ -123,7 +123,8 @@ class Mirror:
         self._last_contact_at = -math.inf  # the time of the latest update, by `now_s`
         self._error: Exception | None = None  # why the watch has failed since that update
 
-        self._pid: int | None = None  # The process that updates the mirror. It is set only during the block.
+        # The process that updates the mirror. It is set only inside the `with` block.
+        self._pid: int | None = None
         self._warned_of_fork = False
         self._watch = OpenWatch()  # lets `wait` move the watch away from a silent node
         self._task: asyncio.Task[None] | None = None  # runs `_follow`; it stays set after the block
@@ -207,7 +208,8 @@ class Mirror:
         return _Updates(self._next_snapshot, self._notify)
 
     async def _next_snapshot(self, reader: _Updates) -> Snapshot | None:
-        """Waits for a snapshot with other values. Returns None outside the block, or if the reader closes."""
+        """Waits for a snapshot whose values differ from those that the reader saw last. Returns None outside
+        the mirror's `with` block, or if the reader is closed."""
         self._check_not_forked()
         while self._pid is not None and self._task and not self._task.cancelled() and not reader.is_closed:
             if self._current is not None and (reader.seen is None or reader.seen._values is not self._values):

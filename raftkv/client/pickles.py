@@ -13,7 +13,8 @@ T = TypeVar("T")
 
 
 def loads_older_pickles(cls: type[T]) -> type[T]:
-    """Decorates a frozen dataclass with slots that has gained fields, at its end and with defaults.
+    """Lets a frozen dataclass with slots load pickles from before it gained new fields. The new fields must
+    come last, and have defaults.
 
     Its pickle is a list of values, and Python leaves the fields beyond that list unset. A `__setstate__` in
     the class would not do, because `dataclass` replaces it in early versions of Python 3.11.

@@ -63,9 +63,9 @@ class QueueTransactions:
             id = (await client.incr(f"{self._name}/last")).value
             key = JobKeys(self._name, id).job
             if await is_absent(client, key):
-                # A put could accept a value above `--value-bytes-max` by offloading it to the backup store,
-                # and the transaction that claims the job could not return it. A transaction never stores such
-                # a value.
+                # A plain put could accept a value above `--value-bytes-max` by offloading it to the backup
+                # store, and the transaction that claims the job could then not return it. So the job is
+                # written with a transaction, which rejects a value that would need offloading.
                 await client.txn(success=[put_job(key, value)])
                 return id
 
@@ -75,6 +75,7 @@ class QueueTransactions:
         while True:
             ready = await self._ready_jobs()
             if ready and (claim := await self._claim_first(ready, lease)):
+                # If a worker died during the job's last attempt, the job must not run again.
                 if not self._is_last(claim.attempt - 1):
                     return claim
                 await self._make_dead_letter(claim, claim.attempt - 1, claim.previous_error or _ABANDONED)
@@ -85,7 +86,8 @@ class QueueTransactions:
                     with suppress(Compacted):
                         await client.changed(prefix, after=revision, timeout_s=min(wait_s, WAIT_S))
                     return None
-                revision = await client.revision(prefix)  # A wait must start from before the listing.
+                # List the jobs again before waiting from this revision, so that no change is missed.
+                revision = await client.revision(prefix)
 
     async def _ready_jobs(self) -> list[JobKeys]:
         folders = JobKeys(self._name, "")
@@ -143,6 +145,7 @@ class QueueTransactions:
         key, policy = claim.keys.claim, self._policy
         delay_s = min(policy.backoff_s * 2.0 ** min(claim.attempt - 1, _DOUBLINGS_MAX), policy.backoff_s_max)
         delay_s *= requests_of(self._client).random.uniform(_JITTER_MIN, 1.0)
+        # The claim's key stays until its TTL expires, which keeps workers from the job during the backoff.
         delay = Put(key, BACKING_OFF, ttl_s=max(_TTL_S_MIN, delay_s)) if delay_s else Delete(key)
         await self._finish(claim, [delay], error)
 

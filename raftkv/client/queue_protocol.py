@@ -35,7 +35,7 @@ from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.client")
 
-BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
+BACKING_OFF: Final = b"backoff"  # The value of a claim's key while a failed job waits for its retry.
 
 _DIGITS_MAX: Final = 19
 _TTL_S_MAX: Final = 365 * 86_400
@@ -72,7 +72,7 @@ class Claim(NamedTuple):
     token: int
     lease: str
     previous_error: str
-    renewed_at: float  # The TTL started no earlier than this, by `now_s`.
+    renewed_at: float  # The lease's TTL started no earlier than this time on the `now_s` clock.
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,8 +166,9 @@ class QueueRequests:
         await self._requests.write(json_request("POST", "/v1/queues/release", body, self._query_of(claim)))
 
     async def cancel(self, lease: str, wait_s: float) -> None:
-        """Releases the job that an interrupted `claim` may have claimed, so that it loses no attempt. After
-        `wait_s`, this continues in the background for as long as the claim can last."""
+        """Releases the job that an interrupted `claim` may have claimed, so that the claim doesn't count as
+        one of the job's attempts. After `wait_s`, this continues in the background for as long as the claim
+        can last."""
         request = json_request("POST", "/v1/queues/release", {}, {**self._query, "lease": lease})
 
         async def send() -> None:

@@ -80,7 +80,7 @@ JobState = Literal["ready", "running", "delayed", "dead"]
 
 
 class _WithLease:
-    """Gives a job an attribute that is not a field, and so is not pickled, compared or printed."""
+    """Gives `Job` an attribute that is not a dataclass field, and so is not pickled, compared or printed."""
 
     __slots__ = ("_lease",)
     _lease: _JobLease
@@ -305,7 +305,8 @@ class Queue:
             raise self._not_found(f"job {id}")
 
     async def _claim(self, until: float) -> tuple[Claim, _Protocol]:
-        """Returns a claim, and the protocol that must end it. Raises like `take`."""
+        """Returns a claim, and the implementation (requests or the fallback) that made it and must also end
+        it. Raises like `take`."""
         # The client chooses the ID, so that it can find or release its claim if a response is lost.
         lease = f"{secrets.randbits(62) + 1:x}"
         try:
@@ -406,6 +407,7 @@ class Queue:
 
 
 def default_attempts_max() -> int | None:
+    # `RAFTKV_COMPAT=0.1` restores the default of that release, which had no limit.
     return None if Compat.ENDLESS_ATTEMPTS.enabled() else ATTEMPTS_MAX
 
 
@@ -417,7 +419,8 @@ def growths_of_retry(queue: str, job: JobStatus) -> list[tuple[str, Size]]:
 
 
 class JobNotStarted(Exception):
-    """Ends the block of a worker that can't run any job. It costs the job no attempt."""
+    """A worker that can't run any job raises this inside `take`. The job is released, and the attempt is not
+    counted."""
 
 
 class _JobLease:
@@ -467,7 +470,8 @@ class _JobLease:
         self._final_cause = self._final_cause or "the attempt has ended"
 
     def _check_held(self) -> None:
-        """After the block, a renewal may find the lease gone only because the attempt has ended."""
+        """Records the loss of the lease, but only during the `take` block. Afterwards, a renewal may find the
+        lease gone simply because the attempt has ended."""
         if not self._final_cause and not self._keepalive.held:
             self._note_loss(self._keepalive.cause)
 
@@ -482,7 +486,8 @@ class _JobLease:
     async def _renew(self) -> None:
         await self._keepalive.until_lost()
         self._check_held()
-        # The lease may have outlived an outage. While the block runs, no other worker should get the job.
+        # The lease has expired by the local clock, but after an outage it may still exist in the cluster.
+        # Keep renewing it, so that no other worker gets the job while this one is still working on it.
         while True:
             next_at = now_s() + self._ttl_s / KEEPALIVES_PER_TTL
             try:

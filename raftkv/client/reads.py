@@ -134,7 +134,8 @@ class Reads(Mixin):
             revision = revision or read_at
             if item is not None and item.value is not None and item.mod_revision <= revision:
                 values[key] = Value(item.value, item.content_type, item.mod_revision)
-            elif item is not None or read_at != revision:  # It is large, or may have changed since.
+            # The value was too large for the transaction, or the key may have changed since `revision`.
+            elif item is not None or read_at != revision:
                 remaining_s = max(TIMEOUT_SECONDS_MIN, deadline - clock())
                 if value := await self.get(key, None, revision=revision, timeout_s=remaining_s):
                     values[key] = value
@@ -144,7 +145,9 @@ class Reads(Mixin):
         self, keys: Sequence[str], deadline: float
     ) -> AsyncIterator[tuple[str, Item | None, int]]:
         """Yields each key with its item and the revision of the read. It uses read-only transactions, which
-        shrink until they fit the node's limits. A value that exceeds those by itself is left out."""
+        shrink until they fit the node's limits. If a single value exceeds those limits, its item has no
+        value."""
+        # A `count` of 0 means that the next key is read without its value.
         done, count = 0, KEYS_PER_REQUEST
         while group := keys[done : done + max(count, 1)]:
             gets: Sequence[Json] = [fields_of_key(key) for key in group]

@@ -36,7 +36,9 @@ from raftkv.system.threads import FORKED
 log = logging.getLogger("raftkv.client")
 
 CHECK_INTERVAL_S_MAX: Final = 3.0  # A deleted key is restored within this time, however long the TTL is.
-STANDBY_S: Final = CHECK_INTERVAL_S_MAX + 1  # A replaced instance lets its successor restore the key first.
+# If the key disappears, an instance that was superseded waits this long, so that the newer instance can
+# restore the key first.
+STANDBY_S: Final = CHECK_INTERVAL_S_MAX + 1
 RETRY_S: Final = 1.0
 
 
@@ -182,7 +184,8 @@ class Registration:
             await self._sleep_up_to(RETRY_S)
 
     async def _renew_or_grant(self) -> None:
-        """Leases survive an outage, so renewing the old one spares watchers a deletion."""
+        """Tries to renew the lease before granting it again. Leases survive an outage, so the key may still
+        exist, and watchers then see no deletion."""
 
         async def request() -> None:
             try:
@@ -254,10 +257,11 @@ class Registration:
     def _may_replace(self, item: Item) -> bool:
         """Returns False if the item may belong to a newer instance.
 
-        Two instances cannot both have found the other's key at their first check, so they never keep
-        replacing each other.
+        An instance may always replace the *predecessor*, whose key it found at its first check. Two instances
+        cannot each be the other's predecessor, so they never keep replacing each other.
         """
         is_starting = not self._written_revision
+        # Only a restore from backup can bring back an item that is older than this instance's last write.
         is_from_backup = item.mod_revision < self._written_revision
         is_from_predecessor = self._initial_item is not None and item.lease == self._initial_item.lease
         return is_starting or is_from_backup or is_from_predecessor or item.lease in (None, self._lease)

@@ -60,7 +60,8 @@ def awaits_upgrade(detail: str) -> bool:
 
 
 def lacks_queues(detail: str) -> bool:
-    """Whether a node is too old for `/v1/queues`. Then no member of its cluster accepts such a request."""
+    """Whether a node is too old for `/v1/queues`. In that case newer members of its cluster reject the
+    request too, so no attempt can have been applied."""
     return re.match(_route("/v1/queues/"), detail) is not None
 
 

@@ -354,7 +354,7 @@ def revision_of(headers: Mapping[str, str]) -> int | None:
 
 
 def store_revision_of(headers: Mapping[str, str]) -> int:
-    """Returns the store's revision when the node responded, or 0 if the header is missing."""
+    """Returns the cluster revision when the node responded, or 0 if the header is missing."""
     return _parse_revision(headers.get("raftkv-revision", "")) or 0
 
 

@@ -3,8 +3,9 @@
 A request that was certainly not applied can be retried. One that may have been applied is retried only if
 that is harmless: a read, or a write with an idempotency key.
 
-Once an attempt at a write may have been applied, a later rejection says nothing about that attempt. Only a
-response from the state machine does, and it is marked `settled`. After any other rejection the write is
+Once an attempt at a write may have been applied, a later rejection says nothing about that attempt. The
+exception is a response that the node marks `settled`: its outcome holds for every attempt with that
+idempotency key, usually because the state machine has stored it. After any other rejection the write is
 retried until the deadline, and then its outcome is unknown.
 
 For example, a put times out at n1, and its retry gets 401 from n2. The caller must not be told that the put
@@ -103,7 +104,8 @@ class Attempts:
         problem = problem_of(response, write=self._write)
         if response.has_outdated_credentials and not self._may_be_applied:
             step = self._retry(replace(problem, retryable=True))
-            return REPEAT if problem.outcome == "not_applied" else step  # even if it is not `patient`
+            # Resend with the new credentials, even if retries are disabled.
+            return REPEAT if problem.outcome == "not_applied" else step
         return self.refused(problem, response.headers)
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Again | Fail:
@@ -127,7 +129,8 @@ class Attempts:
         return self._retry(transient("unreachable", detail))
 
     def overdue(self, detail: str, *, connected: bool) -> Again | Fail:
-        """Handles a silent attempt that stays open. Its outcome must be reported later."""
+        """Handles an attempt that has timed out, but stays open while another node is tried. The caller must
+        report its outcome later."""
         return self._retry(transient("connection_lost", detail)) if connected else self.not_sent(detail)
 
     def held_back(self, detail: str) -> Again | Fail:

@@ -284,7 +284,7 @@ class _Changes(PagedIterator[Change]):
 
 
 class _Cursor(NamedTuple):
-    """A parsed cursor. At most one of the two counts is not 0."""
+    """A parsed cursor. At most one of `changes` and `items` is not 0."""
 
     revision: int
     changes: int = 0
@@ -308,7 +308,8 @@ class _Position:
     """What a watch has delivered.
 
     An initial listing that is interrupted starts again at a later revision. If a key was delivered before and
-    is not listed again, it was deleted in between, and no node will report that. So the client does.
+    is not listed again, it was deleted in between. No node will report that deletion, so the client generates
+    the event.
     """
 
     after: int | None  # All changes up to this revision are delivered. None until the watch has a start.
@@ -360,7 +361,9 @@ class _Position:
         if "items" not in message:
             cursor = self.resumes_at
             return changes[cursor.changes :] if cursor and cursor.revision == message["revision"] else changes
-        if self.listed_before:  # A cursor into this listing would miss the deletes since the first.
+        # This listing was restarted. A watch that resumed in it would miss the keys that were deleted since
+        # the first listing.
+        if self.listed_before:
             return self._as_relisted(changes)
         if changes:
             self.listing_cursor = changes[-1].cursor
@@ -368,7 +371,8 @@ class _Position:
 
     def _as_relisted(self, changes: list[Change]) -> list[Change]:
         """Gives the items of a restarted listing cursors of the form 57:2:60, which resume in the first
-        listing. They include the new revision too, because a restore may undo that one and keep the first."""
+        listing. They include the new revision too, so that a resumed watch notices if a restore from backup
+        has undone revision 60 but kept 57."""
         return [replace(change, cursor=f"{self.listing_cursor}:{change.revision}") for change in changes]
 
     def restart_listing(self) -> None:
@@ -412,7 +416,8 @@ async def _watch(
 async def _check_relisting(
     requests: Requests, query: Query, position: _Position, timeout_s: Duration | None
 ) -> None:
-    """Raises Compacted if a restore has undone the repeated listing that the cursor comes from."""
+    """For a cursor such as 57:2:60, raises Compacted if a restore from backup has undone revision 60, at
+    which the listing was restarted."""
     cursor = position.resumes_at
     if cursor is not None and cursor.relisted_at:
         relisting = _Position(after=cursor.relisted_at)
@@ -424,7 +429,7 @@ async def _check_relisting(
 async def _open(
     requests: Requests, query: Query, position: _Position, *, initial: bool, timeout_s: Duration | None
 ) -> Stream:
-    """Opens a stream at the position. Raises Compacted if the node's history doesn't have that."""
+    """Opens a stream at the position. Raises Compacted if that is not in the node's revision history."""
     parameters = dict(query)
     if position.after is not None:
         parameters["after"] = position.after

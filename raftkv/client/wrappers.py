@@ -213,7 +213,8 @@ class SyncBlock(AbstractContextManager[T]):
 
 
 def _check_has_run(function: Callable[..., Any], result: T) -> T:
-    """Raises TypeError if the body is still to run, because another decorator has hidden its kind."""
+    """Raises TypeError if the function's body has not run yet. That happens if another decorator makes a
+    coroutine or a generator look like a plain function."""
     is_asynchronous = inspect.iscoroutine(result) or inspect.isasyncgen(result)
     # The two classes are those of what `contextmanager` and `asynccontextmanager` make of a generator.
     is_suspended = inspect.isgenerator(result) or isinstance(result, ContextDecorator | AsyncContextDecorator)
@@ -255,7 +256,8 @@ def _entered(block: AbstractAsyncContextManager[T], thread: LoopThread, wait_s: 
 
 @asynccontextmanager
 async def _entered_from_loop(block: AbstractAsyncContextManager[T], thread: LoopThread) -> AsyncIterator[T]:
-    """Like `_entered`, for a caller on an event loop. Blocking that loop could stop the lock's holder."""
+    """Like `_entered`, for a caller on an event loop. That loop must not be blocked, because the lock's
+    current holder may be running on it."""
     wrapper = _Block(block)
     try:
         yield await thread.run_from_loop(wrapper.enter())
@@ -337,7 +339,8 @@ def calling_back(
 def listing(
     method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]],
 ) -> Callable[Concatenate[Synchronous, P], Generator[T, None, None]]:
-    """Wraps an iterator over items that exist already. A stalled loop raises."""
+    """Wraps an iterator over items that exist already. It raises Unavailable if the event loop stays blocked
+    beyond the timeout."""
 
     def call(self: Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
         timeout_s = _timeout_of(kwargs) or self._thread.timeout_s

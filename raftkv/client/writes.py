@@ -286,7 +286,8 @@ class Writes(Mixin):
 
 
 def key_lifetime(idempotency_key: str | UUID | None, ttl_s: Duration | None) -> dict[str, str]:
-    """Returns the query parameter that says how long the cluster keeps the key. Raises ValueError."""
+    """Returns the query parameter that says how long the cluster keeps the idempotency key. Raises
+    ValueError."""
     if ttl_s is None:
         return {}
     if idempotency_key is None:

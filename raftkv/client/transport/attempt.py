@@ -61,8 +61,8 @@ class Attempt:
             self.wake()
 
     def end_if_orphaned(self) -> None:
-        """Call this once the sending task is done. A program may cancel all tasks but its own, whose call
-        must then not wait forever."""
+        """Call this once the sending task is done. If a program cancels all tasks except the caller's, the
+        sending task never calls `end`, and the caller would otherwise wait forever."""
         if self.withdraw is not None:
             self.end(NoResponse(f"{self.origin}: cancelled", connected=self.link.established))
 

@@ -9,8 +9,8 @@ not served, and reads that began before it ended are not cached.
 
 The cache never shows half of a transaction. Once a read has returned something that was written at revision
 R, a cached value is used only if it is known to have been current at R or later. Otherwise a node confirms it
-first. A missing key doesn't say when it was deleted, so it counts as written at the store's revision, unless
-it was also missing at the previous read.
+first. A missing key doesn't say when it was deleted, so it counts as written at the *store revision*, the
+cluster's revision when the node responded, unless it was also missing at the previous read.
 """
 
 from __future__ import annotations

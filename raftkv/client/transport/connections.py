@@ -54,7 +54,8 @@ CLOSED: Final = "this client is closed; create a new one"
 TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
 
 # In this header, a restored cluster lists the IDs of the clusters that it has replaced. The client repeats
-# them in its requests, so that a replaced cluster that still runs rejects those instead of serving old data.
+# them in its requests. If one of those old clusters is still running, it finds its own ID there, and rejects
+# the request instead of serving outdated data.
 PREDECESSORS: Final = "Raftkv-Predecessors"
 PREDECESSORS_MAX: Final = 8  # more restores than a client lives through, and still a short header
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
@@ -231,7 +232,8 @@ class Connections:
         return Response(response.status, _headers_of(response), body, None, is_outdated)
 
     async def look_up(self, origin: str, timeout_s: float) -> None:
-        """Waits for the node's address, which a request does only briefly before it tries another node."""
+        """Waits up to `timeout_s` for the node's host name to be resolved. A request would wait only briefly
+        for that, and then try another node."""
         self.adopt_loop()
         with suppress(ValueError):  # A request to a malformed URL reports that.
             await self._resolver.learn(URL(origin).raw_host or "", timeout_s)

@@ -37,7 +37,7 @@ from raftkv.system.threads import in_thread
 
 BLOCK_BYTES: Final = 1 << 20
 RESUMES_MAX: Final = 3  # Consecutive connections that may end without delivering a byte.
-# A proxy that compresses a value drops its length and its ranges, and may rewrite its ETag.
+# A proxy that compresses a value drops Content-Length and the support for Range, and may rewrite the ETag.
 UNCOMPRESSED: Final = {"Accept-Encoding": "identity"}
 
 _DIGEST: Final = re.compile(r"sha-256=:([A-Za-z0-9+/]{43}=):")

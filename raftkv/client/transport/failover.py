@@ -29,7 +29,7 @@ from raftkv.client.transport.sessions import Link
 
 ATTEMPT_SECONDS_MAX: Final = 20.0  # where the doubling of the timeout stops
 OPEN_ATTEMPTS_MAX: Final = 3  # A call can wait for two silent nodes and ask a third.
-# When the client is rate limited, a lease renewal is retried this long before its other calls.
+# When the client is rate limited, a lease renewal is retried this long before the client's other calls.
 RENEWAL_LEAD_S: Final = 0.1
 
 
@@ -78,9 +78,11 @@ class Failover:
         self._loop = asyncio.get_running_loop()
         self._attempt_s = policy.attempt_s
         self._open: list[Attempt] = []  # oldest first
-        self._newest: Attempt | None = None  # None once it has ended or is overdue, during the backoff
+        # None during the backoff, after the newest attempt has ended or is overdue
+        self._newest: Attempt | None = None
         self._retry_at = math.inf  # when the backoff ends
-        self._rank: dict[str, float] = {}  # The node with the lowest is next. Untried nodes come first.
+        # The node with the lowest rank is tried next. Untried nodes come first.
+        self._rank: dict[str, float] = {}
 
     async def run(self, first: Attempt) -> tuple[Response, str]:
         """Returns the successful response and the URL of its node. Raises ClientError."""
@@ -130,8 +132,9 @@ class Failover:
         return max(each.link.active_at for each in self._open) + self._timeout_s(self._newest)
 
     def _timeout_s(self, attempt: Attempt) -> float:
-        """A hedged call saves half of its time for other nodes, so that a paused one can't use it all up.
-        But duplicates would only add to the load of a node that is responding at its usual speed."""
+        """Returns how long the attempt may be silent before it is overdue. A hedged call saves half of its
+        time for other nodes, so that a paused one can't use it all up. But it waits longer for a node that is
+        usually that slow, because a duplicate request would only add load."""
         policy = self._policy
         if not policy.hedges or policy.pace is Pace.RELAXED:
             return self._attempt_s

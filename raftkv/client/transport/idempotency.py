@@ -1,7 +1,8 @@
 """A client's automatic idempotency keys, which have the form `<sequence>/<number>`.
 
-The cluster remembers a limited window of each sequence (`KeyNumbers`), so one slow write can fill it. Later
-writes then use another sequence instead of waiting.
+A *sequence* is a random name with a counter. The cluster remembers the outcomes of only the most recent
+numbers of each sequence, so the counter must not get too far ahead of a write that may still be retried
+(`KeyNumbers`). If one slow write holds up a sequence, later writes use another sequence instead of waiting.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ class KeySequence(KeyNumbers):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
-        self.is_shared = False  # The program has reserved a number, which it may use again at any time.
+        # Whether the program has taken a number with `reserve_number`. It may resend that key at any time, so
+        # the cluster must not be told to drop this sequence's outcomes.
+        self.is_shared = False
 
 
 class IdempotencyKeys:
@@ -61,8 +64,8 @@ class IdempotencyKeys:
             sequence.done(number)
 
     def _own_sequences(self) -> list[KeySequence]:
-        """A forked process gets new ones, or the cluster would mistake its writes for retries of its
-        parent's, and drop them."""
+        """Returns this process's sequences. A forked process gets new ones, or the cluster would mistake its
+        writes for retries of its parent's, and drop them."""
         if self._pid != os.getpid():
             self._pid, self._sequences = os.getpid(), [KeySequence(secrets.token_hex(8))]
         return self._sequences

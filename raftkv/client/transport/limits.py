@@ -1,8 +1,9 @@
 """Fits requests to nodes whose limits are lower than usual. PURE.
 
-Two amounts in a request are the client's own choice: the size of a page, and how long a node may wait. Less
-of either only means more requests. So when a node rejects a request that has one, the client reads that
-node's limits, and asks for less. A cluster that accepts the usual amounts is never asked for its limits.
+The client chooses two parameters by itself: the page size, and how long a node may wait in a long poll.
+Lowering either only results in more requests. So when a node rejects a request that has such a parameter, the
+client reads that node's limits, and retries with a lower value. A cluster that accepts the defaults is never
+asked for its limits.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ class NodeLimits:
         self._known_until = now + LIMITS_TTL_S
 
     def fit(self, fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Lowers the amounts in a query or a JSON body. A wait is 0, or ends with "s" or "ms"."""
+        """Lowers the page size and the wait in a query or a JSON body to the limits. A wait is 0, or ends
+        with "s" or "ms"."""
         fitted = dict(fields)
         for name, value in fields.items():
             if isinstance(value, PageSize):

@@ -1,7 +1,8 @@
 """Chooses the node at which a call begins, from what earlier calls have observed. PURE.
 
 A slow response is no reason to leave a node, because the others may be slower still. The client moves on if
-the node fails, if another node responds first, or if calls give up on it while it responds to none.
+the node fails, if another node responds first, or if calls keep timing out or being cancelled while the node
+sends no response at all.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ class Nodes:
 
     def note_unanswered(self, origin: str, sent_at: float, now: float) -> bool:
         """Records an attempt whose call has timed out or was cancelled, and returns whether the node seems
-        paused. Such attempts add up, or a caller with a very short timeout would never leave that node."""
+        paused. The silences of consecutive attempts are added up. Otherwise a caller with a very short
+        timeout would never leave that node."""
         observed = self._observed[origin]
         observed.silent_since = min(observed.silent_since, max(sent_at, observed.responded_at))
         return now - observed.silent_since >= max(SUSPECT_SECONDS, self.normal_silence_s(origin))

@@ -194,8 +194,9 @@ class _Batch:
             self._due_at = due_at
 
     def _withdraw(self, attempt: Attempt) -> None:
-        """An attempt without a connection is reported as not sent. If the body contains it already, the other
-        calls therefore move to a new batch."""
+        """Removes an abandoned attempt. If the batch has no connection yet, that attempt is reported as not
+        sent, so it must never reach the node. If the request body already contains it, the request is
+        therefore cancelled, and the other calls move to a new batch."""
         del self._calls[attempt]
         if attempt.is_superseded and len(self._sent) > 1 and not self._has_response:
             self._route.note_failure()  # A proxy may be holding back the response.
@@ -309,7 +310,8 @@ class _Batch:
 
 
 def _has_run_no_call(response: Response) -> bool:
-    """A node's internal error may have come after it started the calls, whatever outcome it reports."""
+    """Whether the response proves that none of the batch's calls has run. Status 500 never does, whatever
+    outcome it reports, because the error may have occurred after the node started the calls."""
     if response.status < HTTPStatus.MULTIPLE_CHOICES or response.status == HTTPStatus.INTERNAL_SERVER_ERROR:
         return False
     return problem_of(response, write=True).outcome == "not_applied"

@@ -18,8 +18,8 @@ The methods of `Requests` differ in what is safe for their kind of request:
     write_once    only if it was certainly not applied   no
     poll          never                                  no
 
-With `patient=False`, `read` is not sent again. With `idempotent=False`, `write` acts like `write_once`,
-unless its caller passes an idempotency key.
+Two options of `Client` change this. With `patient=False`, `read` is not sent again. With `idempotent=False`,
+`write` acts like `write_once`, unless its caller passes an idempotency key.
 """
 
 from __future__ import annotations
@@ -108,12 +108,12 @@ class Request:
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
     wait_s: float = 0.0  # how long it asks the node to wait for something
-    sequence: KeySequence | None = None  # set if its idempotency key is an automatic one
+    sequence: KeySequence | None = None  # the counter that numbered its idempotency key, if that is automatic
 
     def current_headers(self) -> Mapping[str, str]:
-        """Returns the headers for the next attempt. They name the number up to which this client will retry
-        no idempotency key. The cluster can then drop those stored responses, which may free the memory that
-        this write needs."""
+        """Returns the headers for the next attempt. `Raftkv-Acknowledged: N` tells the cluster that the
+        idempotency keys numbered up to N will not be sent again. The cluster can then drop their stored
+        responses, which may free the memory that this write needs."""
         sequence = self.sequence
         if sequence is None or sequence.is_shared or not (acknowledged := sequence.acknowledged):
             return self.headers
@@ -125,7 +125,8 @@ class Request:
 
     @property
     def needs_quorum(self) -> bool:
-        """Whether a result shows that the node is working. One that is cut off still serves stale reads."""
+        """Whether a node needs a quorum to serve the request. Only then does a result show that the node is
+        working, because a partitioned node still serves stale reads."""
         return self.method != "GET" or (self.path.startswith("/v1/kv") and "consistency" not in self.query)
 
     @property
@@ -193,6 +194,7 @@ class _Mode:
 
     pace: Pace = Pace.RELAXED
     purpose: Purpose = Purpose.CALL
+    # Whether an attempt that has timed out stays open while another node is tried.
     hedges: bool = False
     writes: bool = False
     is_numbered: bool = False  # whether it gets an automatic idempotency key
@@ -334,11 +336,12 @@ class Requests:
     ) -> Stream:
         """Starts a streaming GET on any node. `waits` marks a stream that has no end, as a watch's.
 
-        Without a `deadline`, it waits forever for an outage to end. But a limit may never lift by itself, so
-        it raises Unavailable if limits still reject it after the client's timeout.
+        Without a `deadline`, it waits forever for an outage to end. But a rate or resource limit may be
+        permanent, so it raises Unavailable if a limit still rejects the request after the client's timeout.
 
-        A quota of watches is for each node, so it raises OverQuota only if no node accepts it. A watch that
-        `resumes` first waits for the client's timeout, since its own node may be restarting.
+        The watch quota applies per node, so it raises OverQuota only if no node accepts the watch. A watch
+        that `resumes` keeps retrying for the client's timeout first, since the node that it was on may be
+        restarting.
         """
         attempts = Attempts(write=False, keyed=False, random=self.random)
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
@@ -450,7 +453,8 @@ class Requests:
             if mode.hedges:
                 first = Attempt(only or self.nodes.choose(to_leader=mode.to_leader), deadline)
                 call = Call(request.method, request.target, request.current_headers(), request.body)
-                due_at = now + min(ATTEMPT_SECONDS_FIRST, (deadline - now) / 2)  # It is never overdue sooner.
+                # `Failover` never gives an attempt less time than this.
+                due_at = now + min(ATTEMPT_SECONDS_FIRST, (deadline - now) / 2)
                 may_share = mode.purpose is Purpose.CALL and only is None and request.is_for_one_key
                 state.batcher.start(first, call, due_at, mode.purpose, may_share=may_share)
                 try:
@@ -550,7 +554,9 @@ def _policy(
     """Chooses the timeout of a request's first attempt, and how much time its last one needs."""
     if mode.retries and (mode.hedges or not mode.writes):
         attempt_s = ATTEMPT_SECONDS_FIRST + request.wait_s + len(request.body) / SLOW_LINK_BYTES_PER_S
-        if not mode.hedges:  # Its late response would be lost, so it waits longer if it can afford to.
+        # This attempt is closed when it times out, and a late response is lost. So it gets more time if the
+        # deadline allows.
+        if not mode.hedges:
             attempt_s = max(attempt_s, min(attempt_s + ANSWER_SECONDS, (deadline - started_at) / 2))
     else:
         attempt_s = math.inf  # No attempt can follow one that times out, so it gets all the time.

@@ -4,7 +4,8 @@ aiohttp's defaults don't suit requests whose outcome must be known. A session fr
 
 - never resends a request by itself (`send_once`);
 - records whether a request got a connection (`Link`);
-- opens new connections one after another, and has no limit on them at which a request would wait;
+- opens new connections one after another, and has no connection limit, so a request never waits for a free
+  one;
 - leaks no socket when it is closed, and leaves its sockets alone in a forked child (`_Connector`).
 """
 
@@ -91,7 +92,7 @@ async def send_once(
 
 
 class _Dropped(aiohttp.ClientConnectionError):
-    """Carries its cause past aiohttp's decision to resend."""
+    """Wraps a connection error in a type on which aiohttp does not resend the request."""
 
 
 def restore_original_errors(session: aiohttp.ClientSession) -> None:
@@ -133,7 +134,8 @@ class Link:
         self.start()
 
     def start(self) -> None:
-        """The sending task calls this again, because a busy loop's delay is not the node's silence."""
+        """Restarts the timing. The sending task calls this when it begins, so that a delay in a busy event
+        loop is not blamed on the node."""
         self.started_at = self.active_at = self._clock()
 
     def note_progress(self) -> None:

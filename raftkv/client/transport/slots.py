@@ -8,8 +8,8 @@ that rule alone would start every call just before its deadline, and none would 
 have too little time left are passed over while others are waiting.
 
 A very slow node may not even finish one call per slot within the timeout. The queue is then inside the node,
-where every call waits too long. As in TCP's congestion control, a timeout therefore withdraws most slots, and
-timely results bring them back. All return as soon as no call is waiting.
+where every call waits too long. As in TCP's congestion control, a timeout therefore lowers the limit to a few
+slots, and fast results raise it again. The full limit is restored as soon as no call is waiting.
 """
 
 from __future__ import annotations
@@ -80,7 +80,8 @@ class Slots:
     def _adjust_limit(self, now: float, duration_s: float, timeout_s: float, *, has_result: bool) -> None:
         if has_result:
             self._fastest_s = min(self._fastest_s, duration_s)
-            if duration_s <= max(timeout_s / 4, 1.5 * self._fastest_s):  # A distant node is never fast.
+            # A node with high network latency is never fast, so also compare with its best time.
+            if duration_s <= max(timeout_s / 4, 1.5 * self._fastest_s):
                 self._limit = min(self._limit + 0.5, self._count)
         # If results were fast, then this call was slow by itself or the node is down. Fewer slots won't help.
         elif duration_s > 0.9 * timeout_s and self._result_s > timeout_s / 2:

@@ -161,8 +161,8 @@ class _Attempt:
     The node has `accept_s` to request the body, and then `stall_s` for each further step. Time spent waiting
     for the file does not count.
 
-    If an earlier attempt has sent the whole file already, sending it again is no progress. The response is
-    then due by the upload's deadline, plus the time of the transfer.
+    If an earlier attempt has sent the whole file already, sending it again is no progress. The response must
+    then arrive by the upload's existing deadline, plus the time that this transfer has taken.
     """
 
     def __init__(self, source: Source, before: _Progress, *, accept_s: float) -> None:
