@@ -227,7 +227,8 @@ class Limits:
 
     @property
     def etcd_value_bytes_max(self) -> int:
-        """etcd clients expect its limit of 1.5 MiB, unless the operator has chosen another one."""
+        """The value size limit for the etcd API: etcd's own 1.5 MiB, unless `--value-bytes-max` has been
+        changed."""
         is_default = self.value_bytes_max == LIMIT_BY_NAME["value_bytes_max"].default
         return ETCD_VALUE_BYTES_MAX if is_default else self.value_bytes_max
 
@@ -241,9 +242,10 @@ PAUSE_MS_MAX = 5000
 
 PROCESS_BYTES = 96 * MIB  # a node without data or clients
 MEMORY_BYTES_LEAST = 256 * MIB
-LASTING_HISTORY_BYTES_MAX = 2 * GIB  # etcd's default quota, which its history counts against
-# How the rest of --memory-bytes-max is divided, in 64ths. Some data is briefly duplicated: the log during a
-# snapshot, and writes in flight to the disk and to peers. The remainder covers per-key overhead and
+# The cap for `with_lasting_history`. It is etcd's default quota, which in etcd includes the history.
+LASTING_HISTORY_BYTES_MAX = 2 * GIB
+# How --memory-bytes-max, less PROCESS_BYTES, is divided, in 64ths. Some data is briefly duplicated: the log
+# during a snapshot, and writes in flight to the disk and to peers. The remainder covers per-key overhead and
 # fragmentation.
 MEMORY_SHARES = {
     "quota_bytes": 24,
@@ -253,7 +255,8 @@ MEMORY_SHARES = {
     "history_bytes_max": 4,
     "snapshot_log_bytes_max": 4,
     "archive_backlog_bytes_max": 4,
-    "memory_available_bytes_min": 8,  # overwrites still fill the history and the log
+    # Overwrites are still accepted when memory is low, and they fill the history and the log.
+    "memory_available_bytes_min": 8,
     "write_bytes_in_flight_max": 2,
 }
 
@@ -267,7 +270,8 @@ def within_memory(memory_bytes_max: int) -> dict[str, int]:
 
 
 def watch_bytes_max(limits: Limits, machine_bytes: int) -> int:
-    """Returns the memory that watches may take. Few nodes have many, so no share is set aside for them."""
+    """Returns the memory that watches may take. Few nodes have many watches, so MEMORY_SHARES reserves
+    nothing for them."""
     return (max(limits.memory_bytes_max or machine_bytes, MEMORY_BYTES_LEAST) - PROCESS_BYTES) // 4
 
 

@@ -63,7 +63,8 @@ class Config(Settings):
     audit_key: bytes | None = field(default=None, repr=False)
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt
     snapshots_kept: SnapshotRetention | None = None  # from deprecated settings, in place of `backup_window`
-    explicit: frozenset[str] = field(default=frozenset(), compare=False)  # set, even if to their defaults
+    # The names of the settings that the operator has set, even if to their default values.
+    explicit: frozenset[str] = field(default=frozenset(), compare=False)
     warnings: tuple[str, ...] = ()  # about valid but risky settings; logged once at startup
 
     @property

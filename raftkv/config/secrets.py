@@ -171,10 +171,11 @@ def legacy_secret(raw: bytes) -> bytes | None:
     """Returns the secret that a member on an earlier release may derive from this file, or None if no such
     extra secret is needed.
 
-    Those releases use the whole file as one secret: the initial build of 0.1.0 (protocol level 1) always, and
-    the final one (level 4) unless the file is ASCII. That is safe to accept during an upgrade, since it
-    contains the real secret. Level 4 also takes an ASCII comment line for a secret. That is never accepted,
-    and need not be: such a member goes on to try its next line.
+    Earlier releases use the whole file as one secret: the initial build of 0.1.0 (protocol level 1) always
+    does, and the final build (level 4) does unless the file is ASCII. That is safe to accept during an
+    upgrade, since the whole file contains the real secret. The final build also mistakes each ASCII comment
+    line for a secret. A comment is never accepted, and need not be, because such a member then tries the next
+    line of its file.
     """
     stripped = raw.strip()
     secrets = [secret for _, secret in _secret_lines(raw)]
