@@ -1,8 +1,8 @@
 """Resolves host names. A slow name delays only the callers that need it.
 
 The system's lookup can't be cancelled, and takes up to a minute if a name server is down. Event loops run
-lookups on a few shared threads. A dead member is dialed every second, so its lookups would soon block all of
-them. Therefore:
+lookups on a few shared threads. An unreachable member is dialed every second, so its lookups would soon block
+all of those threads. Therefore:
 
 - Each host has at most one lookup in progress, on its own thread. All callers for that host share it.
 - `resolve` waits at most `wait_seconds_max`. Then the last known addresses are used, if there are any.

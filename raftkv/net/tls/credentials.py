@@ -52,7 +52,8 @@ class Credentials:
         self._changes = Changes(files.paths)
         self._loaded = files.load()
         # Whether a peer's certificate may name its host instead of the member, as this node's own did at
-        # startup. A reload keeps that, so that members can change to certificates with names one by one.
+        # startup. A reload does not change this, so that members can switch to certificates with member names
+        # one at a time.
         self.accepts_hosts = self._loaded.by_host
         self._usable_from: datetime | None = None  # when a not-yet-valid certificate becomes valid
         self._warned_at = float("-inf")

@@ -71,7 +71,7 @@ class Loaded:
 class ApiFiles:
     """The files of the API port. With `client_ca`, clients must present a certificate from that CA. `ca`
     verifies the nodes that this one calls, and defaults to `peer_ca` plus the system's CAs. `host` is the
-    name under which they call this node."""
+    host name that other nodes use to call this one."""
 
     cert: Path
     key: Path

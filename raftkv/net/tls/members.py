@@ -1,9 +1,10 @@
 """Decides whether a certificate belongs to a member. PURE.
 
-A member's certificate normally has its name, so no other certificate of the CA can stand in for it, and the
-member can move to another address. Certificates that were made for etcd often have only the member's host,
-which is all that etcd checks. A node that starts with such a certificate accepts the same from the others. A
-node whose own certificate has its name never does.
+A member's certificate normally contains the member's name, so no other certificate of the CA can stand in for
+it, and the member can move to another address. Certificates that were made for etcd often contain only the
+member's host, which is all that etcd checks. A node that starts with such a host-only certificate also
+accepts host-only certificates from its peers. A node whose own certificate contains its name never accepts
+them.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ Invariants:
 - `connection_made` of a protocol is called only after its client has completed the handshake.
 - Only a few handshakes begin per loop iteration, and only for clients that have sent data.
 - Handshakes are limited in time and number. At the limit, the oldest one is closed, since honest clients
-  need only milliseconds. It is the oldest of the host that has most of them, so that a flood from one host
-  evicts its own handshakes. Only the earliest ADDRESSES_COMPARED hosts are considered.
+  need only milliseconds. It is taken from the host with the most handshakes in progress, so that a flood from
+  one host evicts its own handshakes. Only the first ADDRESSES_COMPARED hosts are compared.
 - A failed handshake is closed, counted and logged with its reason. A client that hangs up without having sent
   a byte has not begun one: that is how load balancers check a port.
 - At most `connections_max` sockets are open, including those that are closing: a slow client must not exhaust
@@ -36,12 +36,14 @@ ACCEPTS_MAX = 128  # per loop iteration, so that a flood leaves time for other w
 # A handshake blocks the loop for up to 5 ms with a long RSA key or secp384r1. After an election, hundreds of
 # clients connect at once, and the new leader must still send its heartbeats.
 HANDSHAKES_PER_ITERATION = 4
-# Only the earliest addresses are compared, since comparing thousands would cost more than a handshake.
+# To find the host with the most handshakes, only this many hosts are compared, since comparing thousands
+# would cost more than a handshake.
 ADDRESSES_COMPARED = 64
 SHORTEST_S = 0.001  # the shortest timeout, since asyncio rejects 0
 OUT_OF_FILES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 OUT_OF_FILES_PAUSE_S = 1.0
-# The time between sweeps for closed sockets, per socket beyond `SOCKETS_FEW`. A sweep takes 1/200 of it.
+# Scans for closed sockets (`_forget_closed`) are spaced by this time for each allowed connection beyond
+# `SOCKETS_FEW`. Scanning then takes about 1/200 of the event loop's time.
 SWEEP_SECONDS_PER_SOCKET = 2e-5
 SOCKETS_FEW = 1000
 # How long a closing connection waits for the other end to close TLS as well.
@@ -285,7 +287,7 @@ class _Handshakes:
                 del self._by_host[host]
 
     def next_to_evict(self) -> asyncio.Task[None] | None:
-        """Returns the oldest handshake of the host that has most, or None if there is none."""
+        """Returns the oldest handshake of the host with the most handshakes, or None if there is none."""
         if not self._by_host:
             return None
         of_busiest_host = max(islice(self._by_host.values(), ADDRESSES_COMPARED), key=len)

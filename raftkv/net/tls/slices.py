@@ -1,7 +1,8 @@
 """Passes long writes to TLS in slices, so that an idle connection holds little memory.
 
 The event loop encrypts each write as a whole, into a buffer of OpenSSL's that never shrinks. Every open
-connection would thus keep more memory than its largest response, and no budget could count or free it.
+connection would thus keep more memory than its largest response, and the node's memory limits could neither
+count nor free it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ class FlushingSSLObject(ssl.SSLObject):
     """Encrypts the slices that still wait when TLS shuts down. It is the `sslobject_class` of the API's port.
 
     A client may close its half of the TCP connection, and go on reading. The transport then accepts no more
-    writes, but still sends what is encrypted. uvloop tells no protocol of this, and only calls `unwrap`.
+    writes, but still sends what is encrypted. uvloop does not notify the protocol of this, and only calls
+    `unwrap`.
     """
 
     unsent: deque[memoryview] | None = None
@@ -69,7 +71,8 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
         self._protocol.connection_made(self)
 
     def write(self, data: Any) -> None:
-        """A buffer that is kept is copied, unless it is `bytes`, because the caller may reuse it."""
+        """Data that must be queued is copied, unless it is `bytes`, because the caller may reuse its
+        buffer."""
         if self._is_full:
             if self._close_waits:
                 return
@@ -115,8 +118,9 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
         return min(self._queued_bytes, sum(map(len, self._unsent)))
 
     def close(self) -> None:
-        """TLS limits the whole time of its shutdown, which would cut off a slow client. So that begins after
-        the last slice. As without TLS, the protocol must abort if its client stops reading."""
+        """The TLS shutdown has a fixed timeout, which would cut off a slow client. So the shutdown begins
+        only after the last slice has been written. As without TLS, the protocol must abort if its client
+        stops reading."""
         self._close_waits = bool(self._unsent)
         if self._close_waits:
             self.data_received = asyncio.Protocol().data_received  # type: ignore[method-assign]
@@ -135,7 +139,7 @@ class SlicedWrites(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._unsent.clear()
         self._protocol.connection_lost(error)
-        self.set_protocol(asyncio.Protocol())  # The old one refers to this object.
+        self.set_protocol(asyncio.Protocol())  # This breaks a reference cycle with the old protocol.
 
     def is_closing(self) -> bool:
         return self._close_waits or self._transport.is_closing()
