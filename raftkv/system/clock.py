@@ -1,7 +1,8 @@
 """Deadlines, and a monotonic clock that keeps running while the machine is suspended.
 
-A request gets one deadline when it arrives, and every step below takes that. A duration that is handed on
-would start again at each step. `Deadline` is a type of its own so that mypy tells the two apart.
+A request gets one deadline when it arrives, and each step of its handling uses that deadline. A timeout that
+was passed on as a duration would start again at each step. `Deadline` is a distinct type so that mypy tells
+deadlines from durations.
 
 On Linux, CLOCK_MONOTONIC stops during a suspend. After an hour's suspend, a node would consider buffered
 requests new, its last contact with the leader recent, and its read lease valid. A suspend goes unnoticed on

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftkv.errors import ConfigError
 
-SUFFIX = "-raftkv"  # `raftkv etcd-config` names the data directory after etcd's
+SUFFIX = "-raftkv"  # `raftkv etcd-config` appends this to the name of etcd's data directory
 
 
 def etcd_database(directory: Path) -> Path | None:
@@ -17,7 +17,8 @@ def etcd_database(directory: Path) -> Path | None:
 
 
 def reject_etcd_directory(directory: Path, *, for_one_node: bool = False) -> None:
-    """Raises ConfigError. A new cluster there would look healthy, but have no keys and no authentication."""
+    """Raises ConfigError if this is etcd's data directory. A new cluster there would look healthy, but have
+    no keys and no authentication."""
     if (database := etcd_database(directory)) is None:
         return
     command = f"raftkv restore --from {shlex.quote(str(database))} --data-dir NEW_DIRECTORY"

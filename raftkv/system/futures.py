@@ -28,7 +28,8 @@ def callback_for(future: asyncio.Future[Any]) -> Callable[[Any], None]:
 
 
 async def outcome_of(start: Callable[[Callable[[Any], None]], object]) -> Any:
-    """Calls `start` with a callback, and returns what that gets, or raises it if it is an exception."""
+    """Calls `start` with a callback, and returns the value that is passed to the callback, or raises it if it
+    is an exception."""
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     start(callback_for(future))
     try:
@@ -136,7 +137,7 @@ async def while_wanted(
         checks.timer.cancel()
         if hint is not None:
             hint.remove_done_callback(checks.run_early)
-        checks.failures.clear()  # If one stayed there, its traceback would form a cycle.
+        checks.failures.clear()  # A stored error would form a reference cycle through its traceback.
 
 
 class _Checks:

@@ -2,8 +2,8 @@
 
 An exception ends a bare task silently, and the node then looks healthy while it no longer checks its
 disk or collects garbage. So a job is written as one step, and the loop around it is here: a step that raises
-is logged, and tried again with backoff. A job handles the errors that it expects, such as a store that is
-down. Whatever reaches the supervisor is a fault of this node.
+is logged, and tried again with backoff. A job handles the errors that it expects, such as an unreachable
+backup store. Whatever reaches the supervisor is a fault of this node.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ log = logging.getLogger("raftkv.node")
 
 BACKOFF_S_FIRST: Final = 0.1
 BACKOFF_S_MAX: Final = 5.0
-LASTING_S: Final = 3.0  # A job that has failed for this long will hardly recover on its own.
+LASTING_S: Final = 3.0  # A job that has failed for this long is unlikely to recover on its own.
 
 # Does one round of a job. Returns the seconds until the next round, or None if the job is finished.
 Step = Callable[[], Awaitable[float | None]]

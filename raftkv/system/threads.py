@@ -129,8 +129,8 @@ class DaemonExecutor(Executor):
 
 
 async def in_thread(job: Callable[[], T]) -> T:
-    """Like `asyncio.to_thread`. Under gevent the job runs beside the greenlet that waits for this task,
-    because it may read from a socket that belongs to that greenlet's thread."""
+    """Like `asyncio.to_thread`. Under gevent, the job runs in a new greenlet on the thread of the caller that
+    waits for this task, because the job may read from a socket that belongs to that thread."""
     if (hub := _caller_hub.get()) is None:
         return await asyncio.get_running_loop().run_in_executor(DaemonExecutor(1, "raftkv-job"), job)
     future: Future[T] = Future()
