@@ -43,7 +43,8 @@ class _ParsedOptions:
     """The connection options that have been parsed so far."""
 
     variables: Mapping[str, str]  # the environment, with the chosen context applied
-    options: dict[str, str] = field(default_factory=dict)  # the text of those in `_CLUSTER_OPTIONS`
+    # the raw text of each of the `_CLUSTER_OPTIONS` that the user passed
+    options: dict[str, str] = field(default_factory=dict)
     tls_files: dict[str, Path] = field(default_factory=dict)  # The keys are option names, such as "ca_file".
     token_file: Path | None = None
     has_warned: bool = False  # A command may build several clients.
@@ -55,7 +56,7 @@ def _parsed_options(ctx: click.Context) -> _ParsedOptions:
 
 
 class _Setting(click.Option):
-    """An option whose variable may come from a context."""
+    """An option whose environment variable may be supplied by a stored context (`raftkv context`)."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         assert isinstance(self.envvar, str)

@@ -59,7 +59,8 @@ class Group(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = self.load(self._short_names.get(cmd_name, cmd_name))
         if command is not None and cmd_name in self._moved:
-            command = copy.copy(command)  # Its new group has the same object, and must still list it.
+            # Hide only a copy, because the group that the command has moved to must still list it.
+            command = copy.copy(command)
             command.hidden = True
         return command
 

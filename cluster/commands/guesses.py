@@ -101,7 +101,7 @@ ADVICE = {
     "validate": "Use `raftkv serve --check`.",
     "tls": "`raftkv init` generates certificates for production, and `raftkv certs dev` for development.",
 }
-# The same for the commands of Redis. They are answered after `raftkv kv` too.
+# Like ADVICE, for Redis commands. It applies both to `raftkv NAME` and to `raftkv kv NAME`.
 REDIS_ADVICE = {
     name: advice
     for names, advice in {
@@ -128,8 +128,8 @@ REDIS_ADVICE = {
     for name in names.split()
 }
 
-# By the name of an option without its dashes, since Consul writes one dash and etcdctl two. A command gets
-# the advice only if it has the options that are named outside of backticks.
+# Advice for an unknown option. The names have no dashes, since Consul writes one dash and etcdctl two. Advice
+# is shown only if the command has every option that it mentions outside of backticks.
 OPTION_ADVICE = {
     "prefix": "--prefix takes the prefix as its value, in place of KEY: --prefix app/",
     "recurse": "Use --prefix PREFIX in place of KEY.",
@@ -188,8 +188,8 @@ def nearest(group: Sequence[str], name: str, commands: Collection[str], shortcut
 
 
 def _corrected(typed: str, names: Collection[str]) -> str | None:
-    """Returns the name of which this is a typo. A typo rarely hits the first letter, whereas another word
-    often differs just there, as "stop" does from "top"."""
+    """Returns the name of which this is a typo. The first letter must match. A typo rarely changes it,
+    whereas a different word often does: "stop" is not a typo of "top"."""
     from difflib import get_close_matches  # Every command loads this module, but only a typo gets here.
 
     typed = typed.lower()

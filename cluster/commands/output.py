@@ -120,6 +120,7 @@ def print_row(cells: Iterable[object]) -> None:
 
 def _unambiguous(cell: str) -> str:
     """Quotes a cell that contains a separator as the shell's `$'a\\tb'`. Other cells keep their bytes."""
+    # `RAFTKV_COMPAT=0.1` restores the behaviour of that release, which quoted nothing.
     if not _NEEDS_QUOTES.search(cell) or Compat.UNQUOTED_ROWS.enabled():
         return cell
     inside = re.sub(r"[\\'\t\n\r]", lambda match: _SHORT_ESCAPES.get(match[0], "\\" + match[0]), cell)
@@ -206,7 +207,8 @@ def _open_output(path: Path) -> contextlib.AbstractContextManager[BinaryIO]:
         old = path.stat()
     except FileNotFoundError:
         return _replacing(path.resolve(), old=None)
-    # These name a file that is already open. Whoever has opened it would not see a replacement.
+    # These name a file that is already open. The process that opened it, such as the shell, would not see a
+    # replacement file.
     is_descriptor = os.path.abspath(path).startswith(("/dev/std", "/dev/fd/", "/proc/self/fd/"))
     if is_descriptor or not stat.S_ISREG(old.st_mode):
         return path.open("ab")
@@ -241,7 +243,7 @@ def _replacing(path: Path, old: os.stat_result | None) -> Iterator[BinaryIO]:
 
 
 def _copy_permissions(old: os.stat_result, descriptor: int) -> None:
-    """Only root may give a file away, and some file systems have neither owners nor modes."""
+    """Only root may change a file's owner, and some file systems have neither owners nor modes."""
     with contextlib.suppress(OSError):
         os.fchown(descriptor, old.st_uid if os.geteuid() == 0 else -1, old.st_gid)
     with contextlib.suppress(OSError):

@@ -24,7 +24,8 @@ PLAIN_PROGRESS_SECONDS = 5.0  # The interval between progress lines if stderr is
 
 BLOCK_BYTES: Final = 1 << 20  # A value that is no longer than this gets no bar.
 
-# A node reports no progress while it reads a snapshot back, and one of an earlier release never does.
+# How long an operation on a node may go without progress. It is long because a node reports no progress while
+# it reads a snapshot back, and nodes of earlier releases report none at all.
 STALL_S: Final = 600.0
 
 

@@ -253,6 +253,7 @@ def revoke(token_id: str, yes: bool, output: str, client: SyncClient) -> None:
     if dependents:
         advice = f"To keep them, first run `raftkv token hand-over {token_id} NEW_ADMINISTRATOR`."
         question = f"These tokens were created through it, and are revoked too:{listed}\n{advice}\n{question}"
+    # Nodes before 0.6.0 don't report `ends_with`, so the dependent tokens are unknown.
     elif any("ends_with" not in each and each.get("created_by") == token_id for each in tokens):
         question += " Unless it is a permanent administrator, the tokens that it created are revoked too."
     confirm(question, yes=yes)

@@ -117,6 +117,7 @@ def _create_copy(client: SyncClient, node: Mapping[str, Any], url: str | None, d
             copy_snapshot(snapshots, name, directory, chosen.warning)
         return True
 
+    # `chosen` is the member to copy from. It has a `warning` only if its data may be stale.
     chosen, has_store = choose_node(client, node), bool(node.get("archive"))
     if (chosen.warning or not has_store) and copy_from_disk(chosen):
         return
@@ -141,7 +142,8 @@ def _take_snapshot(client: SyncClient, endpoint: str | None = None, *, local: bo
 
 
 def _create_store(ctx: click.Context, url: str | None, store_id: str) -> None:
-    """`backup create --store-id` is the earlier name of `backup create-store`, which old alarms print."""
+    """`backup create --store-id` is the earlier name of `backup create-store`, and the alarms of earlier
+    releases still suggest it."""
     if url is None:
         raise click.UsageError("--store-id needs --from")
     assert ctx.parent is not None

@@ -111,6 +111,8 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
     with opened_store(url) as store:
         # A store that has just been created has no catalogue yet, so it does not list the cluster.
         cluster = cluster if _FULL_ID.fullmatch(cluster) else choose_cluster(store, cluster)
+        # The *move* is the record of the migration from the old backup store. Its `loss` lists the offloaded
+        # values that no reachable store has.
         move, version = load_move(store, cluster)
         loss = move.loss
         if not loss.objects:
@@ -240,7 +242,8 @@ def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> 
 
 
 def _cluster_to_remove(store: BackupStore, id_prefix: str) -> str:
-    """Returns the full id. A restored cluster that never ran has only values, and is not listed."""
+    """Returns the full id. A restored cluster that never ran has only offloaded values in the store and no
+    catalogue, so it can be found only by its full id."""
     if _FULL_ID.fullmatch(id_prefix) and store.bucket.names(Objects(store.bucket, id_prefix).prefix):
         return id_prefix
     return choose_cluster(store, id_prefix)

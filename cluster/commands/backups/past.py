@@ -203,13 +203,16 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
                 bar.report(
                     f"WARNING: around revision {change.revision}, some values are lost or have expired"
                 )
+            # This revision's time selects no restorable state, for example because a later log entry has the
+            # same time.
             elif not history.accepts(change.time_ms):
                 bar.report(f"WARNING: select revision {change.revision} by its number, and not by its time")
         return found
 
     with opened_store(url) as store, _bar() as bar:
         cluster = target.cluster
-        if not cluster and len(store.clusters()) > 1:  # The suggested revert must read the same one.
+        # The revert command that is suggested below must name the same cluster.
+        if not cluster and len(store.clusters()) > 1:
             cluster = choose_cluster(store, cluster, only_reads=True)
         found, why_fewer = read_history(store, cluster, read, bar.report, bar.show)
     if why_fewer:

@@ -63,8 +63,8 @@ copy_option = click.option(
 def config_option(
     own_defaults: Callable[[Config], dict[str, Any]], help: str
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Adds `--config`, which makes a node's settings the defaults of the other options, and exports those for
-    its store."""
+    """Adds `--config`, which makes a node's settings the defaults of the other options, and exports the
+    environment variables that are needed to open its backup store."""
 
     def use(ctx: click.Context, option: click.Parameter, path: Path | None) -> None:
         if path is None:
@@ -228,6 +228,8 @@ def restore(
                 save_backups(
                     data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None
                 )
+                # The restored data has tokens, but a backup doesn't say whether the nodes required them. Let
+                # the next `raftkv up` choose --auth or --no-auth.
                 if needs_auth_flag(machine):
                     leave_auth_undecided(data_dir)
                     warn_if_auth_is_undecided(data_dir)

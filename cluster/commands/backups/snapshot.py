@@ -189,7 +189,7 @@ def download(name: str, directory: Path, snapshots: Snapshots) -> None:
 
 def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: str | None = None) -> None:
     """Downloads a snapshot with its offloaded values. `staleness` says why the snapshot may be missing recent
-    writes. A caller that knows how it was taken passes that, and otherwise the source is asked."""
+    writes. If it is None, `snapshots` is asked for the reason."""
     target = directory.absolute().as_uri()
     with opened_store(target) as store:
         try:
@@ -231,7 +231,8 @@ def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, s
 def _describe_download(
     downloaded: PublishedSnapshots, manifest: Manifest, tokens: Download | None, staleness: str
 ) -> None:
-    """Keeps what a later restore should know about the newest snapshot in the copy."""
+    """Records in the download directory what a later restore needs to know: which tokens were still valid,
+    and whether the newest snapshot there may be stale."""
     newest = downloaded.catalogue().snapshots[-1]
     before = load_download(downloaded.store, manifest.cluster, newest.index)
     if newest.index != manifest.index:

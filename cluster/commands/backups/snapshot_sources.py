@@ -73,10 +73,10 @@ class Snapshots(Protocol):
         """Opens the snapshot for copying."""
 
     def store(self) -> AbstractContextManager[BackupStore]:
-        """Opens the store that has the cluster's values."""
+        """Opens the backup store that has the cluster's offloaded values."""
 
     def note_damage(self, name: str) -> None:
-        """Has the store record what is wrong with a snapshot that could not be copied."""
+        """Records in the backup store what is wrong with a snapshot that could not be copied."""
 
     def staleness(self, manifest: Manifest) -> str:
         """Says why the snapshot may be missing writes from before it was taken, or returns ""."""
@@ -132,7 +132,8 @@ class _NodeSnapshots:
         return ""
 
     def tokens(self, cluster: str) -> Download | None:
-        """Whoever may download a snapshot may also list all tokens. A restore warns if this has failed."""
+        """A token that may download a snapshot may also list all tokens. If the listing fails anyway, a later
+        restore prints a warning."""
         time_ms = int(time.time() * 1000)
         try:
             return Download(
@@ -174,8 +175,9 @@ class _NodeSnapshots:
         return []
 
     def _verify_for_older_node(self, name: str) -> None:
-        """Reads the values that a node before 0.6.0 skips. Raises SnapshotDamaged. It only warns if this
-        machine can't read the store, because a prune through a node has never needed that."""
+        """Verifies the snapshot's offloaded values, which a node before 0.6.0 does not do. Raises
+        SnapshotDamaged. It only warns if this machine can't read the store, because a prune through a node
+        has never needed that."""
         if not cluster_of(name):
             return
         node = self._client.status(self._client.node)
@@ -264,7 +266,9 @@ class _StoreSnapshots:
             catalogue.snapshots,
             [each.snapshot for each in catalogue.intact if base and each.snapshot >= base],
         )
-        if before and not kept:  # The log may still lead to states from before the damage.
+        # Every snapshot is damaged. Keep everything, because the log may still allow a restore to a point
+        # before the damage.
+        if before and not kept:
             click.echo(
                 "kept: everything, because no snapshot is sound. Run `raftkv backup verify --from URL`",
                 err=True,
@@ -297,8 +301,8 @@ class _StoreSnapshots:
                 failed.add(kept[0])
 
     def _record_when_space_is_free(self) -> None:
-        """Updates the catalogue after a prune, which a full store has prevented so far. Raises if the store
-        stays full."""
+        """Records the deletions of a prune in the catalogue, which could not be written because the store was
+        full. Raises if the store stays full."""
         click.echo(f"waiting for {self._store.url} to notice the free space", err=True)
         for _ in range(ROOM_WAIT_S):
             time.sleep(1)

@@ -1,5 +1,5 @@
 """`raftkv backup status`: what a backup store can restore. If the cluster has switched to this store from
-another one (a *move*), it also says whether that one may be deleted.
+another one (a *move*), it also says whether the previous store may be deleted.
 
 `_describe` reads one cluster's records into the document that `-o json` prints. The text is derived from that
 same document, so both forms always agree.
@@ -138,7 +138,8 @@ def _print_move(document: dict[str, Any], url: str) -> None:
     state = "is finished" if document["move_finished"] else "is NOT finished: keep that store"
     click.echo(f"The move from {previous} {state}.")
     if document["move_finished"]:
-        # This record is out of date if the cluster moved on while this store was unreachable.
+        # This record is out of date if the cluster switched to yet another store while this store was
+        # unreachable.
         click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
     if unreadable := ", ".join(document["move_unreadable"]):
         click.echo(f"These backups were not copied, because they can't be read there: {unreadable}.")

@@ -78,8 +78,9 @@ def store_option(
 def cluster_store_option(
     command: Callable[..., None], flags: Sequence[str] = ("--from", "--store"), *, connects: bool = False
 ) -> Callable[..., None]:
-    """Like `store_option`, but the running cluster supplies the default, also for a `--cluster` below this
-    decorator. It adds the `connection_options`, unless the command `connects` and so has them itself."""
+    """Like `store_option`, but the store defaults to that of the running cluster. So does the cluster ID, if
+    `--cluster` is declared below this decorator. This also adds `connection_options`. Pass `connects=True`
+    for a command that declares those options itself."""
 
     @wraps(command)
     def run(

@@ -71,6 +71,6 @@ def list_(id: str | None, output: str, client: SyncClient) -> None:
 
 
 def _row(entry: Mapping[str, Any]) -> tuple[str, ...]:
-    """A single lease comes with its keys, and one in a list only with their number."""
+    """The API returns the attached keys for a single lease, but only their count for a lease in a list."""
     keys = " ".join(entry["keys"]) if "keys" in entry else str(entry["keys_total"])
     return entry["id"], f"{entry['ttl_ms'] / 1000:g}", f"{entry['expires_in_ms'] / 1000:.1f}", keys

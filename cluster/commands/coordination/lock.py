@@ -140,7 +140,8 @@ def _hold(
                         code = _run(supervisor, acquired) if command else _wait_for_interrupt(acquired)
                 except LockLost as error:
                     # The command may have failed because the cluster rejected its fencing token, before this
-                    # process noticed that the lock was lost.
+                    # process noticed that the lock was lost. So --retry-forever runs a failed command again,
+                    # unless a signal has asked it to stop.
                     if retries.forever and code != 0 and STOP_SIGNALS.isdisjoint(supervisor.signals):
                         raise
                     click.echo(escaped(f"raftkv: {error.problem.detail}"), err=True)

@@ -34,7 +34,8 @@ def locks(prefix: str | None, limit: int | None, output: str, client: SyncClient
 
     With -o json, prints one lock per line, including its first 100 waiters.
     """
-    # A token that may read nothing asks for every lock, and the error names the missing permission.
+    # If the token may read nothing, request all locks anyway, so that the node's error names the missing
+    # permission.
     prefixes = (own_prefixes(client.own_token()) or [""]) if prefix is None else [prefix]
     found = islice(chain.from_iterable(map(client.locks, prefixes)), limit)
     if output == "json":

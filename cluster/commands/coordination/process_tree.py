@@ -39,7 +39,7 @@ class ProcessTree:
 
     def __enter__(self) -> Self:
         self._adopts_orphans = _set_subreaper(True)
-        # An earlier job may have started a daemon.
+        # Ignore descendants that already exist, such as a daemon that an earlier job has started.
         self._unrelated = {process.pid for process in self.running(own_group=None)}
         self._seen = set()
         return self
@@ -93,7 +93,8 @@ def _has_children() -> bool:
 
 
 def _read_proc() -> Iterator[Process]:
-    """Includes zombies. One may have forked since the directory was listed, so it calls for another scan."""
+    """Includes zombies. A process may have forked and exited after /proc was listed. Reporting its zombie
+    makes the caller scan again, and find the child."""
     for directory in Path("/proc").glob("[0-9]*"):
         with suppress(OSError, ValueError):  # The process has exited.
             _state, parent, group, session = (directory / "stat").read_bytes().rpartition(b")")[2].split()[:4]

@@ -114,7 +114,7 @@ def work(
     """
     if not command:
         raise click.UsageError("specify a COMMAND after --")
-    if which(command[0]) is None:  # An empty queue would hide this until its first job.
+    if which(command[0]) is None:  # Otherwise a missing command would go unnoticed until a job arrives.
         raise click.UsageError(f"{command[0]}: no such command")
     jobs = client.queue(
         name,
@@ -212,7 +212,8 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient)
 
 
 def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:
-    """Raises OverQuota unless all these dead letters fit. Only a quota of `NAME/jobs/` can reject them."""
+    """Raises OverQuota unless all these dead letters fit. A retry moves a key from `NAME/dead/` to
+    `NAME/jobs/`, so only a quota that covers the latter but not the former can reject it."""
     try:
         headroom = Headroom(client.quotas())
     except BadRequest:  # The nodes run a release without quotas.

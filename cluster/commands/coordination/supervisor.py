@@ -6,7 +6,7 @@ In turn, the claim must outlive the command, so a signal to this process is forw
     how the command ends                 which of its remaining processes are stopped
     a lost claim or a signal ends it     all
     it fails                             all except daemons, which have their own session
-    it succeeds                          the same with `stop_children`, and otherwise none
+    it succeeds                          none, or all except daemons with `stop_children`
 
 The last row exists because deployment scripts start servers in the background on purpose.
 
@@ -35,7 +35,8 @@ from cluster.commands.coordination.user_command import handling_signals, origina
 POLL_INTERVAL_S = 0.1  # A lost claim or a signal is noticed within this time.
 KILL_AFTER_S = 5.0  # This is the grace period between SIGTERM and SIGKILL.
 KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-STOP_SIGNALS = frozenset({signal.SIGTERM, *KEYBOARD_SIGNALS})  # Others may only ask for a reload.
+# Other signals, such as SIGHUP, may only ask the command to reload.
+STOP_SIGNALS = frozenset({signal.SIGTERM, *KEYBOARD_SIGNALS})
 # Each of these would otherwise end this process and leave the command running.
 FORWARDED_SIGNALS = (
     *KEYBOARD_SIGNALS,
@@ -49,11 +50,12 @@ class CommandNotStarted(click.UsageError):
 
 
 class Supervisor:
-    """Runs a command, once for each claim. `signals` lists those that arrived during the latest run.
+    """Runs a command, once for each claim. `signals` lists the signals that arrived during the latest run.
 
-    Under a lock, the command is the service. It decides what a signal means and how long its shutdown takes.
-    With `is_worker`, this process is the service, and the command is a part of it. The command then stays in
-    our process group, and is stopped if it still runs KILL_AFTER_S after any signal.
+    For `raftkv lock` and `elect`, the command is the long-running service, so it decides what a signal means
+    and how long its shutdown takes. For `raftkv queue work` (`is_worker`), this process is the service, and
+    the command only handles one job. The command then stays in our process group, and is stopped if it still
+    runs KILL_AFTER_S after any signal.
     """
 
     def __init__(self, command: tuple[str, ...], *, stop_children: bool, is_worker: bool = False) -> None:
@@ -152,7 +154,9 @@ class _Child:
             self._terminated_group = group
 
     def stop(self, *, include_daemons: bool) -> None:
-        """Returns once no process is left. Many programs skip their cleanup if they get SIGTERM twice."""
+        """Sends SIGTERM and later SIGKILL, and returns once no process is left. A group that already got
+        SIGTERM from `forward` doesn't get another, because many programs skip their cleanup on a second
+        one."""
         remaining = self.processes(include_daemons=include_daemons)
         self._send(signal.SIGTERM, [each for each in remaining if each.group != self._terminated_group])
         kill_at = time.monotonic() + KILL_AFTER_S
@@ -177,7 +181,8 @@ class _Child:
 
 
 def _reclaim_terminal() -> None:
-    """An interactive shell that is killed leaves its own, empty process group in the foreground."""
+    """Moves our process group back to the terminal's foreground. An interactive shell that is killed leaves
+    its own, empty process group in the foreground."""
     with suppress(OSError), Path("/dev/tty").open() as terminal:
         try:
             os.killpg(os.tcgetpgrp(terminal.fileno()), 0)  # Signal 0 only checks that the group exists.

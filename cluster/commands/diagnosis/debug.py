@@ -99,5 +99,6 @@ def bundle(
 async def _gather(
     endpoints: tuple[str, ...], timeout_s: float, logs: tuple[Path, ...], configs: tuple[Path, ...]
 ) -> dict[str, bytes]:
+    # `patient=False` disables retries, so that a node that is down is recorded without delay.
     async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
         return await contents.gather(client, logs, configs)

@@ -34,7 +34,9 @@ from raftkv.system.phrases import byte_size, phrase
 
 NODE_SECONDS = 5.0  # the timeout for each node
 SAMPLE_SECONDS = 2.0  # the sampling interval for current latencies
-FULL_SHARE = 0.9  # Bytes rarely reach their quota, because the write that would exceed it is rejected.
+# A quota counts as full from this fraction on. Usage in bytes rarely reaches the quota exactly, because the
+# write that would exceed it is rejected.
+FULL_SHARE = 0.9
 
 
 @click.command(
@@ -124,9 +126,10 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
 async def _check_quotas(urls: list[str]) -> list[Check]:
     """A full quota is only a warning, since the cluster is healthy."""
     try:
+        # `patient=False` disables retries, so that a node that is down doesn't delay the report.
         async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
             limits = list(limits_in(await client.quotas()))
-    except ClientError:  # The nodes are older than quotas, or another check has named the cause.
+    except ClientError:  # The nodes' release has no quotas, or another check has reported the cause.
         return []
     full = [_full_quota(*each) for each in limits if each.used and each.used >= FULL_SHARE * each.limit]
     return full if full or not limits else [Check("quotas", "ok", "no prefix or token quota is exhausted")]

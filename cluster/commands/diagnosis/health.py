@@ -39,12 +39,14 @@ def survey_cluster(endpoints: tuple[str, ...], timeout_s: float) -> list[Node]:
 async def _survey(
     endpoints: tuple[str, ...], timeout_s: float, *, node_timeout_s: float, ready: bool
 ) -> list[Node]:
+    # `patient=False` disables retries, so that a node that is down doesn't delay the report.
     async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
         return await survey(client, timeout_s=node_timeout_s, ready=ready)
 
 
 def exit_if_denied(nodes: Sequence[Node], exit_code: int = EXIT_UNAVAILABLE) -> None:
-    """Says that only a token is missing, instead of calling the cluster down."""
+    """If no node gave its status and at least one rejected the credentials, says so and exits, instead of
+    reporting the cluster as down."""
     denied = next((node for node in nodes if node.access_denied), None)
     if denied is None or any(node.responded for node in nodes):
         return
@@ -67,7 +69,7 @@ def report_health(health: ClusterHealth, nodes: Sequence[Node]) -> None:
 
 
 def _print_problems(health: ClusterHealth, nodes: Sequence[Node], *, err: bool) -> None:
-    """A terminal gets them grouped by cause. Scripts rely on one line for each problem."""
+    """On a terminal, the problems are grouped by cause. Scripts rely on one line for each problem."""
     problems = health.problems
     if (sys.stderr if err else sys.stdout).isatty() and health.voters:
         problems = tuple(

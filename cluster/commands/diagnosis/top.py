@@ -78,6 +78,7 @@ def top(once: bool, interval_s: float, output: str, endpoints: tuple[str, ...], 
 async def _top(
     endpoints: tuple[str, ...], timeout_s: float, interval_s: float, *, once: bool, as_json: bool
 ) -> None:
+    # `patient=False` disables retries, so that a node that is down doesn't delay each sample.
     async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
         sampler = Sampler(client, timeout_s)
         await sampler.sample()  # A rate needs an earlier scrape to compare with.

@@ -82,8 +82,10 @@ def usage(
         prefix = None
 
     async def measure() -> tuple[Mapping[str, Any] | None, list[ClientLoad] | None]:
+        # `patient=False` disables retries, so that a node that is down doesn't delay the report.
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
-            # One after the other, or counting the keys would make this command the busiest client.
+            # Count the keys before measuring the clients' load. If both ran concurrently, this command would
+            # appear as the busiest client.
             keys = (
                 None if only == "clients" else await _count(client, prefix, depth, limit, by, leased=leased)
             )
@@ -182,7 +184,8 @@ def _print_clients(clients: Sequence[ClientLoad]) -> None:
         for load in clients
     )
     print_table(("client", "name", "requests/s", "busy", *held, "buffers"), rows)
-    # These have a table of their own, because scripts rely on the columns of the other.
+    # Idempotency keys with their own TTL (`idempotency_ttl`) get a separate table, because scripts rely on
+    # the columns of the table above.
     kept = [
         (load.client, load.name or "-", load.idempotency_keys, size(load.idempotency_bytes))
         for load in clients
@@ -194,7 +197,7 @@ def _print_clients(clients: Sequence[ClientLoad]) -> None:
     stored = [
         (load.client, load.name or "-", size(load.stored_response_bytes))
         for load in clients
-        if load.stored_response_bytes >= 64 << 10  # Every client that writes holds a little.
+        if load.stored_response_bytes >= 64 << 10  # Omit small amounts, which every client that writes has.
     ]
     if stored:
         click.echo()

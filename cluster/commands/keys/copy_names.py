@@ -1,8 +1,8 @@
 """Chooses the destinations of `kv cp` and `kv mv`.
 
 Names are plain strings, but users of the shell expect folders. If the two interpretations give different
-destinations, a user at a terminal is asked. A script gets a warning, and keeps the literal meaning that it
-may depend on.
+destinations, a user at a terminal is asked. A script gets a warning, and its names are taken literally,
+because it may depend on that.
 """
 
 from __future__ import annotations

@@ -77,7 +77,8 @@ def _save(client: SyncClient, key: str, new: bytes, stored: dict[str, Any]) -> W
     revision, content_type, lease = stored["mod_revision"], stored["content_type"], stored.get("lease")
     if len(stored["value"]) <= LIMIT_BY_NAME["value_bytes_max"].default or len(new) > ETCD_VALUE_BYTES_MAX:
         return client.put(key, new, if_revision=revision, content_type=content_type, lease=lease)
-    # etcd's API stores longer values than a put does, and so does a transaction.
+    # The stored value exceeds the default limit of a put, so it may come from the etcd API, which allows 1.5
+    # MiB. A transaction has that higher limit too.
     unchanged = Compare(key, "mod_revision", "==", revision)
     result = client.txn([unchanged], [Put(key, new, content_type, lease=lease)])
     if not result.succeeded:

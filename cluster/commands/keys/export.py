@@ -201,6 +201,7 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
             raise click.ClickException(f"--file {path}: {error.strerror}") from error
         return
     has_types = format in ("json", "yaml")
+    # `RAFTKV_COMPAT` asks for the behaviour of release 0.2, which exported every value as a string.
     if has_types and Compat.UNTYPED_VALUES.enabled():
         entries = [replace(entry, content_type=DEFAULT_CONTENT_TYPE) for entry in entries]
     tabs = ".tsv" in _format_hint(path)

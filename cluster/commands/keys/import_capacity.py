@@ -1,4 +1,4 @@
-"""Predicts whether an import fits into the quotas. The dry run and the import itself both ask here.
+"""Predicts whether an import fits into the quotas. Both the dry run and the real import use this check.
 
 A record is one write from the imported file. A *complete* import starts only if all records fit, whereas a
 *partial* one (`--partial`) skips those that are rejected. `Headroom` tracks the space left under each quota.
@@ -16,8 +16,8 @@ from raftkv.client.headroom import Headroom, Size
 
 
 class CapacityCheck:
-    """Takes the records in the order of the file. A record with a condition may change nothing, so it is left
-    out unless it frees space."""
+    """Takes the records in the order of the file. A conditional record may change nothing, so it is counted
+    only if it needs no additional space."""
 
     def __init__(self, headroom: Headroom) -> None:
         self._headroom = headroom
@@ -44,7 +44,7 @@ class CapacityCheck:
 
     def keys_to_write_first(self) -> set[str]:
         """Returns the keys whose records only free space. Raises ClientError if a batch would not fit even if
-        it began with them. Call it once, and last."""
+        it began with them. Call it only once, after all other methods, because it uses up the headroom."""
         growing = {key for key, growth in self._growths if growth.needs_space}
         first = {key for key, growth in self._growths if any(growth)} - growing
         for key, growth in sorted(self._growths, key=lambda write: write[0] not in first):

@@ -89,7 +89,8 @@ def _kind_of_change(record: Record, old: _Value | None, new: _Value | None) -> s
         return "created"
     if new is None:
         return "deleted"
-    # A value that was put without a content type still matches its file.
+    # If the content type was only inferred from the file, the same value with the default content type counts
+    # as unchanged.
     matches = record.type_is_inferred and old == new._replace(content_type=DEFAULT_CONTENT_TYPE)
     return "unchanged" if matches else "changed"
 

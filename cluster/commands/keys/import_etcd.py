@@ -67,7 +67,8 @@ async def _copy(etcd: Etcd, client: Client, prefix: str, *, once: bool, yes: boo
     start = os.fsencode(prefix)
     mirror = Copy(etcd, client, start, prefix_end(start), lambda text: report(text, err=True))
     if not once:
-        # A signal is the normal way to finish, so it must not interrupt the last comparison.
+        # Ctrl-C is the normal way to end the replication. It must only stop following etcd's changes, so that
+        # the final comparison of the two clusters still runs.
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, mirror.stop)

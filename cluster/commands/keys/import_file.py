@@ -64,7 +64,8 @@ if TYPE_CHECKING:
 # No cluster accepts a longer value without tiered storage. If such a file is rejected, even a partial import
 # ends.
 INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].maximum
-TRANSACTION_KEYS_MAX = 1024  # Few clusters allow more, so a longer file is not worth an attempt.
+# Few clusters allow larger transactions, so none is attempted for a file with more keys.
+TRANSACTION_KEYS_MAX = 1024
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 
 _BatchLine = dict[str, Any]
@@ -85,6 +86,7 @@ class ImportOptions:
         if self.partial is not None:
             return self.partial
         # Lines of NDJSON are independent writes, whereas half of a configuration file is of no use.
+        # `RAFTKV_COMPAT` can bring back the behaviour of release 0.2, in which every import was partial.
         return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
 
 
@@ -232,7 +234,8 @@ class FileImport:
             return set()
         check = CapacityCheck(await Headroom.read(client))
         records = (each async for each in self._records(source) if not is_claim(each.key, each.lease))
-        # A token may write keys that it can't read. Nobody knows whether those grow.
+        # A token may write keys that it can't read. The current size of those keys is unknown, so they are
+        # left out of the prediction.
         await self._read_keys(client, records, check.add, on_error=lambda record, error: None)
         return check.keys_to_write_first()
 
@@ -272,7 +275,7 @@ class FileImport:
     async def _write_atomically(self, client: Client, source: Source) -> bool:
         """Writes the file as one transaction, which neither an outage nor a full quota can leave half done.
 
-        Returns False, with nothing written, if the file is too much for a transaction.
+        Returns False, with nothing written, if the file can't be written as one transaction.
         """
         puts = await self._as_transaction(source)
         if not puts:
@@ -284,13 +287,15 @@ class FileImport:
             self._counts.in_transaction = 0
             if isinstance(error, Unavailable) or is_out_of_space(error):
                 raise
-            return False  # Validation has accepted each key, so this cluster's transactions are smaller.
+            # Validation has accepted each key, so the transaction must have exceeded this cluster's limits.
+            return False
         self._counts.in_transaction = 0
         self._counts.written = len(puts)
         return True
 
     async def _as_transaction(self, source: Source) -> list[dict[str, Any]] | None:
-        """Returns the file's operations, or None if it is too much for any transaction."""
+        """Returns the file's operations, or None if it is too large for a transaction or has records other
+        than plain puts."""
         puts: list[dict[str, Any]] = []
         size = 0
         async for record in self._records(source):
@@ -322,14 +327,17 @@ class FileImport:
                     self._on_commit(result.answer["revision"])
             else:
                 self._reject_or_fail(record, result.error)
-            self._counts.in_flight -= 1  # Not for a line that fails the import: that one may be written.
+            # This is not reached if the line's error ends the import, because that line may have been
+            # written.
+            self._counts.in_flight -= 1
             self._progress.show(result.number)
 
         with deferring_interrupt():
             await _send_batch(client, lines(), on_result)
 
     async def _upload(self, client: Client, record: Record, path: Path, *, is_partial: bool) -> None:
-        """Streams a file that is too long for a line. Such files precede all lines of the batch."""
+        """Streams a value that is too large for a line of the batch. The source yields such records before
+        all others."""
         try:
             with path.open("rb") as file:
                 content_type = record.operation["content_type"]
@@ -486,7 +494,8 @@ def print_dropped_leases(counts: Counts) -> None:
 
 
 def explain_failure(name: str, failure: ImportFailed, counts: Counts, *, streamed: bool) -> str:
-    """Says how much of the file `name` may have been written. A `streamed` one is never all or nothing."""
+    """Says how much of the file `name` may have been written. A `streamed` file, such as a pipe, is written
+    as it is read, so its import is never all or nothing."""
     if counts.in_transaction:
         return f"the import failed: {failure}. Either all keys were written or none; importing again is safe"
     lines = worded(counted(counts.written, "line was", "lines were"), err=True)

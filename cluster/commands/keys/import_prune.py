@@ -186,7 +186,8 @@ class _Prune:
         return current
 
     def _check_names(self, changes: list[Difference]) -> None:
-        """Rejects the mistakes that would replace keys with misnamed copies of themselves."""
+        """Rejects input that would delete a key and recreate it under a mistaken name, such as app/app/x for
+        app/x, or the same name with a stray space."""
         deleted = {key_text(each.key) for each in changes if each.new is None}
         repeats_prefix = all(key.startswith(2 * self._prefix) for key in self._records)
         for key in (key_text(each.key) for each in changes if each.old is None):

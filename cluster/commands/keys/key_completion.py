@@ -29,8 +29,8 @@ def complete_key(ctx: click.Context, _argument: click.Parameter, typed: str) -> 
 
 
 def candidates(client: SyncClient, typed: str) -> list[str]:
-    """Returns the keys and the folders that continue `typed`. A folder that is the only candidate is opened,
-    because the shell would end the word there."""
+    """Returns the keys and the folders that continue `typed`. If the only candidate is a folder, its contents
+    are returned instead, because the shell would append a space to a single candidate."""
     deadline = time.monotonic() + WAIT_S
     found = _children(client, typed, deadline)
     while len(found) == 1 and found[0].endswith("/") and found[0] != typed:

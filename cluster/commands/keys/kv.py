@@ -207,12 +207,14 @@ def get(
             raise click.UsageError("--min-revision and --revision need a KEY")
         _print_prefix(client, prefix or "", stale=stale, output=output)
     elif output == "json":
-        if stale or revision is not None:  # Only the leader knows the expiry, and only the current one.
+        # These reads get no expiry: only the leader knows it, and only for the current value.
+        if stale or revision is not None:
             item = client.get_item(key, stale=stale, min_revision=min_revision, revision=revision)
             print_json(item_json(item))
         else:
             item, left_ms = _get_with_expiry(client, key, min_revision)
-            # Scripts send this line to /v1/batch, where an older member would reject the field.
+            # Scripts send this line to /v1/batch, where an older member would reject `expires_in_ms`. So it
+            # is included only once all members support it.
             has_expiry = left_ms is not None and client.status()["protocol_level"] >= WITH_EXPORTED_EXPIRY
             print_json(item_json(item) | ({"expires_in_ms": left_ms} if has_expiry else {}))
     else:
@@ -454,7 +456,7 @@ def _delete_prefix(
     output: str,
     on_commit: Callable[[int], None],
 ) -> None:
-    """One request deletes only so many keys, so this is not atomic. A failure says how far it got."""
+    """One request deletes a limited number of keys, so this is not atomic. A failure says how far it got."""
     count, key = 0, retry["idempotency_key"]
     while True:
         if key is not None and count:

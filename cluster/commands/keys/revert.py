@@ -140,7 +140,8 @@ def _flags(request: Revert) -> list[str]:
 
 
 def _nothing_at(keys: Keys, revision: int) -> str:
-    """The usual mistakes are to pass the deletion's own revision, and a prefix as KEY."""
+    """Explains that the keys did not exist at the revision. Usually the user has passed the revision of the
+    deletion instead of the one before it, or a prefix as KEY."""
     what = f"no key began with {keys.prefix!r}" if keys.key is None else f"there was no key {keys.key!r}"
     return f"{what} at revision {revision}. To undo a deletion, pass the revision before it"
 

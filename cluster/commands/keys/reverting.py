@@ -30,7 +30,8 @@ from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
 
 SKIPPED_KEYS_MAX: Final = 100  # Only a dry run lists more.
-# Stands for a current value that the store has lost. No value has its digest, so the key is always reverted.
+# A placeholder for a current value that is lost. Its empty digest matches no real value, so the key is always
+# reverted.
 _LOST: Final = Reference(object=0, offset=0, length=0, digest=b"")
 
 

@@ -75,6 +75,8 @@ async def plan_undo(
             )
         else:
             plan.include(Difference(each.current, each.before))
+    # If the undo deletes keys, write nothing unless the cluster accepts every put. Otherwise undoing a move
+    # could delete the only copy of a value.
     plan.validates = plan.counts["deleted"] > 0
     if plan.counts["deleted"] and any(written[key_text(key)].before for key, _ in plan.skipped):
         click.echo(

@@ -87,7 +87,9 @@ def _suggestion(
         advice = backup_advice(selections, before, only_missing=only_deletes)
         return f"the nodes' history is too short for an undo. {advice}"
     except ClientError:
-        pass  # This must not fail the command. A colleague's token may be able to read the keys.
+        # This must not fail the command. Suggest the undo anyway, since another token may be able to read the
+        # keys.
+        pass
     options = ["--undo", _argument(revisions), *(["--only-missing"] if only_deletes else [])]
     return f"to undo {subject}, run:\n  {revert_command('kv', options, selections)}"
 

@@ -5,7 +5,7 @@ Each write is conditional on the revision that the plan saw, so a concurrent wri
 Nothing is written if the result would exceed a quota.
 
 A plan that `prefers_atomic` is one transaction if it fits. Otherwise its deletions come last, and only if no
-put was rejected, so that a failure never leaves a renamed value without a key. If a quota requires the
+put was rejected, so that a failed rename never deletes the only copy of a value. If a quota requires the
 deletions to come first, the puts have at least been validated.
 
 A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
@@ -43,7 +43,8 @@ from raftkv.model import Item
 from raftkv.system.phrases import counted, phrase
 
 REPORTED_KEYS_MAX: Final = 10
-UNREACHABLE_REVISION: Final = 2**53 - 1  # No key has it, so a write that requires it changes nothing.
+# No key has this revision, so a write that requires it changes nothing.
+UNREACHABLE_REVISION: Final = 2**53 - 1
 
 _Error = ClientError | ValueLost
 
@@ -78,7 +79,8 @@ class Outcome:
         return EXIT_PRECONDITION if self.skipped else EXIT_USAGE if self.rejected else 0
 
     def record(self, write: Write, result: int | _Error) -> None:
-        """Records the revision or the error of one write. Raises an error that concerns other keys too."""
+        """Records the revision or the error of one write. An error that is not specific to this key, such as
+        an outage, is raised instead."""
         match result:
             case int():
                 self.on_commit(result)
@@ -186,7 +188,8 @@ async def put_file(client: Client, key: str, file: BinaryIO, if_revision: int | 
 
 
 async def _fits_transaction(client: Client, plan: RevertPlan, values: Values) -> bool:
-    """Each write needs a comparison and an operation. Only the cluster checks the exact size in bytes."""
+    """Whether the plan may be written as one transaction, in which each write needs a comparison and an
+    operation. Only the cluster checks the exact size in bytes."""
     if not plan.prefers_atomic:
         return False
     limits = await read_limits(client)

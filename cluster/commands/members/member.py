@@ -308,6 +308,7 @@ def replace(
         return
     new = Member(by or name, peer or old.peer, client_url or old.client_url)
     _check_can_be_added(new, [member for member in members.values() if member is not old])
+    # `promoting` marks a learner that is only catching up, and will become a voter automatically.
     was_learner = name in learners and not listed[name].get("promoting")
     gains_vote = was_learner and not keep_role
     if gains_vote:
@@ -324,7 +325,8 @@ def replace(
         _confirm_removal(name, yes=yes)
     change = client.remove_member(name, dry_run=dry_run)
     if dry_run:
-        # The old member still has its name and addresses, so the leader can't try the addition.
+        # In a dry run the old member is not removed, and its name and addresses are still taken. So the
+        # leader can't preview the addition, and its result is predicted here.
         change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
     else:
         click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
@@ -381,7 +383,8 @@ def _print_change(change: dict[str, Any], output: str) -> None:
         rows.append(
             [phase, voters, learners, *(membership[field] for field in ("quorum", "reachable", "tolerance"))]
         )
-    tolerance = "failures tolerated" if sys.stdout.isatty() else "may fail"  # Scripts rely on the latter.
+    # Scripts rely on the heading "may fail".
+    tolerance = "failures tolerated" if sys.stdout.isatty() else "may fail"
     print_table(("", "voters", "learners", "quorum", "reachable", tolerance), rows)
     if change["dry_run"]:
         click.echo("nothing was changed", err=True)

@@ -4,8 +4,10 @@ It is meant for deployment tools. It reads the leader's view, takes one step and
 interrupted and rerun at any time. Each step starts only when the previous ones are complete:
 
     1. Missing members are added. Each becomes a voter once its node runs and has caught up.
-    2. It waits until all remaining members but standbys are voters. A list that only grows needs no waiting.
-    3. Leadership moves to the best remaining voter. Later, that would cut off members that are draining.
+    2. It waits until all listed members, except standbys, are voters. If no member is to be removed, there is
+       no wait.
+    3. If the leader is to be removed, leadership moves to the best remaining voter. A later transfer would
+       cut off removed members that are still draining their clients.
     4. Surplus members are removed: unreachable before reachable ones, and then learners before voters.
 
 `next_step` decides, and `Reconciliation` carries the steps out. With `--best-effort`, a cluster that is down
@@ -111,7 +113,8 @@ def next_step(members: Reported, desired: Sequence[Member]) -> Step | None:
 
 
 def _is_standby(member: dict[str, Any]) -> bool:
-    """Whether it is meant to stay a learner. A leader before 0.6.0 doesn't say."""
+    """Whether the member is meant to stay a learner. Leaders before 0.6.0 don't report `promoting`, so none
+    of their learners counts as a standby."""
     return member["role"] == "learner" and not member.get("promoting", True)
 
 
@@ -123,7 +126,8 @@ def _removal_order(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]
 
 
 def is_safe_to_skip(reported: Reported, desired: Sequence[Member], running: Sequence[Member]) -> bool:
-    """Whether no vote is lost if the members stay as they are and unwanted nodes are stopped.
+    """Whether the deployment can continue without a membership change. It must stop none of the `running`
+    nodes, and the membership, if it is known, must already match `desired`.
 
     `reported` is the membership according to any node, and is empty if no node responded.
     """
@@ -320,7 +324,7 @@ class Reconciliation:
     def _ask_leader(self) -> list[dict[str, Any]]:
         """Returns the leader's view of the members, since a follower's may be stale. Raises ClientError.
 
-        Either view is kept in `reported`.
+        The latest view, even a follower's, is kept in `reported`.
         """
         view = self._find_view()
         self.reported = view["members"]
@@ -334,8 +338,9 @@ class Reconciliation:
         raise not_yet("no leader is known")
 
     def _find_view(self) -> dict[str, Any]:
-        """Prefers a node that has a leader. The client stays with any node that responds, even one that is
-        still waiting to be added, as after a recovery. Raises ClientError."""
+        """Returns one node's view of the cluster, preferably from a node that knows a leader. By itself, the
+        client would keep using any node that responds, even one that is still waiting to be added, as after a
+        recovery. Raises ClientError."""
         view = self._client.cluster(timeout_s=self._request_timeout_s())
         others = [url for url in self._client.endpoints if url != self._client.node]
         for url in () if view["leader"] else others:

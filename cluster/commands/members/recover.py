@@ -1,8 +1,8 @@
 """`raftkv cluster recover --unsafe`: builds a new cluster from the surviving disks after quorum is lost.
 
 It takes the most up-to-date of the surviving logs, and restores that state like a backup. This is unsafe
-because the survivors are no majority: they may lack committed entries, and they can't tell whether their last
-entries were committed.
+because the survivors are not a majority: they may lack committed entries, and they can't tell whether their
+last entries were committed.
 
 Members of the old cluster stop when they reach the new one, so the command first checks that the majority is
 really lost. If the old cluster still serves, the result is only a *copy*, an independent cluster that leaves
@@ -314,7 +314,8 @@ def _still_serves(answers: Answers, voters: Sequence[str], *, assume_lost: bool,
 
 
 def _check_still_lost(old: Original, *, assume_lost: bool) -> None:
-    """Reading the backup store may have taken minutes, in which members may have returned."""
+    """Asks the old members again, and raises BadRequest if a cluster is serving there. Reading the backup
+    store may have taken minutes, in which members may have returned."""
     answers = _ask(old)
     if returned := answers.serving or ([] if assume_lost else answers.successors):
         raise BadRequest(
@@ -324,12 +325,15 @@ def _check_still_lost(old: Original, *, assume_lost: bool) -> None:
 
 
 def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[str]) -> Iterator[str]:
+    # Yields each reason why a recovery is unnecessary or harmful, with what to do instead.
     voters = {*answers.leaderless, *stopped}.intersection(disk.voters)
     if len(voters) > 1 and len(voters) >= majority(len(disk.voters)):
         yield (
             f"the majority is not lost: {', '.join(sorted(voters))} form a quorum, so start them instead, "
             "which loses nothing. If they can't elect a leader, add --assume-lost"
         )
+    # `predecessors` lists the clusters that this one has replaced, newest first. A recovery marks the
+    # replaced cluster as `abandoned`.
     was_recovered = bool(disk.predecessors) and disk.predecessors[0].abandoned
     if was_recovered and len(disk.voters) == 1 and disk.voters[0] in stopped:
         yield (
@@ -338,6 +342,7 @@ def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[st
             "since. To do so anyway, add --assume-lost"
         )
     try:
+        # This raises ClusterReplaced if the node has recorded that another cluster replaced its own.
         load_verdict(disk.directory)
     except ClusterReplaced:
         yield (

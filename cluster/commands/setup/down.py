@@ -65,7 +65,8 @@ def _stop_cluster(data_dir: Path) -> bool:
             "where it was started."
         )
     notices = BackupNotices(data_dir)
-    # The supervisor goes first, or it would restart the nodes. It stops its own, one after the other.
+    # The supervisor goes first, or it would restart the nodes. On SIGTERM it stops its nodes one at a time,
+    # so its timeout grows with their number.
     _stop(supervisors, STOP_TIMEOUT_SECONDS * (len(nodes_in(data_dir)) + 2))
     others = list(nodes_in(data_dir).values())
     _stop(others, STOP_TIMEOUT_SECONDS)

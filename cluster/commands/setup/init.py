@@ -4,9 +4,9 @@ Given only hosts, it writes a new cluster directory. An option such as `--add` o
 directory instead and, where necessary, the running cluster's membership. The command then prints the
 `install.sh` scripts that bring the hosts up to date. Only `--rotate-secret` runs them itself.
 
-`cluster/deployment/` does the work. This module checks the options, works out the plan that the cluster
-should have, and prints what is left to do on the machines. A run may repeat one that was interrupted, so a
-host that is already added or retired is no error. A `host` is an argument of the form `[NAME=]HOST`.
+`cluster/deployment/` does the work. This module checks the options, works out the hosts and options that the
+cluster should have, and prints what is left to do on the machines. A run may repeat one that was interrupted,
+so a host that is already added or retired is no error. A `host` is an argument of the form `[NAME=]HOST`.
 
 The cluster directory is on the administrator's machine, and has the CA, the secrets and a folder for each
 host. The *plan* lists the hosts and options. A *context* is a named set of endpoints and credentials that the
@@ -76,7 +76,8 @@ class _NewHosts:
     are_learners: bool
 
     def settings(self, names: Collection[str]) -> dict[str, dict[str, object]]:
-        """Returns the settings of each member that gets any. Raises UsageError for a name of no new host."""
+        """Returns the settings of each member that gets any. Raises UsageError if an option names a member
+        that is not in `names`."""
         settings: dict[str, dict[str, object]] = {}
         for key, values in self.placement.items():
             if unknown := [name for name, _ in values if name and name not in names]:
@@ -468,8 +469,8 @@ def _changing_hosts(
 ) -> Iterator[Hosts]:
     """Connects to `others`, the hosts that the change leaves alone, or to the only host if there are none.
 
-    Afterwards the context gets the directory's endpoints. That happens after a failure too, since the
-    directory may have changed by then.
+    Afterwards, the saved context is updated with the endpoints of the hosts in the directory. That happens
+    after a failure too, since the directory may have changed by then.
     """
     try:
         with exit_on_error(), connect(directory, others if others.hosts else directory.plan()) as client:

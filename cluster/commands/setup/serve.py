@@ -1,7 +1,7 @@
 """`raftkv serve`: runs one node. Its options are generated from `raftkv/config/settings.py`.
 
 The server and the checks are imported where they are used. So `--help` and an invalid setting are answered
-without loading the server, and a node doesn't keep the checks of the store in memory.
+without loading the server, and a running node doesn't keep the code that checks the backup store in memory.
 """
 
 from __future__ import annotations
@@ -184,6 +184,8 @@ def _check(config: Config, *, storage: bool) -> int:
     from raftkv.server.wiring import store_environment
 
     findings = check(config, storage=storage)
+    # By default, only a cluster with several members has its backup stores tested. The Helm chart checks its
+    # settings as a single member, in a job without the nodes' volumes.
     if storage or tries_this_machine(config):
         for url in filter(None, (config.snapshots, config.mirror)):
             open_store = partial(open_bucket, url, store_environment(config), config.backup_keys)

@@ -136,7 +136,7 @@ Examples:
     metavar="FILE",
     help="Encrypt backups with the first key in FILE. Any key in the file can be used to restore.",
 )
-# With this option, scripts/up has its Ceph stopped before `raftkv down` returns.
+# scripts/up uses this option to stop its Ceph cluster before `raftkv down` returns.
 @click.option("--after-stop", hidden=True, help="A shell command to run once the nodes have stopped.")
 @click.argument("serve_arguments", nargs=-1, type=click.UNPROCESSED)
 def up(
@@ -322,8 +322,8 @@ def _renew_certificates(directory: Path) -> None:
 def _restore(
     layout: Layout, url: str, *, old_cluster: str, key_file: Path | None, store: str, is_copy: bool
 ) -> bool:
-    """Fills the nodes' directories from the backup at `url`. Values in that store are copied to `store`.
-    Returns whether the backup has tokens that only `--auth` enforces."""
+    """Fills the nodes' directories from the backup at `url`. Offloaded values are copied from there to
+    `store`. Returns whether the backup has tokens that only `--auth` enforces."""
     # Imported here, because most runs restore nothing.
     from cluster.backups.restore import NewCluster, needs_auth_flag, restore_from
     from cluster.backups.values import Destination
