@@ -36,8 +36,8 @@ SETTINGS_FILE = "raftkv.toml"
 WHEELS = "raftkv-*.whl"
 CERTIFICATE_DAYS = 730  # Apple's systems reject server certificates that last over 825 days
 
-# The CA is extended this long before its end, so that clients have at least the life of one certificate to
-# get the new ca.pem.
+# The CA's validity is extended this long before it expires, so that clients have at least the lifetime of one
+# node certificate to get the new ca.pem.
 CA_EXTENDED_BEFORE = timedelta(days=2 * CERTIFICATE_DAYS)
 
 
@@ -87,8 +87,9 @@ class ClusterDirectory:
         return {name: self.path / name for name in plan.hosts if (self.path / name).is_dir()}
 
     def write_joiner(self, plan: DeploymentPlan, name: str, *, model: Path) -> None:
-        """Writes a new member's folder as a copy of `model`, because members need the same limits, stores,
-        keys and release. The model may be the member's own folder, for a move to another host."""
+        """Writes a new member's folder as a copy of an existing member's folder, `model`, because members
+        need the same limits, stores, keys and release. The model may be the member's own folder, for a move
+        to another host."""
         folder = self.path / name
         if folder.exists():
             self._make_joiner(plan, name, folder)
@@ -100,7 +101,8 @@ class ClusterDirectory:
             self._make_joiner(plan, name, building)
 
     def _make_joiner(self, plan: DeploymentPlan, name: str, folder: Path) -> None:
-        (folder / ".ssh-destination").unlink(missing_ok=True)  # install.sh saved it, for another host
+        # install.sh saved another host's SSH destination there.
+        (folder / ".ssh-destination").unlink(missing_ok=True)
         _edit_settings(folder, partial(host_files.for_joiner, plan=plan, name=name))
         self._write_identity(plan, name, folder)
 
@@ -127,7 +129,7 @@ class ClusterDirectory:
             _write_scripts(plan, name, folder)
 
     def set_settings(self, settings: Mapping[str, Mapping[str, object]]) -> None:
-        """Changes these settings of these members."""
+        """Updates raftkv.toml files. `settings` maps a member's name to the settings to change."""
         for name, own in settings.items():
             _edit_settings(self.path / name, partial(host_files.with_settings, settings=own))
 

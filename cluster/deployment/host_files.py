@@ -52,7 +52,7 @@ peer_tls_ca = "/etc/raftkv/ca.pem"
 
 
 def for_joiner(model: str, plan: DeploymentPlan, name: str) -> str:
-    """Returns the settings of another member, `model`, adapted to a new one."""
+    """Returns the raftkv.toml of a joining member. `model` is the text of an existing member's file."""
     document = tomlkit.parse(model)
     document["name"] = name
     document["api"], document["raft"] = _listeners(plan, name)
@@ -121,7 +121,8 @@ def _array(entries: Iterable[str]) -> str:
 
 
 def check_store(url: str) -> None:
-    """Raises ValueError for a directory that the unit's sandbox hides, or replaces with a temporary one."""
+    """Raises ValueError for a directory that the sandbox of the systemd unit hides, or replaces with a
+    temporary one."""
     parts = urlsplit(url)
     for hidden in ("/home", "/root", "/run/user", "/tmp", "/var/tmp"):
         if parts.scheme == "file" and PurePosixPath(unquote(parts.path)).is_relative_to(hidden):

@@ -26,7 +26,7 @@ class Admission(Enum):
     ADDED = auto()  # it was not a member
     REPLACED = auto()  # it was a member, but its node did not respond
     RUNNING = auto()  # it is a member, and its node responds
-    LEARNER = auto()  # it was added or replaced, and will not vote
+    LEARNER = auto()  # it was added or replaced, and stays a learner
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +50,8 @@ class Hosts:
         """Makes sure that the node of `name` can join, whether its disk is empty or the one that it had.
 
         A member that doesn't respond is removed and added again, since the cluster rejects a member that
-        returns with a different or empty disk. That costs no vote, since it wasn't voting. It has its role
-        again once it has caught up.
+        returns with a different or empty disk. That does not endanger the quorum, since an unresponsive
+        member wasn't voting anyway. The member regains its role once it has caught up.
         """
         new, known = plan.member(name), self.members().get(name)
         if known is not None and known["peer"] == new.peer:
@@ -64,7 +64,8 @@ class Hosts:
         return Admission.ADDED if known is None else Admission.REPLACED
 
     def move(self, plan: DeploymentPlan, old: str, name: str) -> Admission:
-        """Replaces `old` with `name` on another host. `plan` has only the latter."""
+        """Replaces `old` with `name` on another host. `plan` already lists `name`, and no longer the old
+        host."""
         members = self.members()
         # The leader would reject a conflict too, but only after `old` is gone.
         for member in members.values():
@@ -89,14 +90,14 @@ class Hosts:
 
     def _remove_member(self, name: str, question: str) -> None:
         """Begins with a dry run, so that the user isn't asked about a removal that would be rejected."""
-        with suppress(NotFound):  # a retry, or a node whose list was behind
+        with suppress(NotFound):  # It is already removed: this is a retry, or the member list was stale.
             self.client.remove_member(name, dry_run=True)
             self.confirm(question)
             self.client.remove_member(name)
 
     def _add(self, plan: DeploymentPlan, name: str, *, replaced: dict[str, Any] | None) -> bool:
-        """Returns whether the member will vote. Begins with a dry run, so that one that the leader rejects
-        gets no folder."""
+        """Returns whether the member will vote. Begins with a dry run, so that no folder is written for a
+        member that the leader would reject."""
         # Before 0.6.0, nodes don't say whether a learner will be promoted. Every learner that `raftkv init`
         # added in those releases was meant to be.
         was_learner = replaced and not replaced.get("promoting", True) and replaced["role"] == "learner"
