@@ -42,7 +42,7 @@ class NodeSample:
     puts: float = 0.0  # all writes of keys, through either API
     gets: float = 0.0  # all reads of keys
     others: float = 0.0
-    puts_forwarded: float = 0.0  # the part forwarded to the leader, which counts it too
+    puts_forwarded: float = 0.0  # The part of `puts` that was forwarded to the leader, which also counts it.
     others_forwarded: float = 0.0
     failures: float = 0.0  # 5xx and 429
     put_p50_s: float | None = None
@@ -144,7 +144,8 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
     def requests(**labels: str) -> float:
         return delta.rate("raftkv_http_requests_total", **labels)
 
-    # A node before 0.5.0 does not sum up its routes, so only its requests for single keys are known.
+    # Nodes before 0.5.0 have no metric for the reads and writes of all APIs, so only their REST requests for
+    # single keys are counted.
     is_summed = now.sum("raftkv_key_requests_total") is not None
     family = "raftkv_key_request" if is_summed else "raftkv_http_request"
     reads = {"kind": "read"} if is_summed else {"route": KEY_ROUTE, "method": "GET"}
@@ -160,7 +161,8 @@ def node_sample(node: Node, before: Readings | None, lag: int | None) -> NodeSam
         return requests(**labels) - sum(requests(route=route, **labels) for route in OWN_ROUTES)
 
     puts, gets = delta.rate(f"{family}s_total", **writes), delta.rate(f"{family}s_total", **reads)
-    # This counts a batch once, as `client_rate` does, and `puts` counts its lines.
+    # `puts` counts each line of a batch, but `client_rate` counts the batch as one request. This rate also
+    # counts it once, so it can be subtracted from `client_rate`.
     key_requests = sum(delta.rate(f"{family}_seconds_count", **labels) for labels in (reads, writes))
     forwarded = delta.rate("raftkv_http_forwarded_total")
     puts_forwarded = delta.rate("raftkv_http_forwarded_total", method="PUT")

@@ -75,8 +75,8 @@ def loads(nodes: Iterable[NodeReadings]) -> list[ClientLoad]:
 
 
 def _weight(load: ClientLoad) -> float:
-    """Ranks clients that are heavy in different ways. A thousand of anything weighs as much as a thousand
-    requests a second, 10 MB of memory, or a tenth of a node's time."""
+    """Returns one score for ranking clients by load. A thousand connections, streams, watches, waiters or
+    leases count as much as a thousand requests a second, 10 MB of memory, or a tenth of a node's time."""
     held = load.connections + load.streams + load.watches + load.waiters + load.leases
     return (
         held

@@ -51,6 +51,8 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     yield secret_check(reachable)
     yield disk_key_check(reachable)
     yield backup_check(reachable)
+    # A node reports `scrub`, its periodic verification of the backup store, if it has offloaded values or
+    # while that verification fails.
     keeps_values_in_store = any(node.status.get("scrub") for node in reachable)
     if keeps_values_in_store:
         yield values_check(reachable)
@@ -120,7 +122,8 @@ def link_check(node: Node) -> Check:
 
 
 def health_checks(nodes: Sequence[Node]) -> Iterator[Check]:
-    """Yields the verdict that all commands share, unless it is "healthy". Other checks add the remedies."""
+    """Yields the overall health, as `raftkv cluster health` reports it, unless it is "healthy". The other
+    checks suggest the remedies."""
     health = assess_health(nodes)
     if health.state != "healthy":
         detail = f"{health.state}: {'; '.join(health.problems) or health.summary}"
@@ -132,6 +135,7 @@ def members_check(nodes: Sequence[Node]) -> Check:
     if health.state == "down":
         return Check("members", "fail", health.summary)
     if health.voters == 1:
+        # A member `is_dependable` if it responds, stores log entries and is up to date.
         has_standby = any(not record.is_voter and record.is_dependable for record in records_of(nodes))
         loss = "a learner must be recovered manually" if has_standby else "everything is"
         return Check("members", "warn", f"one voter: if its disk is lost, {loss}")
@@ -153,7 +157,8 @@ def zone_checks(nodes: Sequence[Node]) -> Iterator[Check]:
         yield _vital_zone_check(records, vital)
     elif unknown:
         advice = "Start every voter with --zone, which needs raftkv 0.6.0"
-        if not any(record.responds for record in unknown):  # Nodes forget the others' zones in a restart.
+        # A restarted node doesn't know the zone of a member that is down.
+        if not any(record.responds for record in unknown):
             advice = "Check again when every voter responds"
         names = ", ".join(record.name for record in unknown)
         yield Check("zones", "warn", f"the zone of {names} is unknown. {advice}")
@@ -179,7 +184,8 @@ def _vital_zone_check(records: Sequence[MemberRecord], vital: Sequence[str]) -> 
 
 
 def leader_checks(nodes: Sequence[Node]) -> Iterator[Check]:
-    """Yields why the leader is not where it should be. A low priority alone is no problem."""
+    """Warns if leader priorities have no effect yet or, without priorities, if the leader has high latency to
+    most voters. A leader with a low priority causes no warning."""
     records = records_of(nodes)
     has_priorities = any(record.leader_priority not in (None, LEADER_PRIORITY) for record in records)
     if has_priorities and max(node.status.get("protocol_level", 0) for node in nodes) < WITH_PLACEMENT:
@@ -205,7 +211,8 @@ def secret_check(nodes: Sequence[Node]) -> Check:
     rotating = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
     on_old_secret = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
     unreachable = sorted({name for node in nodes for name in unreached_by(node)})
-    cut_off = [node.name for node in nodes if node.name in unreachable]  # Yet they responded to the survey.
+    # These nodes responded to the survey, but some member can't reach them.
+    cut_off = [node.name for node in nodes if node.name in unreachable]
     detail: str
     if on_old_secret:
         detail = phrase(

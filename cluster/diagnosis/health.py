@@ -45,8 +45,8 @@ def assess_health(nodes: Sequence[Node]) -> ClusterHealth:
 
 
 def problems_of(nodes: Sequence[Node]) -> list[Problem]:
-    # Skip nodes that failed only because this machine is outside of the cluster's network. The members'
-    # records cover them.
+    # Skip nodes that failed only because this machine is outside of the cluster's network (`is_internal`).
+    # The other members report on their health.
     nodes = [node for node in nodes if not node.is_internal]
     problems = [Problem("other", detail) for detail in _survey_problems(nodes)]
     nodes = in_same_cluster(nodes)
@@ -58,7 +58,7 @@ def problems_of(nodes: Sequence[Node]) -> list[Problem]:
 
 
 def records_of(nodes: Sequence[Node]) -> list[MemberRecord]:
-    """Returns the members' records, and one without a vote for any other node that responded."""
+    """Returns the members' records, and a non-voter's record for any other node that responded."""
     best = best_informed(nodes)
     records = {} if best is None else _records_at(best)
     for node in in_same_cluster(nodes):
@@ -83,8 +83,8 @@ def _records_at(node: Node) -> dict[str, MemberRecord]:
 
 
 def _with_own_status(record: MemberRecord, node: Node) -> MemberRecord:
-    """Updates a record with the member's own status. Its vote, whether it responds and its lag are kept from
-    `record`, because the leader knows those better."""
+    """Updates a record with the member's own status. Whether it is a voter, whether it responds and its lag
+    are kept from `record`, because the leader knows those better."""
     own = _records_at(node).get(node.name) if "members" in node.status else _older_record(node)
     return replace(
         own or record,
@@ -97,7 +97,7 @@ def _with_own_status(record: MemberRecord, node: Node) -> MemberRecord:
 
 
 def _older_record(node: Node) -> MemberRecord:
-    """Returns the record that a node before 0.5.0 would have of itself."""
+    """Builds a node's own record from its status, because nodes before 0.5.0 don't report one."""
     status, security = node.status, node.status.get("security") or {}
     settings = shared_settings(
         store=store_of(node),

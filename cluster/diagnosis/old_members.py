@@ -42,7 +42,9 @@ class Answers:
     unclear: dict[str, str] = field(default_factory=dict)
     leaderless: list[str] = field(default_factory=list)  # These members are running, but have no leader.
     failures: dict[str, str] = field(default_factory=dict)  # The error of each member that counts as lost.
-    successors: list[str] = field(default_factory=list)  # These now run a cluster created from the old one.
+    # These members belong to a cluster that was restored or recovered from the old one.
+    successors: list[str] = field(default_factory=list)
+    # Each member's revision and last log entry, if it reported them.
     positions: dict[str, Position] = field(default_factory=dict)
 
     def may_hide_leader(self, voters: Collection[str]) -> bool:
@@ -54,6 +56,7 @@ class Answers:
 async def ask_old_members(old: Original, tls: ssl.SSLContext | None = None) -> Answers:
     """Queries all members of `old`. `tls` supplies a client certificate. This function turns off its
     verification of servers, and leaves it off."""
+    # A placeholder was added through the etcd API and has not started, so it has no client URL to query.
     members, answers = [member for member in old.members if not member.is_placeholder], Answers()
     tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE

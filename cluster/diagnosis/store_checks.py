@@ -107,7 +107,8 @@ def _connect(bucket: Bucket) -> str:
 def _write(bucket: Bucket, name: str) -> str:
     bucket.prepare()
     _update_register(bucket, _register_of(name))
-    _create_once(bucket, _objects_of(name)[0])  # It is overwritten next, as in a repair.
+    # The write below overwrites it, as the repair of a damaged object would.
+    _create_once(bucket, _objects_of(name)[0])
     data = _content_of(name)
     started_at = time.monotonic()
     bucket.write((each, data) for each in _objects_of(name))
@@ -115,7 +116,7 @@ def _write(bucket: Bucket, name: str) -> str:
 
 
 def _update_register(bucket: Bucket, name: str) -> None:
-    """Every backup updates registers, so a store that only accepts plain objects is of no use."""
+    """Tests compare-and-swap. Every backup needs it, so a store without conditional writes is unusable."""
     bucket.swap(name, b"first", None)
     first = bucket.load(name)
     if first is None or bucket.swap(name, b"second", first.version) is None:
