@@ -62,7 +62,7 @@ def _possible_headers(text: str) -> Iterator[Header]:
 
 
 def _explain_missing_columns(text: str) -> str:
-    """Describes the first row with several cells, since a title has only one."""
+    """Describes the first row with several cells, since a title above the header has only one cell."""
     row = next((row for row in _possible_headers(text) if sum(map(bool, row.columns)) > 1), None)
     if row is None:
         return 'the CSV file needs two columns, below a header row such as "key,value"'

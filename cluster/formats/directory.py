@@ -50,7 +50,8 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
         original = manifest.get(name) or _Original(name)
         location = f"file {name!r}"
         with path.open("rb") as file:
-            if os.fstat(file.fileno()).st_size > FILE_BYTES_MAX:  # The import streams it later.
+            # The import streams such a large file later.
+            if os.fstat(file.fileno()).st_size > FILE_BYTES_MAX:
                 record = put(location, original.key, b"", original.content_type)._replace(file=path)
             else:
                 record = put(location, original.key, file.read(), original.content_type)

@@ -170,10 +170,12 @@ def _detect_format(text: str, first_line: str, choices: Choices, warn: Warn) -> 
 def _choose_interpretation(
     by_format: dict[str, _Interpretation], java: _Interpretation | None, warn: Warn
 ) -> _Interpretation:
-    """Returns the best interpretation, and issues its warnings. `java` is the one as .properties, if any.
+    """Returns the best interpretation, and issues its warnings. `java` is the text parsed as Java
+    .properties, if that was tried.
 
-    Those that cause no warning about an ambiguous value (`Ambiguity`) are preferred. If the best ones
-    disagree, this raises FormatError. If only Java's differs from them, that is a warning.
+    Interpretations that cause no warning about an ambiguous value (`Ambiguity`) are preferred. If the best
+    ones disagree, this raises FormatError. If only the .properties interpretation differs from them, that is
+    a warning.
     """
     best = {format: parsed for format, parsed in by_format.items() if not parsed.is_ambiguous} or by_format
     format, parsed = next(iter(best.items()))

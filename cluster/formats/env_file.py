@@ -1,8 +1,9 @@
 """`.env` files. An export can be sourced by a POSIX shell, which then expands and executes nothing.
 
 The format has no standard. `dotenv` is the dialect of python-dotenv and, mostly, of Compose and the shell. It
-is the default, but then a value that may mean something else causes a warning. `node` also quotes with
-backticks, and has fewer escapes. `docker` is `docker run --env-file`, which takes the line as it is.
+is the default. Unless the user chooses it explicitly, a value that another dialect would read differently
+causes a warning. `node` also quotes with backticks, and has fewer escapes. `docker` is `docker run
+--env-file`, which takes the line as it is.
 
 A key that is not a valid variable name is converted, and a comment keeps the original for a later import:
 

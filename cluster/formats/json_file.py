@@ -1,8 +1,8 @@
 """JSON documents: a nested object, an array of records, or the output of Consul or etcdctl.
 
-The shape decides. Responses of etcdctl are recognized by their header. A single object is a tree of keys
-(`nested.py`), unless it is one record of an export. Anything else is a sequence of records, which are read
-like the lines of NDJSON. Numbers are never converted, so `1.10` keeps its spelling.
+The document's shape decides how it is read. Responses of etcdctl are recognized by their header. A single
+object is a tree of keys (`nested.py`), unless it is one record of an export. Anything else is a sequence of
+records, which are read like the lines of NDJSON. Numbers are never converted, so `1.10` keeps its spelling.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record]:
     """Reads the records of a JSON text. Raises FormatError.
 
-    `requested` is the user's `--format`, if any: "json", "consul" or "etcd". The last two name the store
-    whose records these are. Otherwise the records' fields reveal it.
+    `requested` is the user's `--format`, if any: "json", "consul" or "etcd". The last two name the product
+    that wrote the records. Otherwise the records' fields reveal it.
     """
     documents = list(_parse(strip_json_comments(text)))
     store = None if requested == "json" else requested

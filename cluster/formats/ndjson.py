@@ -60,8 +60,8 @@ class Parser:
         self._warn = warn
         self._line = 0  # The number of the last line that was read, counted from 1.
         self._keys_with_consul_flags = 0
-        # These three describe the records since the last end line. Only those of an export call for an end
-        # line, since nobody computes a checksum for a file that was written by hand.
+        # These three describe the records since the last end line. An end line is expected only after records
+        # that come from an export, since nobody computes a checksum for a file that was written by hand.
         self._count = 0
         self._checksum = hashlib.sha256()
         self._expects_end_line = False
@@ -120,7 +120,8 @@ class Parser:
             )
         if "key_base64" in document:
             decode_base64(document["key_base64"], f"the key in {location}")
-        if "mod_revision" not in document:  # Only an export has this field.
+        # Only the records of an export have `mod_revision`.
+        if "mod_revision" not in document:
             return Record(location, document)
         self._expects_end_line = True
         document.pop("expires_in_ms", None)  # `kv get -o json` adds it, and nodes before 0.7 reject it.

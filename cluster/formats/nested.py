@@ -5,7 +5,7 @@
       ports: [5432, 5433]
 
 Names are joined with slashes. A list is one JSON value rather than a key for each item, because importing a
-shorter list would otherwise leave the old tail behind. Null is an empty value.
+shorter list would otherwise leave the keys of the removed items behind. Null is an empty value.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ DEPTH_MAX = 16  # Deeper keys keep their remaining slashes, because parsers limi
 
 
 def flatten(tree: dict[str, Tree], parents: tuple[str, ...] = ()) -> Iterator[Record]:
-    """Yields a record for each leaf. An empty mapping is a leaf too, so that an export has it again."""
+    """Yields a record for each leaf. An empty mapping is a leaf too, so that an export can reproduce it."""
     for name, child in tree.items():
         names = (*parents, name)
         key = "/".join(names)

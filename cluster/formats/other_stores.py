@@ -52,11 +52,11 @@ def consul_record(document: dict[str, Any], location: str) -> Record:
 
 
 def is_etcd_record(document: dict[str, Any]) -> bool:
-    """raftkv's own records have the same revisions, but also a content type."""
+    """raftkv's own records have the same revision fields, but also a content type."""
     if "mod_revision" not in document or not document.keys() <= _ETCD_RECORD:
         return False
     try:
-        etcd_record(document, location="")  # Only the discarded error would name it.
+        etcd_record(document, location="")  # The location appears only in the error, which is discarded.
     except FormatError:
         return False
     return True

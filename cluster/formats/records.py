@@ -145,7 +145,8 @@ def unique(records: Iterable[Record]) -> list[Record]:
 def select_documents(documents: Sequence[_Document], wanted: str | None, warn: Warn) -> Sequence[_Document]:
     """Returns the documents of a file that `--document` asks for: a number from 1, or "all".
 
-    The default is all of them, but with a warning, because later ones often apply only to some profile.
+    The default is all of them, but with a warning, because later ones often apply only to one environment, as
+    Spring Boot's profiles do.
     """
     if wanted is None and len(documents) > 1:
         warn(

@@ -85,7 +85,7 @@ def read(
 
 
 def _read_directory(root: Path, warn: Warn) -> Source:
-    # The longest file comes first, so that nothing is written if the cluster cannot take it.
+    # The largest file comes first, so that nothing is written if it exceeds the cluster's size limit.
     long = sorted(
         (record for record in directory.read(root, warn) if record.file), key=_file_size, reverse=True
     )

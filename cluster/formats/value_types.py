@@ -1,4 +1,4 @@
-"""Keeps the types of JSON, YAML and TOML in content types, so that an export has them again.
+"""Records the type of a JSON, YAML or TOML value in its content type, so that an export can restore it.
 
 A value is only bytes, but to the program that reads the export, `false` and `"false"` are opposites.
 
@@ -63,6 +63,7 @@ def encode(tree: Tree, slashes: list[int]) -> tuple[str | bytes, str | None]:
     """
     if type(tree) is str and not slashes:  # Most leaves are plain text.
         return tree, None
+    # `RAFTKV_COMPAT` asks for the behaviour of release 0.2, which gave scalars no content type.
     if Compat.UNTYPED_VALUES.enabled():
         if isinstance(tree, dict | list):
             return compact_json(tree), JSON

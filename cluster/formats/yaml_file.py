@@ -18,7 +18,8 @@ from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, d
 from cluster.formats.value_types import Tree, Unquoted
 from raftkv.client.encoding import key_bytes, key_text
 
-# How much aliases may add to a file, where a node counts as its text plus NODE_BYTES ("billion laughs").
+# How much aliases may add to a file, where a node counts as its text plus NODE_BYTES. The limit stops a small
+# file from expanding exponentially (the "billion laughs" attack).
 ALIAS_BYTES_MAX = 32 << 20
 NODE_BYTES = 64
 
@@ -136,7 +137,8 @@ class _Builder:
 def _scalar(event: Any) -> Tree:
     if event.tag == _STANDARD + "binary":
         return decode_base64(event.value, _location(event))
-    is_plain = event.tag is None and not event.style  # A style is a kind of quotes or of block.
+    # PyYAML sets `style` for quoted scalars and block scalars.
+    is_plain = event.tag is None and not event.style
     if is_plain or event.tag in _UNQUOTED_TAGS:
         return None if event.value in _NULL else Unquoted(event.value)
     return str(event.value)
