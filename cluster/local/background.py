@@ -3,7 +3,8 @@
 The command runs itself again in a new session, where a closing terminal doesn't reach it. (A plain fork is
 unsafe on macOS.) That child shares the caller's stdout and stderr while the cluster starts, so a failure has
 the same message and exit code as in the foreground. Once the cluster is ready, the child switches to its log,
-which lets a pipe or a `$(…)` end, and writes one byte to a pipe on which its parent waits.
+so that a shell pipeline or `$(…)` that reads its output can finish. It then writes one byte to a pipe on
+which its parent waits.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Caller:
     def release(self, log_path: Path) -> None:
         """Lets the command exit with 0. From now on, this process prints to `log_path`."""
         redirect_output(log_path)
-        with suppress(BrokenPipeError):  # It was killed.
+        with suppress(BrokenPipeError):  # The parent was killed.
             os.write(self._pipe, b"\n")
         os.close(self._pipe)
 

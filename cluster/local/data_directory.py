@@ -30,7 +30,8 @@ DEFAULT_DATA_DIR = Path("raftkv-data")
 
 
 def command_for(subcommand: str, data_dir: Path) -> str:
-    """Returns the command for this data directory, as the user would type it in the current one."""
+    """Returns the command line for this data directory, as the user would type it in the working
+    directory."""
     data_dir = _relative(data_dir)
     option = "" if data_dir == DEFAULT_DATA_DIR else f" --data-dir {shlex.quote(str(data_dir))}"
     return f"{_program()} {subcommand}{option}"
@@ -228,10 +229,11 @@ def data_dir_on_port(port: int) -> Path | None:
 
 
 def own_store(data_dir: Path) -> Path:
-    """Returns the directory that holds a local cluster's values and backups, unless it has another store."""
+    """Returns a local cluster's default backup store, which holds its backups and offloaded values."""
     return data_dir.absolute() / "store"
 
 
 def has_offloaded_values(data_dir: Path) -> bool:
-    """Whether the directory's own store holds values, so that the nodes can't run without it."""
+    """Whether the backup store in DATA_DIR/store holds offloaded values, so that the nodes can't run without
+    it."""
     return (own_store(data_dir) / "objects").is_dir()

@@ -8,7 +8,7 @@
     DATA_DIR/tls/                ca.pem and the nodes' certificates, if they use TLS
 
 The nodes are named n1, n2 and so on. The first listens for clients on the base port, and each further one
-PORTS_PER_NODE higher. A node listens for its peers on the port after that for clients.
+PORTS_PER_NODE higher. A node listens for its peers on its client port plus 1.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ LOG_TAIL_BYTES = 64 << 10
 _PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 _libc = ctypes.CDLL(None, use_errno=True)
 
-STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, not down
+STATUS_TIMEOUT_SECONDS = 5.0  # A node that is short of CPU is slow, but must not be reported as down.
 NO_RESPONSE = 0
 
 

@@ -5,7 +5,7 @@ exits with an error would only fail again, so it stays down. SIGCONT gives such 
 `raftkv up --detach` sends it, because that signal can't harm the supervisor of an earlier release.
 
 On a terminal and with --detach, the output is brief. Scripts parse what a foreground `up` writes to a pipe or
-a file, so that has every step, in words that never change.
+a file, so that output reports every step, and its wording must never change.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class Supervisor:
                 node.phase, node.crashes = _Phase.BACKING_OFF, 0
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGINT:  # only SIGINT counts: `timeout` sends others twice
+        if number == signal.SIGINT:  # only SIGINT counts: the `timeout` command sends other signals twice
             self._interrupts += 1
         self._stop.set()
         if self._interrupts > 1:  # don't wait here: the interrupted code may hold the child's lock
@@ -181,7 +181,8 @@ class Supervisor:
         else:
             delay = RESTART_DELAYS_SECONDS[min(node.crashes, len(RESTART_DELAYS_SECONDS)) - 1]
             node.phase, node.restart_at = _Phase.BACKING_OFF, now + delay
-            if self._brief and code in (0, -signal.SIGKILL):  # The cause is outside, and not in its log.
+            # It was stopped from outside, so its log shows no cause.
+            if self._brief and code in (0, -signal.SIGKILL):
                 report(f"{name} was {cause_of(code) if code else 'stopped'}, and restarts in {delay:g} s")
                 return
             report(f"{name} DIED ({cause_of(code)}), restarting in {delay:g} s. Its log ends:")
@@ -211,6 +212,7 @@ def _is_backup_starting(status: Mapping[str, Any] | None) -> bool:
     """Whether this is the status of a leader whose backup is not restorable yet, but has not failed."""
     if not status or status["role"] != "leader" or not (log := status["log_archive"]):
         return False
+    # No log has been uploaded yet, or the uploaded log has a gap that only a new snapshot can close.
     return (log["index"] == 0 or log["open_gap"]) and not (log["error"] or status["archive"]["error"])
 
 
@@ -231,7 +233,7 @@ class Announcer:
     """Tells the user who leads, what the nodes wait for, and how to use them once they are ready.
 
     The nodes are polled, but a line is printed only when something has changed. With `values_in_store`, a
-    node counts as ready only once its store is set up.
+    node counts as ready only once its backup store is set up.
     """
 
     def __init__(
@@ -258,7 +260,8 @@ class Announcer:
         self._unready_since = time.monotonic()
         self._waits_for: dict[str, str] = {}  # The last reported reason why each node is not ready.
         self._other_tokens = f"this cluster has other tokens: put yours into {cluster.token_path}"
-        self.is_token_rejected = False  # This is set if every node rejects it, so that waiting won't help.
+        # This is set if every node rejects our token, so that waiting won't help.
+        self.is_token_rejected = False
 
     def on_start(self, name: str) -> None:
         self._started_at[name] = time.monotonic()
