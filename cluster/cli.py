@@ -265,7 +265,7 @@ def main(**settings: Any) -> None:
         )
         sys.exit(1)
     finally:
-        gc.freeze()  # Otherwise Python would take every module apart before it exits.
+        gc.freeze()  # This speeds up the exit, because the final garbage collection skips frozen objects.
 
 
 def _open_standard_files() -> None:
