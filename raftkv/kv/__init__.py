@@ -15,11 +15,12 @@ The parts of the state:
     record.py        what is stored for one key
     history/         recent changes, for watches and reads at past revisions
     leases.py        keys that expire together, and the holders of locks
-    idempotency.py   stored outcomes, so that a retried write is applied once; `long_lived.py` for days
+    idempotency.py   stored outcomes, so that a retried write is applied once
+    long_lived.py    the outcomes that are kept for up to seven days
     tokens.py        tokens, users and roles
     quotas.py        limits for a prefix or a token; `usage.py` measures what a prefix holds
     queues.py        finds the ready jobs of work queues; `queue_allowance.py` lets full ones drain
-    objects.py       the objects in the store that hold values
+    objects.py       the objects in the backup store that hold offloaded values
     image.py         a point-in-time view of all parts, which stays valid while writes continue
     state_hash.py    a hash of every change, which nodes compare to detect divergence
 

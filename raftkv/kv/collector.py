@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 # finished, so the total cost is lower than with CPython's 700 (2,000 from 3.12 on).
 YOUNG_OBJECTS = 10_000
 _YOUNG_PER_MIDDLE = _MIDDLE_PER_FULL = 10  # collections of one generation for each of the next
-KEYS_FREED_AT_ONCE = 200_000  # That takes up to 20 ms.
+KEYS_FREED_AT_ONCE = 200_000  # Freeing this many keys takes up to 20 ms.
 _KEYS_FREED_PER_STEP = 2_000
 
 _Flat = TypeVar("_Flat", bound=dict[bytes, bytes] | list[bytes] | tuple[bytes | None, ...])
@@ -34,16 +34,17 @@ def untracked(container: _Flat) -> _Flat:
     """Hides a container of bytes from the collector, and returns it. It can't be part of a cycle, so its
     reference count frees it.
 
-    CPython does the same by itself, but for a tuple only after walking through it, for a dict only up to
-    3.13, and never for a list. Even a young collection could thus meet millions of keys, since it counts
-    containers."""
+    CPython also untracks containers automatically, but for a tuple only after walking through it, for a dict
+    only up to 3.13, and never for a list. Collections are triggered by the number of containers, not by their
+    size, so even a young collection could visit millions of keys.
+    """
     if gc.is_tracked(container):
         _untrack(container)
     return container
 
 
 def release(parts: list[Any], keys: int) -> None:
-    """Takes over a list that nobody will use again. Its parts hold about `keys` keys in all.
+    """Frees a list that the caller must not use again. Its parts hold about `keys` keys in all.
 
     Dropping the last reference to millions of keys holds the GIL until all are freed, whichever thread does
     it. So a thread empties a long list in steps. A finalizer may call this: unlike `threading`, `_thread`
@@ -61,8 +62,9 @@ def _empty(parts: list[Any], step: int) -> None:
 
 class Releaser:
     """Frees a large data set in steps, although its parts belong to many objects. It holds an extra reference
-    to each part, and calls `release` once all of those objects are gone. Each of them must also refer to this
-    object. So it does not matter who drops them, or how many at once."""
+    to each part, and calls `release` once all of those objects are gone. Each owner of a part must hold a
+    reference to this `Releaser`, so that it is finalized last, in whatever order the owners are dropped.
+    """
 
     __slots__ = ("_keys", "_parts")
 

@@ -8,8 +8,8 @@
 
 Patterns come from clients, and a regular expression could backtrack for minutes. So this runs the pattern's
 automaton with one bit for each state (the Shift-And algorithm), and reads each character of a key once. State
-n means that the first n *positions* of the pattern have matched. A position takes exactly one character. A
-star is not a position, but lets the state before the next position remain.
+n means that the first n *positions* of the pattern have matched. A position matches exactly one character. A
+star is not a position, but a self-loop on the state that precedes the next position.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _Span = tuple[str, str]  # the lowest and the highest character
 
 
 class _Position(NamedTuple):
-    """It takes a character within its spans, or if it is `negated`, outside of them."""
+    """Matches one character within its spans, or if it is `negated`, outside of them."""
 
     spans: Sequence[_Span]
     negated: bool = False
@@ -55,11 +55,11 @@ class Glob:
         self.pattern = pattern
         self.prefix = b""
         self._positions: list[_Position] = []  # those after the prefix
-        # These are sets of states.
-        self._stars = 0  # They remain at any character but a slash.
-        self._double_stars = 0  # They remain at a slash too.
-        self._folders = 0  # Once reached, they return after every slash.
-        self._slashes = 0  # They advance at a slash.
+        # Each of these is a bit set of automaton states.
+        self._stars = 0  # states that stay active on any character but a slash
+        self._double_stars = 0  # states that also stay active on a slash
+        self._folders = 0  # states at `**/`: once reached, they are reactivated after every slash
+        self._slashes = 0  # states that advance on a slash
         at = 0
         while at < len(pattern):
             token = _TOKEN.match(pattern, at)
@@ -121,8 +121,9 @@ class Glob:
 
 
 def _steps_of(positions: Sequence[_Position]) -> tuple[list[str], list[int]]:
-    """Returns characters in ascending order, and the states that advance at each. That holds up to the next
-    character in the list, and the first mask holds below the first character."""
+    """Returns the transition table as `(bounds, masks)`. The ascending `bounds` divide all characters into
+    intervals, and `masks[bisect_right(bounds, character)]` has the states that advance on that character.
+    """
     toggles: defaultdict[str, int] = defaultdict(int)
     lowest = 0
     for at, position in enumerate(positions):

@@ -6,18 +6,19 @@ that key is rejected.
 
 There are three kinds of keys:
 
-- A *long-lived* key is kept as long as its request says, and is never of the next kind (`long_lived.py`).
+- A *long-lived* key is kept for the TTL that its request specifies (`long_lived.py`), even if it has the form
+  of a sequence key.
 - For a *sequence* key, `<client>/<n>`, the last 1,024 outcomes of each client are kept, counted from the
   highest n. They are forgotten once the client has written nothing for 120 to 240 s of log time.
 - Any other key is kept for at least 120 s of log time.
 
-The first request under a key decides its kind. A retry finds the outcome whichever lifetime it names.
+The first request under a key decides its kind. A retry finds the outcome even if it specifies another TTL.
 
 A write of a sequence may *acknowledge* all numbers up to a lower one (Raft thesis §6.3). Their outcomes are
 deleted, and one *tombstone* takes the place of each consecutive run, so that a delayed duplicate is rejected.
 A tombstone is an outcome without a fingerprint, so it needs no new snapshot format and expires like any
-other. A number that has never run gets none. So acknowledgements don't change which writes are applied, and
-a release that ignores them restores the same data from the log.
+other. A number whose write was never applied gets no tombstone. So acknowledgements don't change which writes
+are applied, and a release that ignores them restores the same data from the log.
 
 If a write is rejected because its sender has lost a lock or a lease, the next holder must be able to submit
 it under the same key. That outcome is therefore stored under a plain key that includes the fingerprint, where
@@ -33,7 +34,7 @@ that only sends retries is forgotten after 120 s, too.
 A *fingerprint* identifies the request, so that a key which is reused for another request is rejected. A
 *session* is the number under which a client's outcomes are stored.
 
-Four ordered tables hold the other two kinds, so that an image of the state machine includes them:
+Sequence keys and plain keys are stored in four ordered tables, so that snapshots include them:
 
     plain     key                          -> msgpack [queued_ms, fingerprint, result]
     clients   client                       -> session u64 | highest u64 | used_ms u64 | queued_ms u64
@@ -112,17 +113,18 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 class Terms(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a request says about the storage of outcomes. Its retries may say something else."""
+    """A request's options for storing its outcome. A retry may specify different ones."""
 
     ttl_ms: int = 0  # If set, the key is long-lived.
-    is_fenced: bool = False  # Losing its lock or lease leaves the key unused.
+    is_fenced: bool = False  # If set, a rejection for a lost lock or lease does not consume the key.
 
 
 class Qualified(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The fingerprint of a request that has terms. A bare number is `Terms.ttl_ms`, as 0.6.0 encodes it.
 
-    Each form replaces an older one in the log, so that a release which does not know it stops there. Such a
-    release would skip an additional field, and then restore a different state from a backup.
+    New options change the type of an existing field instead of adding a field, so that an older release fails
+    to decode the log entry. It would silently ignore an additional field, and then restore a different state
+    from a backup.
     """
 
     digest: bytes
@@ -255,7 +257,7 @@ class IdempotencyTable:
                 self.held_bytes[name] = held_bytes
 
     def copy_counters(self, other: IdempotencyTable) -> None:
-        """Like `load`, for a copy of the other's tables."""
+        """Takes the counters from `other`, whose tables must have been copied already."""
         self.sequence, self.due_ms = other.sequence, other.due_ms
         self.held_bytes = other.held_bytes.copy()
         self.long_lived.holdings = other.long_lived.holdings.copy()
@@ -384,7 +386,8 @@ class IdempotencyTable:
         elif terms.is_fenced and result.is_fenced_off:
             self._keep_plain(_key_of_rejection(slot.name, digest), _encode((now_ms, digest, stored)), now_ms)
         elif terms.ttl_ms:
-            # Otherwise a full quota would go on rejecting this request for days after it was raised.
+            # A rejection by a limit (`is_shortage`) is kept only briefly. Otherwise, retries would be
+            # rejected for days after the quota was raised.
             ttl_ms = KEEP_MS if result.is_shortage else min(max(terms.ttl_ms, KEEP_MS), TTL_MS_MAX)
             self.long_lived.add(slot.name, _encode((digest, stored)), now_ms + ttl_ms)
         else:

@@ -50,8 +50,9 @@ class Section(IntEnum):
     LONG_LIVED_DEADLINES = 15
 
 
-# The sections that a state is valid without, and the level that each needs. While one has records, it decides
-# a snapshot's format and a restored cluster's level. A download for an older client leaves it out.
+# The sections that may be omitted, with the protocol level that each requires. If such a section has records,
+# it raises the snapshot's format and the level of a cluster that is restored from it. It is omitted when an
+# older client downloads the snapshot.
 OPTIONAL_SECTIONS = {
     Section.QUOTAS: WITH_QUOTAS,
     Section.LEASE_OWNERS: WITH_QUOTAS,
@@ -106,7 +107,7 @@ class MachineState:
     index: int
     revision: int
     log_time_ms: int
-    sequence: int  # the next sequence number of the `IdempotencyTable`
+    sequence: int  # the next position in the expiry queue of idempotency keys
     hash: bytes = b""
 
 

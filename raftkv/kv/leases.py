@@ -9,7 +9,7 @@ each lease's last renewal. The leader's timers (`raft/requests/lease_deadlines.p
     owners      id u64 big endian       -> the id of the token whose quota it counts towards
 
 `granted` is the index of the log entry that created the lease. An `own` lease was made for a key with a time
-to live or for the claim of a job, and is deleted with its last key.
+to live or for a worker's claim on a queued job, and is deleted automatically when its last key is detached.
 
 A lease's *owner* is the token that it was granted to. That is for accounting and listings, and gives no
 rights. If the token has a quota of leases, the lease is *charged* to it, which is replicated. Otherwise the
@@ -39,10 +39,11 @@ from raftkv.kv.table import Table
 
 NO_LEASE: Final = 0  # in place of an id
 LEASES_MAX: Final = 1_000_000
-# Two reserves, each a tenth of `LEASES_MAX`, allow further leases when one tenant has used up the limit.
+# Two reserves, each a tenth of `LEASES_MAX`, allow further leases when one tenant has used up the limit: one
+# for the TTLs of other tenants' keys, and one for explicitly granted leases.
 RESERVE_DIVISOR: Final = 10
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
-LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced write scans them all
+LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because checking a fencing token scans them all
 LONG_QUEUE_MIN: Final = 8  # The claims of a shorter queue are scanned each time.
 KNOWN_QUEUES_MAX: Final = 256  # Beyond either of these, `LockHolders` forgets all queues.
 KNOWN_CLAIMS_MAX: Final = 3 * LOCK_KEYS_MAX
@@ -63,7 +64,7 @@ class Lease(NamedTuple):
     ttl_ms: int
     granted: int  # the index of the log entry that created it
     keys: int  # how many are attached
-    own: bool  # It ends with its last key.
+    own: bool  # If set, the lease is deleted when its last key is detached.
     renewed_ms: int = 0  # in log time; 0 if it was last granted or renewed below level 5
 
 
@@ -126,7 +127,7 @@ class Owners:
         return clone
 
     def copy_derived(self, other: Owners) -> None:
-        """Like `load`, for a copy of the other's table."""
+        """Copies the counts and the index from `other`, whose `table` must have been copied already."""
         self.counts = other.counts.copy()
         self._by_token.copy_from(other._by_token)
 
@@ -188,7 +189,9 @@ class LeaseTable:
 
     def generate_id(self, index: int) -> int:
         """Generates an id for a lease of the entry at `index`. No id is generated twice, because an entry
-        creates fewer leases than `_NUMBER_BITS` can count. Ids that clients have taken are skipped."""
+        creates fewer leases than `_NUMBER_BITS` can count. Ids that clients have chosen themselves are
+        skipped.
+        """
         number = self._last_id_number + 1 if self._last_id_index == index else 0
         while self.get((index << _NUMBER_BITS) + number) is not None:
             number += 1
@@ -229,7 +232,9 @@ class LeaseTable:
         return self.charged.counts + self.noted.counts
 
     def copy_owners(self, other: LeaseTable) -> None:
-        """Completes a copy of the other's replicated tables."""
+        """Copies the in-memory owner data from `other`, whose replicated tables must have been copied
+        already.
+        """
         self.charged.copy_derived(other.charged)
         self.noted = other.noted.copy()
 
@@ -275,7 +280,7 @@ class LeaseTable:
         self.timer_updates.append(TimerUpdate(lease, remaining_ms=0))
 
     def remove_if_unused(self, lease: int) -> None:
-        """Removes an own lease whose key was never attached."""
+        """Removes a lease that was created for a key's TTL, if that key was never attached."""
         entry = self.get(lease)
         if entry is not None and entry.own and not entry.keys:
             self.remove(lease)
@@ -303,7 +308,9 @@ class LeaseTable:
         self._add_to_count(packed_id, 1)
 
     def detach(self, lease: int, key: bytes) -> None:
-        """Takes an attached key off the lease. An own lease ends with its last key."""
+        """Takes an attached key off the lease. If that leaves an `own` lease without keys, the lease is
+        deleted.
+        """
         packed_id = _ID.pack(lease)
         self.keys.delete(packed_id + key)
         keys_left, is_own = self._add_to_count(packed_id, -1)
@@ -327,12 +334,12 @@ class _Lookup(NamedTuple):
 
 
 class LockHolders:
-    """Looks up the holders of locks in one table. What it remembers changes no result.
+    """Looks up the holders of locks in one table. Its caches never affect a result.
 
-    A lookup scans all claims, so two things are kept. The last result holds until the next write, which makes
-    a series of rejected writes from a client that has lost its lock cost one scan. And the order of a long
-    queue holds permanently, because a key that is created later is newer than all of it. Otherwise waiters,
-    who repeat their claims, would cost the square of their number.
+    A lookup scans all claims, so two things are cached. The last result is valid until the next write, which
+    makes a series of rejected writes from a client that has lost its lock cost one scan. The order of a long
+    queue of waiters stays valid permanently, because new claims can only join at its end. Waiters repeat
+    their claims, so without this cache the cost would be quadratic in their number.
     """
 
     __slots__ = ("_last", "_queues")

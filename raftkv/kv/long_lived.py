@@ -1,4 +1,4 @@
-"""The outcomes of idempotency keys whose request has said how long to keep them. See `idempotency.py`.
+"""The outcomes of idempotency keys whose request specifies a retention period. See `idempotency.py`.
 
 There may be millions, each with a lifetime of its own, so they have their own two tables:
 
@@ -7,7 +7,8 @@ There may be millions, each with a lifetime of its own, so they have their own t
 
     name = owner | zero byte | BLAKE2b-128 of the key
 
-The digest makes a long key as cheap as a short one. The owner comes first, so what a token holds is a range.
+The digest makes a long key as cheap as a short one. The owner comes first, so each token's outcomes are
+contiguous.
 
 They don't expire as a side effect of other commands, because a million may be due at once, and every write
 would pay for that. The leader proposes `ExpireOutcomes` instead. Until then, an outcome is still replayed.

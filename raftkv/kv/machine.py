@@ -6,13 +6,14 @@
   `NotANumber`.
 - Every write that changes a key gets the next revision. All writes of a transaction share one. Failed
   conditions and deletions of missing keys get none.
-- A command's cost depends only on the keys that it touches. `raft/applier.py` handles those with many.
+- A command's cost depends only on the keys that it touches. `raft/applier.py` applies commands that touch
+  many keys on another thread.
 - `state_hash` covers every change to the data (`state_hash.py`), so that nodes can compare it.
 
 A command takes three steps:
 
 1. `apply` returns the stored outcome if the command is a retry. Otherwise it runs the operation.
-2. The operation changes keys through `write`, `remove` and `remove_range`. They update the items at once,
+2. The operation changes keys through `write`, `remove` and `remove_range`. They update the items immediately,
    and collect the changes. Within `atomically`, they collect them in an undo log.
 3. After the last command of the log entry, `seal` adds the collected changes to the history and the state
    hash. Doing so once for the whole entry is much cheaper than once for each write.
@@ -211,8 +212,8 @@ class Machine:
         `old = block.get(key)`, which saves a second search.
 
         In a transaction, the change goes to the undo log, which passes it on at the commit. Otherwise it goes
-        to the history and the leases at once, if a history is kept. `remove` repeats these branches, because
-        every put would pay for the call of a shared method.
+        to the history and the leases immediately, if a history is kept. `remove` repeats these branches,
+        because every put would pay for the call of a shared method.
 
         Raises WriteRejected if the write exceeds a quota. A transaction is checked as a whole, at its commit.
         """
@@ -246,7 +247,9 @@ class Machine:
             undo.commit(self.open_history, self.leases)
 
     def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
-        """Deletes a key that exists. `tombstone` tells the history why."""
+        """Deletes a key that exists. `tombstone` records in the history whether it was deleted or has
+        expired.
+        """
         old = self.items.delete(key)
         if self.ready_jobs.indexes:
             self.ready_jobs.key_changed(self.items, key)
@@ -290,12 +293,12 @@ class Machine:
                 self._hashes.add_deleted_keys(run.keys)
 
     def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
-        """Creates a lease without keys. An `own` lease ends with its last key."""
+        """Creates a lease without keys. An `own` lease is deleted when its last key is detached."""
         renewed_ms = self.log_time_ms if self.rules_level >= WITH_LOGGED_LEASES else None
         self.leases.add(lease, ttl_ms, self.applied_index, renewed_ms, own=own)
 
     def add_own_lease(self, ttl_ms: int) -> int:
-        """Creates a lease for a single key, which ends with that key."""
+        """Creates a lease that implements a single key's TTL, and is deleted together with that key."""
         lease = self.leases.generate_id(self.applied_index)
         self.add_lease(lease, ttl_ms, own=True)
         if self._undo is not None:
@@ -365,11 +368,15 @@ class Machine:
         """The protocol level whose rules apply to entries, as a leader has logged it with `BeginTerm`. It is
         0 before that, so that older entries have the results that the releases which wrote them gave.
 
-        This is not the cluster's level, which may be higher: see `BeginTerm.cluster_level`."""
+        The cluster's own level may be higher. Leaders never raise this one above 5, because it survives a
+        restore, and the restored cluster may run an older release.
+        """
         return self.open_history.rules_level
 
     def lease_end_ms(self, lease: Lease) -> int:
-        """Returns the log time before which the lease must not expire. It needs `WITH_LOGGED_LEASES`."""
+        """Returns the log time before which the lease must not expire. It is valid only from level
+        `WITH_LOGGED_LEASES` on, when renewals are logged.
+        """
         return max(lease.renewed_ms, self.open_history.leases_since_ms) + lease.ttl_ms
 
     def outcome(self, keyed: Keyed) -> Applied | None:
@@ -465,8 +472,9 @@ class Machine:
             setattr(other, name, own)
 
     def discard(self) -> None:
-        """Frees a replaced machine. Call this on an executor thread, since it takes 0.1 s per million keys.
-        Tables with an open image are left to that image.
+        """Frees the data of a machine that is no longer in use. Call this on an executor thread, since it
+        takes 0.1 s per million keys. Tables that an open image still reads are skipped, and are freed with
+        that image.
         """
         for table in self._tables().values():
             if not table.has_views:
@@ -497,9 +505,10 @@ class Machine:
 class _UndoLog:
     """What one transaction has done so far, so that it can be rolled back.
 
-    A transaction writes to the items at once, so that each of its operations sees the effects of the earlier
-    ones. The history, the leases and the quotas learn of those writes only at the commit. So a rollback has
-    just two things to undo: the writes to the items, and the leases that were made for a key's time to live.
+    A transaction writes to the items immediately, so that each of its operations sees the effects of the
+    earlier ones. The history, the leases and the quotas learn of those writes only at the commit. So a
+    rollback has just two things to undo: the writes to the items, and the leases that were made for a key's
+    time to live.
     """
 
     __slots__ = ("changes", "created_leases")

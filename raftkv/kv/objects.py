@@ -8,12 +8,12 @@ Objects never change. The log assigns their numbers, and never reuses one. Each 
     condemned   It is being deleted. Afterwards it is forgotten.
 
 An object that is never used goes from reserved to retired. So every object that may be written is in this
-table, and no listing of the store decides what is garbage.
+table, and garbage collection never depends on listing the backup store.
 
 The table also has what each member has announced about itself. Its *hold* keeps the objects of a past log
-index from being deleted while it reads them. Its *nominee* is the store that it was started with, to which
-the cluster may move (`replicas/migration.py`). Its *watermarks* (`marks`) are the sizes of data at which its
-memory gets tight.
+index from being deleted while it reads them. Its *nominee* is the backup store that it was configured with,
+to which the cluster may migrate (`replicas/migration.py`). Its *watermarks* (`marks`) are the sizes of data
+at which its memory gets tight.
 
     table   "found" member               -> the id of the store that the member has found at its nominee
             "hold" member                -> msgpack [index, until_ms]
@@ -193,7 +193,9 @@ class ObjectTable:
             raise ValueError(f"the table of objects can't be read: {error}") from error
 
     def copy_totals(self, other: ObjectTable) -> None:
-        """Like `load` for a copy of the other's table, without reading every object."""
+        """Takes the totals from `other`, whose table must have been copied already. This is cheaper than
+        `load`.
+        """
         self.mode, self.count, self.large_count = other.mode, other.count, other.large_count
         self.stored_bytes, self.live_bytes = other.stored_bytes, other.live_bytes
         self.retired_index = other.retired_index
@@ -271,7 +273,9 @@ class ObjectTable:
 
     def subtract(self, number: int, size: int, revision: int = 0) -> None:
         """Takes `size` off the object's live bytes. If the history keeps the old reference, `revision` is
-        that of its change, and the object stays live until the floor has reached it."""
+        that of its change, and the object stays live until the history has been compacted up to that
+        revision.
+        """
         if (stored := self.get(number)) is not None:
             self.set(replace(stored, live=stored.live - size, revision=max(stored.revision, revision)))
 

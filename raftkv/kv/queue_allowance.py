@@ -27,7 +27,8 @@ from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
 
 ALLOWANCE_KEYS: Final = 256
-RETRY_KEYS: Final = 180  # The share for attempt counts and backoffs leaves enough for the longest claim.
+# Attempt counts and backoffs may use this many, which leaves enough to claim a job with the longest keys.
+RETRY_KEYS: Final = 180
 DEAD_LETTER_KEYS: Final = 64  # The attempt count of a dead letter stays until somebody deletes it.
 KEY_BYTES: Final = 128  # A longer key counts as several, which bounds the allowance in bytes too.
 CURSORS_MAX: Final = 64
@@ -41,7 +42,8 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
     never becomes a dead letter, so the next claim continues after it instead of trying it forever.
     """
 
-    # With these two fields, an earlier release reads the row of a snapshot as a quota without limits.
+    # Allowances are stored in the table of quotas. With these two fields, an earlier release that loads a
+    # snapshot decodes the row as a harmless quota without limits.
     reserved_1: None = None
     reserved_2: None = None
     borrowed: dict[Key, int] = {}

@@ -58,7 +58,7 @@ _REMEDIES: Final[dict[Resource, str]] = {
 
 
 class PrefixQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """None is no limit, and 0 permits nothing. `usage.py` defines the size of a key."""
+    """None is no limit, and 0 permits nothing. `bytes` counts the lengths of keys and values."""
 
     bytes: Unsigned | None = None
     keys: Unsigned | None = None
@@ -160,8 +160,9 @@ class QuotaTable:
 
     def charge(self, key: Key, old: Record | None, new: Record) -> BeyondQuota | None:
         """Counts a write, or rejects it and counts nothing. A deletion, whose `new` is `DELETED`, is never
-        rejected. This runs for every put, where each call of a function costs half a percent. So it spells
-        out `accounts_of` and `growth_of`, and itself counts a write that fits into its only quota."""
+        rejected. This runs for every put, where each call of a function costs half a percent. It therefore
+        inlines `accounts_of` and `growth_of`, and has a fast path for a key with only one quota.
+        """
         accounts = self._segments[bisect_right(self.bounds, key) - 1]
         if not accounts:
             return None
@@ -349,7 +350,7 @@ class QuotaTable:
                     account.used.add(used)
 
     def copy_derived(self, other: QuotaTable) -> None:
-        """Like `load`, for a copy of the other's table. It reads no keys."""
+        """Copies the decoded rows and the usage from `other`, whose `table` must have been copied already."""
         self.tokens = dict(other.tokens)
         self.allowances = dict(other.allowances)
         for account in other.accounts.values():

@@ -333,10 +333,11 @@ class LazyColumn(Sequence[bytes]):
 
 
 class Items(Sequence[Item]):
-    """Items that are built only when they are read. It equals a tuple of the same items.
+    """A sequence of items that are decoded on access. It compares equal to a tuple of the same items.
 
-    Every node applies the reads of a transaction, but only one responds. It can encode the records directly.
-    Lazy columns come with a `bytes_bound` on their size, so that the other nodes never have to read them.
+    Every node applies the reads of a transaction, but only one responds, and that node can encode the records
+    directly, without building items. Lazy columns come with a `bytes_bound` on their size, so that the other
+    nodes never have to read them.
     """
 
     __slots__ = ("_bytes_bound", "keys", "keys_only", "records")

@@ -43,7 +43,9 @@ _PIECES_AT_ONCE = 16  # Each update of the hash gives up the GIL, and has to wai
 
 
 class HashChain:
-    """Tables append their changes to `changes`. An empty `hash` stays empty: earlier changes are unknown."""
+    """Tables append their changes to `changes`. An empty `hash` means that earlier changes are unknown, so it
+    stays empty.
+    """
 
     __slots__ = ("_packed_lengths", "_packed_parts", "changes", "hash")
 

@@ -110,7 +110,7 @@ class Table:
         self._weights = weights
         self._lows: list[bytes] = [b""]
         self._blocks = [new_block()]
-        # The `id` of every block that another table may hold. A leftover one only causes a needless copy.
+        # The `id` of every block that another table may hold. A stale id only causes a needless copy.
         self._shared: set[int] = set()
         # The living tables that may share blocks, including this one. If it is None, `_shared` is empty.
         self._family: WeakSet[Table] | None = None
@@ -466,7 +466,7 @@ class Table:
             self._views.remove(view)
 
     def clear(self) -> None:
-        """Frees a table that has been replaced, block by block, so that other threads can run in between.
+        """Frees a table that is no longer in use, block by block, so that other threads can run in between.
         This is not recorded as a change, and no view may be open."""
         while self._blocks:
             self._blocks.pop()

@@ -28,14 +28,14 @@ PREFIX_ROLES: Final = ("read", "write", "admin")
 OPERATOR: Final = "operator"
 BUILT_IN: Final = (*PREFIX_ROLES, OPERATOR)
 
-REVOKED_WITH_CREATOR: Final = "+"  # a suffix of `created_by`; older releases only display it
+REVOKED_WITH_CREATOR: Final = "+"  # a suffix of `created_by`, which has no effect in older releases
 TOKENS_MAX: Final = 1_000  # a constant, because all replicas must enforce the same limit
 ROLES_MAX: Final = 100
 RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1  # The last one is the `AuthState`.
 GRANTS_MAX: Final = 32
 PERMISSIONS_MAX: Final = 256  # per role
 ROOT: Final = "root"  # the user that `auth enable` needs, and the role that makes a user an administrator
-CERTIFICATE: Final = "certificate"  # in place of an issuer
+CERTIFICATE: Final = "certificate"  # the `issuer` of an identity that comes from a client certificate
 _ROLES: Final = b"~"  # sorts after every id
 _STATE: Final = b"\x7f"  # sorts after every role
 
@@ -138,7 +138,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def as_creator(self) -> str:
-        """The `created_by` of the tokens that it creates. Unless it is a root token, they end with it."""
+        """The `created_by` of the tokens that it creates. They are revoked with it, unless it `is_root`."""
         return self.id if self.is_root else self.id + REVOKED_WITH_CREATOR
 
 
@@ -156,7 +156,9 @@ class IdentityToken(Token, frozen=True, array_like=True, gc=False):
 
     @property
     def lasts(self) -> bool:
-        """Always False, because the issuer could go away."""
+        """Always False: the external issuer could become unavailable, so this can't be the last
+        administrator.
+        """
         return False
 
 
@@ -244,7 +246,7 @@ class TokenTable:
         return AuthState() if stored is None else _decode_state(stored)
 
     def copy_derived(self, other: TokenTable) -> None:
-        """Like `load`, for a copy of the other's table."""
+        """Takes the cached fields from `other`, whose `table` must have been copied already."""
         self.version, self.enabled = other.version, other.enabled
 
     def set_state(self, state: AuthState) -> None:

@@ -1,4 +1,4 @@
-"""Measures how many keys and bytes a prefix holds, and which of its folders hold the most. PURE.
+"""Measures how many keys and bytes a prefix holds, and which of its folders hold the most. No I/O.
 
 A key's size is its own length plus that of its value, wherever the value is. So it does not change when a
 value moves to the backup store or back, and a client can work it out. Quotas count the same size.
@@ -79,7 +79,8 @@ class Breakdown:
         self._limit = limit
         self._by = by
         self._open = [(prefix, self.total)]  # Each lies within the one before it.
-        # A heap. Of two equally large folders, the outer one ranks higher, so none is shown without it.
+        # A heap. Of two equally large folders, the outer one ranks higher, so that no folder is listed
+        # without its parent.
         self._largest: list[tuple[int, int, Key, Usage]] = []
 
     def add(self, block: Block) -> None:

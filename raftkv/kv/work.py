@@ -1,4 +1,4 @@
-"""Counts the keys that a transaction would visit, for `--transaction-keys-max`. PURE.
+"""Counts the keys that a transaction would visit, for `--transaction-keys-max`. No I/O.
 
 An operation's own estimate, `range_keys`, is cheap but assumes the worst case. A transaction may do far less:
 its comparisons end at the first that is false, only one branch runs, and a range that it has deleted is empty

@@ -3,10 +3,10 @@
 The history is part of the replicated state. Every node keeps the same changes, so a watch can continue on any
 of them.
 
-    history.py    holds the changes, and decides which of them leave
+    history.py    holds the changes, and decides which of them are compacted
     bounds.py     which revisions can be read, and how they jump after a restore
     changes.py    the changes of the entry or the transaction that is being applied
-    summaries.py  which keys the dropped changes had, so that readers of other keys can go on
+    summaries.py  the keys of compacted changes, so that watches of other keys can continue
     past.py       reads a range at a past revision
     format_6.py   the history in a snapshot; `format_5.py` is the same for older releases
 """

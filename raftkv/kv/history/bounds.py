@@ -1,4 +1,4 @@
-"""What the history stores beside its changes: which revisions can be read, and what leaders have announced.
+"""The revision history's metadata: which revisions can be read, and the settings that leaders have logged.
 
 All of it is replicated, and is stored in one small table. The first three rows exist once a history is kept.
 
@@ -13,18 +13,18 @@ From protocol level 5 on (a level is like etcd's cluster version), there are thr
 
     "level"      -> msgpack [protocol level, log time at which all leases last restarted]
     "compaction" -> msgpack of the `_Compaction` that clients have requested
-    "lasting"    -> msgpack [the `Window` for etcd clients, whether it is in use]
+    "lasting"    -> msgpack [the larger `Window` for clusters with etcd clients, whether it is in use]
 
 From level 8 on, there is one more:
 
-    "ranges"     -> the id of the cluster whose state hash takes deleted ranges instead of their keys
+    "ranges"     -> the id of the cluster that hashes a deleted range as a whole, instead of key by key
 
-From level 9 on, there are also the rows of `summaries.py`, and:
+From level 9 on, there are also *summaries*, which list the keys of compacted changes (`summaries.py`), and:
 
-    "isolates"   -> the id of the cluster that keeps those summaries, and allows extra leases
+    "isolates"   -> the id of the cluster that keeps summaries, and has a reserve beyond the lease limit
 
-Of all this, only the rises of the floor enter the state hash. A restored cluster has the same state as the
-old one, although it has another id and other leaders.
+Replicas compare a *state hash* to detect divergence. Of these rows, it covers only increases of the floor, so
+that a restored cluster has the same hash as the original despite its different id and leaders.
 
 A restore creates a new cluster, which *adopts* a state that may be older than what clients have seen. Its
 revisions therefore jump to a number that grows with the clock, faster than a cluster writes. No revision or
@@ -119,7 +119,7 @@ class Bounds:
         self.table = Table()
         self._summaries = Summaries(self.table)
         self.window: Window | None = None  # None until the log has enabled the history
-        self.lasts = False  # the window for etcd clients is in use
+        self.lasts = False  # whether the larger window for etcd clients is in use
         self.rules_level = 0  # the protocol level whose rules the state machine follows
         self.leases_since_ms = 0  # Every lease counts as renewed at this log time, if not later.
         self.floor = 0  # the oldest revision that can be read; it never falls
@@ -133,7 +133,7 @@ class Bounds:
         self._store_window(window)
 
     def set_lasting(self, window: Window) -> None:
-        """Sets the window that applies once `make_lasting` was called."""
+        """Sets the larger window for etcd clients, which takes effect once `make_lasting` has been called."""
         self.table.set(_LASTING, _encode((window, self.lasts)))
         if self.lasts:
             self._store_window(window)
@@ -163,14 +163,18 @@ class Bounds:
 
     @property
     def hashes_ranges(self) -> bool:
-        """Whether the state hash takes a deleted range instead of its keys (`WITH_HASHED_RANGES`).
+        """Whether a deleted range is hashed as a whole, instead of key by key (`WITH_HASHED_RANGES`).
 
-        This holds only in the cluster that has announced it. Release 0.4.0 may restore the state, and keeps
-        the row without knowing it. Its members must agree with upgraded ones until their own level rises."""
+        The row names a cluster so that it has no effect after a restore. Release 0.4.0 preserves the row but
+        ignores it. If it restores this state, members that are upgraded first must also hash key by key until
+        the new cluster reaches level 8, or their hashes would differ from those of the remaining members.
+        """
         return self.table.get(_RANGES) == self.cluster.encode()
 
     def isolate_in(self, cluster: str) -> None:
-        """Discards the summaries from before a restore, because changes may have been dropped without any."""
+        """Enables `isolates` for this cluster. Summaries from before a restore are discarded: they are
+        incomplete if changes were compacted while `isolates` was off.
+        """
         if self.table.get(_ISOLATES) != cluster.encode():
             self.table.set(_ISOLATES, cluster.encode())
             self._summaries.clear()
@@ -184,17 +188,19 @@ class Bounds:
 
     def allow_short_revisions(self) -> None:
         """Marks a restored state as free to continue with *short* revisions, of at most 14 digits, because no
-        client has seen the 16-digit ones of older restores. The mark replaces the old cluster's id, which
-        only has to differ from the new one. So every release can read the state, and the adoption removes the
-        mark."""
+        client has seen the 16-digit ones of older restores. The mark is stored in place of the old cluster's
+        id, which `adopt` only compares with the new id and then overwrites. It therefore needs no new row,
+        and every release can read the state.
+        """
         if self.cluster:
             self.table.set(_CLUSTER, _SHORT.encode())
 
     def adoption_point(self, revision: int, clock_ms: int) -> int:
         """Returns the point at which a restored state continues. `clock_ms` is Unix time.
 
-        Releases up to 0.3.0 used the long scale, and may have restored this very state. So that scale applies
-        unless the restore has ruled that out (`allow_short_revisions`).
+        Releases up to 0.3.0 jumped to 16-digit revisions (`_LONG_SCALE`). If one of them has restored the
+        same state before, clients may have seen such revisions. The long scale therefore applies unless the
+        restore has called `allow_short_revisions`.
         """
         is_short = self.cluster == _SHORT and revision < LONG_REVISION
         scale = _SHORT_SCALE if is_short else _LONG_SCALE
@@ -224,7 +230,7 @@ class Bounds:
         return None if stored is None else msgspec.msgpack.decode(stored, type=_Compaction)
 
     def compact(self, revision: int) -> None:
-        """Raises the floor for `Compact` or `TrimHistory`. The history is then no longer whole."""
+        """Raises the floor on request, rather than because the window is full. `is_whole` becomes False."""
         if revision <= 1:
             self.table.set(_COMPACTED, b"1")  # the floor alone does not record this
         self.raise_floor(revision)
@@ -235,8 +241,9 @@ class Bounds:
         self._hash_input += (_FLOOR, _U64.pack(floor))
 
     def outran_compaction(self, log_time_ms: int) -> bool:
-        """Whether a client compacts the history, but the window has cut it first. Such a client expects the
-        revisions after its last compaction to be there."""
+        """Whether a client compacts regularly, but automatic compaction has gone beyond its last request.
+        Such a client expects the revisions after its last compaction to be there.
+        """
         last = self._compaction()
         if last is None or log_time_ms - last.log_time_ms >= _COMPACTOR_MS:
             return False
@@ -248,8 +255,9 @@ class Bounds:
         return self.floor <= 1 and self.table.get(_COMPACTED) is None
 
     def has(self, revision: int) -> bool:
-        """Whether all keys can be read at the revision, provided that it is not in the future. A reader of
-        only some keys asks `position_for`."""
+        """Whether all keys can be read at the revision, provided that it is not in the future. To read only
+        some keys, use `position_for`.
+        """
         return revision >= self.floor and not self.was_rolled_back(revision)
 
     def complete_after(self, start: Key, end: Key | None) -> int:

@@ -178,7 +178,7 @@ class Changes:
         self.singles += later.singles
 
     def lease_moves(self) -> list[tuple[Key, int, int]]:
-        """Returns `(key, lease before, lease after)` for `LeaseTable.move_all`."""
+        """Returns `(key, lease before, lease after)` for each change, so that keys can be reattached."""
         moves: list[tuple[Key, int, int]] = []
         for piece in self.pieces():
             if isinstance(piece, DeletedRun):

@@ -29,7 +29,9 @@ _RECORD = struct.Struct("<QII")
 
 
 def encode(changes: Iterable[NumberedChange], floor: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the pair for each change. An old record above `floor` is left out: an earlier change has it."""
+    """Yields the pair for each change. An old record that was written after `floor` is omitted, because it is
+    the `new` of an earlier change.
+    """
     for revision, number, time, key, old, new in changes:
         if old is None or record.mod_revision(old) > floor:
             stored = _RECORD.pack(time, len(key), 0) + key + new
@@ -39,13 +41,16 @@ def encode(changes: Iterable[NumberedChange], floor: int) -> Iterator[tuple[byte
 
 
 class Loader:
-    """Like `format_6.Loader`. In memory, the changes share their records with the items."""
+    """Loads the items and then the history from a snapshot. In memory, the changes share their records with
+    the items.
+    """
 
     def __init__(self, items: Table, history: History) -> None:
         self._items = items  # empty until `finish`
         self._draft = TableDraft()
         self._history = history
-        # The records that later changes will replace. With the key, all its changes can share one object.
+        # The records that later changes will replace. Each is stored with its key, so that all changes of
+        # that key share one bytes object.
         self._last: dict[Key, tuple[Key, Record]] = {}
 
     def add_items(self, keys: Sequence[Key], records: Sequence[Record]) -> None:

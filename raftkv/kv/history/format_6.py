@@ -1,9 +1,9 @@
 """How a snapshot holds the history, and the items that were written within it.
 
-An item whose `mod_revision` is above the history's floor is also the `new` of its key's last change. Memory
-has that record once, and so has a snapshot: the item's record is left empty, and loading the history fills
-it in. Why not leave it out of the history instead? Overwriting a key would then alter an old part of the
-history, whose chunk the backup would have to send again.
+An item whose `mod_revision` is above the history's floor is also the `new` of its key's last change. That
+record exists only once in memory, and a snapshot also stores it only once: the item's record is left empty,
+and loading the history fills it in. Why not leave it out of the history instead? Overwriting a key would then
+alter an old part of the history, which an incremental backup would have to upload again.
 
 Each change is one pair in a page. The numbers are big endian, so the pairs ascend:
 
@@ -48,8 +48,9 @@ NumberedChange = tuple[int, int, int, Key, Record | None, Record]
 
 @dataclass(slots=True)
 class Tally:
-    """Sums over some records. The items and the history hold the very same objects, so `ids` tells apart
-    records of equal length without reading them."""
+    """A cheap checksum of a set of records. `ids` is the sum of their `id()`. The items and the history share
+    the same objects, so it distinguishes records of equal length without reading them.
+    """
 
     count: int = 0
     bytes: int = 0
@@ -94,7 +95,7 @@ class ItemsView:
 class HistoryView:
     """Encoded changes, which are read forward like a `TableView`."""
 
-    kept = 0  # Changes are never overwritten.
+    kept = 0  # the number of overwritten records that the view retains; changes are immutable
 
     def __init__(self, pairs: Iterator[tuple[bytes, bytes]]) -> None:
         self._pairs = pairs
@@ -116,7 +117,9 @@ class HistoryView:
 
 
 def numbered_changes(history: History) -> Iterator[NumberedChange]:
-    """Returns the changes as of this call. Those that leave the window stay in memory until they are read."""
+    """Returns the changes as of this call. Those that are compacted meanwhile stay in memory until they are
+    read.
+    """
     return _numbered(deque(history.after(history.floor)))
 
 

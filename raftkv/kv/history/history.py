@@ -4,20 +4,21 @@ A change is `(revision, key, old record, new record)`. It shares its records wit
 keeps alive what was replaced or deleted. Changes are stored by column, in segments.
 
 `floor` is the oldest revision that can be read: the state at it, and every change after it, are here. The
-`Window` is bounded by count, bytes and log time, which are the same on every replica. When it is full, a 64th
-of it is dropped at once, in whole revisions. So the history depends only on the log, and not on whether a
-node replayed it or loaded a snapshot.
+`Window` is bounded by count, bytes and log time, which are the same on every replica. When it is full, its
+oldest 64th is compacted ("dropped") in one step, in whole revisions. So the history depends only on the log,
+and not on whether a node replayed it or loaded a snapshot.
 
 etcd clients expect the history to last until they compact it. Once one of them has written or watched, a
 second, much larger window takes the place of the first (`lasts`).
 
-A single large write can overflow the whole window. Its changes then leave the history at once, but this node
-holds on to them for a moment (`overflow`), so that watchers that were up to date still get them.
+A single large write can overflow the whole window. Its changes are then compacted immediately, but this node
+retains them briefly (`overflow`), so that watchers that were up to date still receive them.
 
-`summaries.py` summarizes dropped changes, so that a reader of other keys can continue from below the floor.
+`summaries.py` records the keys of dropped changes, so that a reader of other keys can continue from below the
+floor.
 
-No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
-`raft/protocol.py`.
+No history is kept until a log entry enables it (`begin`), because all replicas must start at the same entry,
+and older releases keep none.
 
 A *record* is a key's value and metadata, encoded as bytes. *Log time* is the monotonic clock, in
 milliseconds, that leaders write into log entries. A *run* is a group of consecutive keys from a deleted
@@ -46,7 +47,7 @@ EXPIRED: Final = b"x"  # in place of a change's new record, if the key's lease e
 # A segment is sealed when it reaches either limit. Readers take one segment in each step.
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
-SEGMENTS_FREED_AT_ONCE: Final = 8  # That takes about 2 ms.
+SEGMENTS_FREED_AT_ONCE: Final = 8  # Freeing this many takes about 2 ms.
 # No timer frees segments while a log is replayed, so each new segment frees more than one old one.
 _SEGMENTS_FREED_PER_SEAL: Final = 2
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
@@ -67,7 +68,7 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Overflow:
-    """Changes that left the history before this node's watchers had heard of all of them."""
+    """Changes that were compacted before this node's watchers had been notified of all of them."""
 
     floor: int  # It has the changes after this revision, up to the history's own floor.
     segments: list[Segment]  # oldest first; never empty
@@ -109,7 +110,8 @@ class History(Bounds):
         self._bytes = 0
 
         # The rest is local to this node, and not part of the replicated state.
-        self.announced: int | None = None  # Watchers know of this revision. With None, no overflow is kept.
+        # The last revision that watchers were notified of. If it is None, no overflow is kept.
+        self.announced: int | None = None
         self.overflow: Overflow | None = None
         self.unsaved_writes = 0  # the single keys that changed since a snapshot was last loaded or begun
         self._dropped: list[Segment] = []  # no longer needed, but not freed yet
@@ -130,7 +132,8 @@ class History(Bounds):
         if self.window is None:  # Earlier changes were never recorded, so the summaries must not cover them.
             self._dropped_to = revision
         self.set_window(window, revision)
-        # A mark that dates no change is replaced, so that elections in an idle cluster add none.
+        # The last clock mark is replaced if no key has changed since it was added. Otherwise, elections in an
+        # idle cluster would accumulate marks.
         is_last_unused = len(self.clock) > 0 and not self._has_change_since(self.clock[-1].log_time_ms)
         self.add_clock_mark(ClockMark(log_time_ms, time_ms), replaces_last=is_last_unused)
 
@@ -157,7 +160,7 @@ class History(Bounds):
             if evicted is not None and evicted > self.floor:
                 self.raise_floor(evicted)
         if self._dropped_to < self.floor:
-            # Summaries are kept only once all members support them.
+            # `isolates` is set once all members support summaries.
             if self.isolates:
                 self._summarize(intervals)
             self._drop_to(self.floor)
@@ -177,7 +180,7 @@ class History(Bounds):
         self._summaries.add(dropped, self._dropped_to, intervals)
 
     def note_announced(self, revision: int) -> None:
-        """Notes that this node's watchers have heard of `revision`, so only later changes can overflow."""
+        """Notes that this node's watchers were notified of `revision`, so only later changes can overflow."""
         self.announced = revision
 
     def note_snapshot_begun(self) -> None:
@@ -278,7 +281,7 @@ class History(Bounds):
         if self.announced is None or floor <= self.announced:
             self.drop_overflow()
             return
-        # An earlier overflow is continued only if the watchers have yet to hear of it.
+        # An earlier overflow is continued only if watchers have not been notified of it yet.
         if self._dropped_to <= self.announced:
             self.drop_overflow()
         leaving = _up_to(self._segments, floor)
@@ -321,7 +324,9 @@ class History(Bounds):
         self._dropped_to = self.floor
 
     def copy_changes(self, other: History) -> None:
-        """Completes a copy of the other's table. Sealed segments are shared, since they never change."""
+        """Copies the changes of `other`, whose `table` must have been copied already. Sealed segments are
+        shared, since they never change.
+        """
         self.load_bounds()
         self._segments = [*other._segments[:-1], other._segments[-1].without_first(0)]
         self._dropped_to = other._dropped_to
@@ -505,9 +510,10 @@ class Segment:
 
 class RunSegment(Segment):
     """A sealed segment for a part of a deleted range. Its keys ascend, so they are their own index. They are
-    not even sorted for a reader whose range has all of them or none.
+    sorted lazily, and not at all for a reader whose range includes all of them or none.
 
-    A slow reader may be the last to hold millions of deleted keys, so the `releaser` frees them.
+    A slow reader may be the last to hold millions of deleted keys, so the `releaser` frees them in small
+    steps on another thread.
     """
 
     __slots__ = ("_releaser", "run")

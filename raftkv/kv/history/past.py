@@ -88,7 +88,9 @@ class Past:
         self._cut()
 
     def _current_items(self) -> Iterator[tuple[list[Key], list[Record]]]:
-        """Reads on in the range, in the requested direction, until enough rows have been collected."""
+        """Scans the current items of the range, in the requested direction, until enough rows have been
+        collected.
+        """
         start: Key | None = self._start
         end = self._end
         while start is not None and self.items.count < self._rows:
@@ -128,8 +130,7 @@ class Past:
         self.items.set(key, stored)
 
     def _note_changes(self) -> None:
-        """Holds on to the new changes before the history can drop them. Raises Compacted if it already
-        has."""
+        """Retains the latest changes before they can be compacted. Raises Compacted if it is too late."""
         history = self._machine.history
         self._noted = history.require(self._noted, self._start, self._end)
         for segment in history.after(self._noted):

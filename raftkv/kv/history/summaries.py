@@ -1,7 +1,7 @@
 """Remembers the keys of compacted ("dropped") changes, so that a watch of other keys can continue.
 
 All clients share one revision history of limited size, and one of them can fill it in a second. But a watch
-of other keys does not need those changes. It only needs proof that none of them was its own.
+of other keys does not need those changes. It only needs proof that none of them was in its range.
 
 The prefixes with a quota divide the keyspace into *intervals*; without quotas, there is only one. Each
 interval has a *summary*: the last few keys whose changes were dropped, with the revision of the latest one.
@@ -10,7 +10,8 @@ changes to one key therefore take one slot, and changes to many keys affect only
 
     "trace:" | the interval's lowest key   -> msgpack of its `Summary`
 
-The rows are in the table of `bounds.py`. They depend only on the log, but are not part of the state hash.
+The rows are stored with the history's other metadata (`bounds.py`). They depend only on the log, but are not
+part of the state hash that replicas compare.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ from raftkv.kv.record import Key
 from raftkv.kv.table import Table
 
 INTERVAL_KEYS_MAX: Final = 256
-ALL_KEYS_MAX: Final = 4_096  # Many intervals share these, which bounds the memory and the work of one drop.
+# This total is divided among the intervals, which bounds the memory and the work of one compaction.
+ALL_KEYS_MAX: Final = 4_096
 BYTES_PER_KEY: Final = 256  # A summary holds fewer keys if they are longer than this on average.
 
 _ROW: Final = b"trace:"  # Snapshots contain this prefix, so it cannot be renamed.
@@ -76,7 +78,7 @@ class Summaries:
             self._cut(intervals, after)
         keys_max = max(1, min(INTERVAL_KEYS_MAX, ALL_KEYS_MAX // len(intervals)))
         found: defaultdict[int, dict[Key, int]] = defaultdict(dict)
-        overfull: set[int] = set()  # the intervals in which older changes would get no place anyway
+        overfull: set[int] = set()  # the intervals whose summary is full, so older changes can be skipped
         for dropped in newest_first:
             for interval, latest in self._by_interval(dropped, keys_max, overfull):
                 found[interval] = latest | found[interval]

@@ -15,7 +15,7 @@ needs, and how much it can grow the data.
     tokens.py       create and remove tokens and roles
     users.py        users, key ranges and `auth enable`, for the etcd API
     quotas.py       set and remove the quotas of prefixes and tokens
-    outcomes.py     expire the outcomes of long-lived idempotency keys
+    outcomes.py     expire the stored results of idempotency keys that have their own TTL
     history.py      configure and compact the history
     values/         move values into the backup store and back, and collect its garbage
     forwarded.py    marks the commands that a follower has forwarded

@@ -96,7 +96,7 @@ class Append(KeyWrite, frozen=True, tag="a"):
         ]
 
     def growth(self, sizes: Sizes) -> int:
-        """An offloaded value comes back into memory."""
+        """Appending to an offloaded value brings it back into memory, so its full length counts."""
         return super().growth(sizes) + sum(reference.length for reference in self.needs(sizes.machine))
 
     def size_after(self, before: int | None) -> int:

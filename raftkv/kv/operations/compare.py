@@ -73,7 +73,7 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return records
         if target == "exists":
             return islice(records, 1)
-        if target == "lease":  # Plain records have no lease, so one of them stands for all.
+        if target == "lease":  # If `are_plain`, no record has a lease, so testing one is enough.
             return islice(records, 1) if Heads(records).are_plain else records
         if self.operator == "!=":
             return records if self.value in Heads(records).column(target) else ()

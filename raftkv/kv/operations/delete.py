@@ -171,7 +171,8 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
             return pending.range_bytes(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
         size = pending.range_bytes(self.start, self.end, self.limit, None)
         if pending.machine.rules_level < WITH_UNLIMITED_KEYS and size >= PREVIOUS_BYTES_MAX:
-            return TOO_MUCH  # `apply` could stop early, although the whole range was requested.
+            # This size gets the request rejected, because `apply` could stop before the end of the range.
+            return TOO_MUCH
         return size
 
     def scanned_keys(self, machine: Machine) -> int:

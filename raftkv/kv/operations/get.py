@@ -47,7 +47,7 @@ from raftkv.model import Item, Reference, Result
 
 ANY_REVISION: Final = (0, 0)  # the bounds that filter out nothing
 _ABOVE_ALL_REVISIONS: Final = 1 << 64
-# A range this small counts in full toward a response, which saves selecting its items twice.
+# A range this small counts in full toward a response, which avoids filtering and sorting it twice.
 _ESTIMATED_BYTES_MAX: Final = 16 << 10
 _READ_AT_ONCE_MAX: Final = RANGE_KEYS_MAX  # Reading as many items takes about 15 ms.
 
@@ -137,9 +137,9 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     def _first_items(self, items: Table, count: int) -> Items:
         """Returns the first `count` items of the range, which has at least that many, up to `bytes_max`.
 
-        Only the node that responds needs them, and later entries should not wait for it. So many items are
-        read only once they are used, provided that the totals of their blocks show that all of them fit.
-        Those totals leave out the values in the backup store.
+        Only the node that responds needs them, and later entries should not wait for it. A large result is
+        therefore read lazily, provided that the size totals of its blocks show that it fits into `bytes_max`.
+        Those totals exclude offloaded values, so a table that may have any is read immediately.
         """
         start, end = self.start, self.end
         # `extra_bytes` is set if values may be offloaded. An excerpt is a cheap copy of a range.
@@ -176,7 +176,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         """Returns the size of the items that the filters and the limits leave."""
         blocks = self.matching(items.blocks(self.start, self.end))
         count = sum(map(len, blocks))
-        is_worth_sorting = count <= RANGE_KEYS_MAX or self.limit < count  # or else it would leave out nothing
+        # Sorting many keys is worth its cost only if `limit` excludes some of them.
+        is_worth_sorting = count <= RANGE_KEYS_MAX or self.limit < count
         # Offloaded values are fetched only after this check, so their order is not known yet.
         can_sort = self.order != "value" or not any(references(block.values()) for block in blocks)
         if is_worth_sorting and can_sort:

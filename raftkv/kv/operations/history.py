@@ -53,15 +53,17 @@ class KeepHistory(ClusterOperation, frozen=True, tag="h"):
 
 
 class BeginTerm(KeepHistory, frozen=True, tag="H"):
-    """Replaces `KeepHistory` from level 5 on. `lasting` is the window for etcd clients, if that differs.
+    """Replaces `KeepHistory` from level 5 on. `lasting` is the larger window that takes effect once the
+    cluster has an etcd client, or None to use the same window.
 
     `cluster_level` becomes `Machine.rules_level`. Leaders leave it at its default, even in a cluster of a
-    higher level, because a later rule must not outlast a restore into a cluster of a lower level.
+    higher level, because it is stored in the state. After a restore, it would enable rules that the new
+    cluster's older members don't have.
 
     From level 8 on, `hashes_ranges_in` is the cluster's id, and makes the state hash cover a deleted range as
     a whole instead of key by key. Earlier releases skip that field, so they can still restore the log. From
-    level 9 on, the same goes for `isolates_in`, which keeps one tenant from using up the history or the
-    leases that others need.
+    level 9 on, `isolates_in` works the same way. It enables the rules that keep one tenant from using up the
+    history or the leases that others need.
     """
 
     since: ClassVar[int] = WITH_ANNOUNCEMENTS
@@ -89,7 +91,9 @@ class BeginTerm(KeepHistory, frozen=True, tag="H"):
 
 
 class MakeHistoryLast(ClusterOperation, frozen=True, tag="M"):
-    """A client of the etcd API has appeared, so the window for such clients applies from now on."""
+    """Switches permanently to the larger window, because an etcd client has appeared. Such clients expect the
+    history to be retained until they compact it.
+    """
 
     since: ClassVar[int] = WITH_LASTING_HISTORY
 

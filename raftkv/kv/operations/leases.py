@@ -1,9 +1,9 @@
 """Granting, renewing and ending leases. `kv/leases.py` describes how they are stored.
 
-An *own* lease was created for one key's TTL, and ends with that key. A *charged* lease counts towards its
-token's quota. *Log time* is the monotonic clock, in milliseconds, that leaders write into log entries. Each
-`WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a feature.
-`rules_level` is the protocol level whose rules the state machine follows, so that old entries replay
+An *own* lease was created for one key's TTL, and is deleted together with that key. A *charged* lease counts
+towards its token's quota. *Log time* is the monotonic clock, in milliseconds, that leaders write into log
+entries. Each `WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a
+feature. `rules_level` is the protocol level whose rules the state machine follows, so that old entries replay
 unchanged. `open_history` is the revision history, accessed without first adding the latest log entry's
 changes to it.
 """
@@ -74,8 +74,10 @@ def rejection(machine: Machine, lease: int, key: Key) -> LeaseRefused | None:
 
 def _reserve(machine: Machine) -> int:
     """Returns the size of each of two reserves of leases beyond `LEASES_MAX`, or 0 until all members support
-    them (`isolates`). They exist because one team's keys with a TTL can use up that limit. The first is open
-    to such keys of other teams. The second is only for granted leases, which locks need."""
+    them (`isolates`). They exist because each key with a TTL takes a lease, so one tenant can use up that
+    limit. The first reserve is for other tenants' keys with a TTL. The second is only for granted leases,
+    which locks need.
+    """
     return LEASES_MAX // RESERVE_DIVISOR if machine.open_history.isolates else 0
 
 
@@ -85,12 +87,13 @@ def _gets_ttl(machine: Machine, key: Key) -> bool:
     if not reserve:
         return False
     replaced = leases.get(lease_of(machine.lookup(key)))
-    if replaced is not None and replaced.own and replaced.keys <= 1:  # That one ends, so nothing is added.
+    # The key's previous lease is deleted, so the number of leases stays the same.
+    if replaced is not None and replaced.own and replaced.keys <= 1:
         return True
     if leases.count >= LEASES_MAX + reserve:
         return False
-    # A team is the innermost prefix with a quota, or else the top folder. One with so few keys has not caused
-    # the shortage.
+    # The key's tenant is the innermost prefix with a quota, or else its first path segment. A tenant with
+    # fewer keys than the reserve has not caused the shortage, and may use the reserve.
     accounts = machine.quotas.accounts_of(key)
     if accounts and accounts[-1].prefix:
         return accounts[-1].used.keys < reserve
@@ -135,7 +138,8 @@ class GrantOwnedLease(GrantLease, frozen=True, tag="lo"):
 
     def apply(self, machine: Machine, revision: int) -> LeaseGranted | Rejected:
         leases, limit = machine.leases, machine.quotas.of_token(self.owner).leases
-        if limit is not None and leases.get(self.lease) is None:  # A repeated grant learns that it exists.
+        # A repeated grant must fail with "exists", rather than with a quota error.
+        if limit is not None and leases.get(self.lease) is None:
             count = leases.charged.counts[self.owner] + 1
             if count > limit:
                 return BeyondQuota(self.owner, "leases", limit, count)

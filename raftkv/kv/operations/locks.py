@@ -72,7 +72,8 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
         """Decides which request may abandon the claim. `old` is the claim before this command."""
         is_attached = machine.leases.waiter(self.lease, self.key) is not None
         if is_attached:
-            # An earlier request may have told the client that it holds the lock. Then no request abandons it.
+            # An earlier request may have told the client that it holds the lock. In that case, no request may
+            # abandon the claim.
             held_before = old is not None and machine.fencing_token(self._prefix) == record.create_revision(
                 old
             )
@@ -88,7 +89,8 @@ class RepeatableClaim(ClaimLock, frozen=True, tag="Lr"):
     """A `ClaimLock` that a node may propose again, for example after a timeout.
 
     A plain `ClaimLock` that finds its key holding the lock assumes that an earlier request made the key, and
-    lets nobody abandon it. This command recognizes its own `waiter`, which keeps that right.
+    lets no request abandon it. If this command finds its own `waiter` on the claim, that request can still
+    abandon it.
     """
 
     since: ClassVar[int] = WITH_REPEATABLE_CLAIMS
@@ -117,8 +119,9 @@ class OwnedClaim(RepeatableClaim, frozen=True, tag="Lo"):
 class ReleaseLock(Operation, frozen=True, tag="L-"):
     """Deletes the claim `key` if its fencing token is `token`, and its lease too if `has_own_lease`.
 
-    Both are decided here, because a client may use the lease for another lock, or claim this one again, while
-    the release is on its way."""
+    Both conditions are checked when the command is applied, because a client may use the lease for another
+    lock, or claim this one again, while the release is on its way.
+    """
 
     since: ClassVar[int] = WITH_REPEATABLE_CLAIMS
 

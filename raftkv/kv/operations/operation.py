@@ -39,8 +39,8 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Rejected, Result
 # The most keys that a transaction's ranges may cover below level 5. That many take 5 to 50 ms.
 RANGE_KEYS_MAX: Final = 10_000
 _MEASURED_KEYS_MAX: Final = 1_001  # a page, and the key that shows whether more follow
-COUNTED_BYTES_MAX: Final = 256 << 20  # where counting the bytes of a large range stops
-ALL_KEYS: Final = 1 << 62  # the limit of a range operation that has none
+COUNTED_BYTES_MAX: Final = 256 << 20  # Measuring a large range stops at this size.
+ALL_KEYS: Final = 1 << 62  # as the `limit` of a range operation: unlimited
 TOO_MUCH: Final = 1 << 62  # a size in bytes that exceeds every response limit
 # The growth of a lease, a token or a role. The quota does not count their size. But they do take space, so a
 # node that has none left must reject them.
@@ -343,7 +343,7 @@ def size_of(key: Key, value: bytes, content_type: str) -> int:
 
 
 def may_need_values(command: Operation) -> bool:
-    """Whether this kind of command can read offloaded values. Those that can override `Operation.needs`."""
+    """Whether this kind of command can read offloaded values, which is so if it overrides `needs`."""
     return type(command).needs is not Operation.needs
 
 

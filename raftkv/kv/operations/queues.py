@@ -12,8 +12,9 @@
 An attempt is counted when the job is claimed, not when it fails. So a job that kills its workers also becomes
 a dead letter: the next claim finds that it has no attempts left (`api/queues.py`).
 
-An attempt begins and ends even if there is no space. Each command tries to record everything, and then less
-and less, until that fits into the limits or into the allowance (`kv/queue_allowance.py`).
+Jobs can be claimed and finished even if a quota or the disk is full. Each command first tries to write all
+its keys. If they fit neither the limits nor the allowance (`kv/queue_allowance.py`), it omits optional ones,
+such as the error message and then the attempt count.
 
 The *allowance* is a small number of keys that queues may create beyond a quota or a space limit. Such keys
 are *borrowed*. A *claim* is the leased key that marks a job as taken. Its *fence* is a lock key on the same
@@ -49,14 +50,15 @@ from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_QUEUES
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Rejected, Result, Unsigned
 
-ERROR_BYTES_MAX: Final = 6_000  # Workers store 1,000 characters, and an escape has up to six bytes.
+# Workers store up to 1,000 characters, and escaping one takes up to six bytes.
+ERROR_BYTES_MAX: Final = 6_000
 DELAY_MS_MIN: Final = 100  # the shortest TTL
 # The longest backoff if there was no space to count the attempt. It is short, because its key uses the part
 # of the allowance that running jobs need.
 UNCOUNTED_DELAY_MS_MAX: Final = 1_000
 
 _BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
-_REPEATED: Final = b"repeated"  # marks a claim, in its lease's list of keys, that a retry has returned
+_REPEATED: Final = b"repeated"  # stored as a claim's waiter once a retried `ClaimJob` has returned its job
 _NEWEST_KEYS: Final = 64  # The newest job is searched among this many keys, since some have no ID.
 _COUNTER_BYTES_MAX: Final = 33  # the longest number that `incr` accepts
 _DOUBLINGS_MAX: Final = 64
@@ -220,8 +222,8 @@ class WorkerOperation(QueueOperation, frozen=True, kw_only=True):
 
 
 class ClaimJob(WorkerOperation, frozen=True, tag="J>"):
-    """Claims the oldest ready job under a new lease, which ends with the claim and belongs to the token with
-    the ID `owner`.
+    """Claims the oldest ready job under a new lease, which is deleted together with the claim and belongs to
+    the token with the ID `owner`.
 
     If the lease already holds a job, this renews the lease and returns that job. So the command can be
     repeated without an idempotency key, under which every node would store a copy of the job.
@@ -360,7 +362,9 @@ class _KeepJob(_FinishJob, frozen=True):
     def _store_with_error(
         self, machine: Machine, revision: int, keys: JobKeys, records: _Records, small: _Records, share: int
     ) -> bool:
-        """Like `_store`, and returns whether it has written. Nothing is borrowed if the error is stored."""
+        """Like `_store`, but also stores the error message if everything fits without the allowance. Returns
+        whether it has written.
+        """
         if self.error:
             everything = records | small | _put(machine, revision, keys.error, self.error)
             if self._store(machine, revision, everything, {}, 0) is None:
@@ -370,9 +374,12 @@ class _KeepJob(_FinishJob, frozen=True):
     def _make_dead_letter(
         self, machine: Machine, revision: int, keys: JobKeys, released: _Records, job: Record, attempts: int
     ) -> JobFinished | Rejected:
-        """An offloaded job is moved by its reference, so this works while the store is unavailable."""
+        """Moves the job to the dead letters. Of an offloaded value, only the reference is copied, so this
+        works while the backup store is unavailable.
+        """
         moved = {keys.job: DELETED, keys.attempts: DELETED, keys.error: DELETED} | released
-        if machine.lookup(keys.dead) is not None:  # A revert has brought back another job with this ID.
+        # The ID is taken by a dead letter, as can happen after keys were reverted to an earlier revision.
+        if machine.lookup(keys.dead) is not None:
             last = max(id_of(keys.number) or 0, _count(machine.lookup(self.queue + b"/last")))
             if (job_id := _unused_id(machine, self.queue, last)) is None:
                 return _no_more_ids()
@@ -494,7 +501,7 @@ def _attempt(machine: Machine, keys: JobKeys, token: int) -> int:
 
 
 def _unused_id(machine: Machine, queue: bytes, last: int) -> int | None:
-    """Returns an ID above `last` and above the newest job that has no keys, or None if there is none."""
+    """Returns an unused ID that is above both `last` and the newest job's ID, or None if there is none."""
     folder = queue + b"/jobs/"
     for key in machine.items.read_backward(folder + number_of(last + 1), folder + b":", _NEWEST_KEYS)[0]:
         number = key[len(folder) :]

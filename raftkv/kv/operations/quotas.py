@@ -67,8 +67,9 @@ class SetPrefixQuota(ClusterOperation, frozen=True, tag="Qp"):
 class SetTokenQuota(ClusterOperation, frozen=True, tag="Qt"):
     """Replaces the quota of a token. A `quota` of None removes it.
 
-    `held` names the leases that the token got without a quota, which count from now on. The command has to
-    carry them, because not every member knows their owner (`kv/leases.py`).
+    `held` lists the leases that the token was granted while it had no quota. They count towards the new
+    quota. The command has to carry them, because the owner of such a lease is not stored in snapshots, so not
+    every member knows it.
     """
 
     since: ClassVar[int] = WITH_QUOTAS

@@ -1,7 +1,7 @@
 """The commands that change tokens and roles, which `kv/tokens.py` defines.
 
 Each one that succeeds advances the store's revision, although it changes no key. The commands for etcd's
-users, in `users.py`, change the same table and don't.
+users, in `users.py`, change the same table but don't advance the revision.
 
 A token *ends with* its creator if revoking the creator also revokes it. A *handover* gives such tokens a new
 creator, the *successor*. A *permanent administrator* (`is_root`) administers all keys, never expires and ends
@@ -139,8 +139,8 @@ class RevokeToken(Operation, frozen=True, tag="r"):
             return TokenRefused("missing")
         if isinstance(token, User) and token.name == ROOT and tokens.enabled:
             return TokenRefused("root")
-        # `is_root` is the better rule, and the request handler checks it. This check must stay as it
-        # is, so that members on different releases reach the same result.
+        # The request handler makes the stricter check, that a permanent administrator remains. This weaker
+        # check must not change, so that members on different releases reach the same result.
         if token.lasts and not any(other.lasts for other in tokens if other.id != token.id):
             return TokenRefused("last_admin")
         tokens.delete(self.id)
@@ -156,7 +156,9 @@ class RevokeToken(Operation, frozen=True, tag="r"):
 class HandOverTokens(Operation, frozen=True, tag="k>"):
     """Makes `successor` the creator of the tokens that `creator` has created, and that would end with it.
 
-    This can lift limits that they had through `creator`, so `TransferTokens` replaces it from level 10 on."""
+    A token is limited by its creator's permissions and expiry, so this command can widen its access. From
+    level 10 on, `TransferTokens` is used instead, which preserves those limits.
+    """
 
     since: ClassVar[int] = WITH_TOKEN_HANDOVER
 
@@ -193,8 +195,9 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
 
 
 class TransferTokens(Operation, frozen=True, tag="k}"):
-    """Hands the listed tokens from `creator` to `successor`. A token that `creator` has created since the
-    leader planned this stays with it, because nobody has checked it."""
+    """Hands the listed tokens from `creator` to `successor`. A token that was created after the leader built
+    the list keeps its creator, because its limits have not been checked.
+    """
 
     since: ClassVar[int] = WITH_BOUNDED_HANDOVER
 
@@ -240,8 +243,10 @@ class SetRole(ClusterOperation, frozen=True, tag="R"):
         return RoleChanged(revision)
 
     def growth(self, sizes: Sizes) -> int:
-        """Replacing a role needs no space, because taking rights away must work on a full node too. Sizes
-        can't tell that from widening: a narrower role may have more and longer prefixes."""
+        """Replacing a role needs no space, because taking rights away must work on a full node too. A role's
+        size does not show whether it was narrowed or widened: a narrower role may have more and longer
+        prefixes.
+        """
         return NOMINAL_GROWTH if sizes.machine.tokens.role(self.role.name) is None else 0
 
 

@@ -114,8 +114,9 @@ class Transaction(Operation, frozen=True, tag="t"):
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
         succeeded = self.holds(machine)
         branch = self.success if succeeded else self.failure
-        # An operation on one key is atomic by itself, so it needs no undo log. Below level 5 it gets one all
-        # the same: that changes the order in which a lease's changes enter the state hash.
+        # An operation on one key is already atomic, so it needs no undo log. Below level 5 it must still use
+        # one, as older releases do. Otherwise, lease changes would be hashed in a different order, and the
+        # replicas' state hashes would differ.
         if len(branch) == 1 and isinstance(branch[0], KeyOperation) and level >= WITH_UNLIMITED_KEYS:
             result = branch[0].apply(machine, revision)
             if result.failed:
@@ -157,7 +158,8 @@ class Transaction(Operation, frozen=True, tag="t"):
         after_success, after_failure = sizes.for_branch(), sizes.for_branch()
         success = sum(step.growth(after_success) for step in self.success)
         failure = sum(step.growth(after_failure) for step in self.failure)
-        # An outer transaction may continue from either branch. Its writes grow the smaller size the most.
+        # An outer transaction may continue from either branch. Assuming the smaller size gives an upper bound
+        # on the growth from its later writes.
         for key in after_success | after_failure:
             sizes[key] = _smaller(after_success[key], after_failure[key])
         return max(success, failure)
@@ -255,8 +257,10 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
 def bytes_read(command: Operation, machine: Machine) -> int:
     """Returns the size of the response to a command that only reads, and is about to run on this state.
 
-    It bypasses the log, so only the branch that it takes counts. Both do if it needs offloaded values, which
-    are not fetched yet, or if the level limits the keys that it may compare."""
+    It bypasses the log, so the branch that it takes is known, and only that branch is measured. Both branches
+    are measured if it needs offloaded values, which are not fetched yet, or below level 5, where its
+    comparisons may exceed the limit on keys.
+    """
     pending = PendingWrites(machine)
     if (
         isinstance(command, Transaction)
@@ -268,8 +272,8 @@ def bytes_read(command: Operation, machine: Machine) -> int:
 
 
 def _as_requested(step: operations.Step) -> operations.Step:
-    """Releases of level 1 included an append's limit in the fingerprint. Using their default keeps a request
-    that is retried after an upgrade the same request.
+    """Releases of level 1 included an append's limit in the fingerprint. Using their default limit gives a
+    request the same idempotency fingerprint when it is retried after an upgrade.
     """
     if isinstance(step, Append):
         return msgspec.structs.replace(step, value_bytes_max=VALUE_BYTES_MAX_BEFORE)

@@ -157,9 +157,10 @@ class SetPassword(AuthCommand, frozen=True, tag="Up"):
 
 
 class CompletePassword(AuthCommand, frozen=True, tag="Uc"):
-    """Stores the secret that a node derived at the first sign-in of a user who was imported from etcd, and so
-    had only a bcrypt hash. It does nothing if another sign-in or a new password came first, and never
-    advances the auth revision."""
+    """Stores the native password hash that a node derived at the first sign-in of a user who was imported
+    from etcd, and so had only a bcrypt hash. It does nothing if another sign-in or a new password came first,
+    and never advances the auth revision.
+    """
 
     source: User
     idempotency: Idempotency | None = None

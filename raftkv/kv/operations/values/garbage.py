@@ -71,7 +71,9 @@ class CondemnObjects(ValueCommand, frozen=True, tag="Vc"):
 
 class ForgetObjects(ValueCommand, frozen=True, tag="Vf"):
     """Removes condemned objects from the table, once they are deleted from the backup store. Each is named by
-    its number and `time_ms`, since it may have been abandoned again after that deletion."""
+    its number and `time_ms`, because a delayed upload may have recreated the object after that deletion. It
+    is then retired again with a new `time_ms`, and must stay in the table.
+    """
 
     objects: tuple[tuple[Unsigned, int], ...]
     idempotency: Idempotency | None = None

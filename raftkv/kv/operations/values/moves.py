@@ -165,7 +165,7 @@ def _movable(machine: Machine, key: Key, revision: int, length: int) -> Record |
 
 
 def _relocate(machine: Machine, key: Key, old: Record, new: Record) -> None:
-    """Replaces the record without a trace in the history, and frees its bytes in its previous pack."""
+    """Replaces the record without changing the history, and frees its bytes in its previous pack."""
     machine.items.set(key, new)
     if (reference := record.reference(old)) is not None:
         machine.objects.subtract(reference.object, reference.length)

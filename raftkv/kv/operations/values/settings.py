@@ -61,7 +61,9 @@ class SetThresholds(ValueCommand, frozen=True, tag="Vk"):
 
 
 class NominateStore(ValueCommand, frozen=True, tag="Vn"):
-    """Tells the leader which store `member` was started with. A majority can move the cluster there."""
+    """Tells the leader which backup store `member` is configured with. If a majority names the same new
+    store, the cluster can migrate to it.
+    """
 
     since: ClassVar[int] = WITH_NAMED_STORES
 
@@ -78,7 +80,9 @@ class NominateStore(ValueCommand, frozen=True, tag="Vn"):
 
 
 class ReportMirror(ValueCommand, frozen=True, tag="Vy"):
-    """Tells the other members which mirror `member` was started with, so that they notice if they lack it."""
+    """Tells the other members which mirror `member` was started with, so that they can detect that their own
+    configuration is missing it.
+    """
 
     since: ClassVar[int] = WITH_NAMED_STORES
 
