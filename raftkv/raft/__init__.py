@@ -16,7 +16,7 @@ that is given to `Ports.run` runs on an executor thread, and its result returns 
 **Where to start.** Read `core/core.py` for the algorithm, and then `engine.py` for a complete member.
 
     core/                   the Raft algorithm: elections, replication and commits
-    requests/               clients' writes and reads, and the timers that end leases
+    requests/               clients' writes and reads, and the timers that expire leases
     snapshots/              keeps the log short, and brings a follower that is far behind up to date
     health/                 what each member can do, which should lead, and whether the cluster is healthy
 
@@ -34,8 +34,8 @@ that is given to `Ports.run` runs on an executor thread, and its result returns 
 
 - An entry is **committed** once it is on the disks of a majority. Every later leader has it, and every member
   applies it. A leader commits entries of earlier terms only together with one of its own.
-- The **gate** holds back a message that claims something durable until the disk has it. Other messages leave
-  at once, so the leader's and the followers' disks write in parallel.
-- A member is a name **and** a disk. An empty disk under a known name has no vote, because it has forgotten
-  its promises.
+- The **gate** holds back a message that claims something durable until the disk has it. Other messages are
+  sent immediately, so the leader's and the followers' disks write in parallel.
+- A member is a name **and** a disk. An empty disk under a known name has no vote, because it has lost the
+  votes and acknowledgements that the member gave.
 """

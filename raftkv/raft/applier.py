@@ -7,13 +7,13 @@ Results are collected, and returned after the batch. So no caller's callback run
 where the state machine is ahead of `last_applied`.
 
 A *long entry* touches very many keys. Deleting millions of them takes seconds. On the loop, that would stop
-the heartbeats and depose the leader. In steps, readers would see half of a revision. So an executor thread
-applies such an entry to a copy of the machine, and the copy's state then replaces the original's at once.
-Meanwhile the node sends heartbeats, appends entries, and serves stale reads and watches from the state before
-the entry. Later entries, and the linearizable reads that depend on them, wait.
+the heartbeats and depose the leader. If it were applied in steps, readers would see half of a revision. So an
+executor thread applies such an entry to a copy of the machine, and the copy's state then replaces the
+original's atomically. Meanwhile the node sends heartbeats, appends entries, and serves stale reads and
+watches from the state before the entry. Later entries, and the linearizable reads that depend on them, wait.
 
-The copy shares every block that the entry does not change. Whether an entry counts as long is each node's own
-decision, and has no effect on the result.
+The copy is cheap, because it shares all unchanged data with the original. Whether an entry counts as long is
+each node's own decision, and has no effect on the result.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftkv.raft.messages import COMMANDS, MEMBERSHIP
 from raftkv.raft.ports import Ports
 
 # Applying blocks the event loop, so it yields after this much. Bytes are limited too, because all of them are
-# hashed, and because watches must run before newer changes push theirs out of the history.
+# hashed, and because watches must run before newer changes push the unsent ones out of the revision history.
 APPLY_COMMANDS_MAX = 2_000
 APPLY_BYTES_MAX = 4 << 20
 
@@ -131,7 +131,8 @@ class Applier:
             machine.swap(copy)
             self._ports.run("snapshot", copy.discard, lambda _: None)
             return results
-        # Most commands are puts, which have no range, so they are spared the call.
+        # `range_keys` is the number of keys that a command visits in ranges. Most commands are puts, which
+        # have no range, so the call is skipped for them.
         keys = sum([command.range_keys(machine) for command in commands if type(command) is not Put])
         if keys > LONG_ENTRY_KEYS:
             self._start_long_entry(index, log_time_ms, commands)
@@ -170,7 +171,8 @@ class Applier:
             machine = self.machine
             items = machine.items
             machine.items = DiscardedTable(items)
-            if not items.has_views:  # Otherwise its last reader frees it.
+            # Otherwise a reader still uses the table, and it is freed when that reader ends.
+            if not items.has_views:
                 self._ports.run("snapshot", items.clear, lambda _: None)
             on_done()
 

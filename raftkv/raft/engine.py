@@ -18,7 +18,7 @@ through `Hooks`, and may query a public part directly.
     forwarder, receiver     a follower's writes, on their way to the leader
     reads                   linearizable reads
     applier, agreement      applies committed entries, and compares the result with the leader's
-    deadlines               ends leases
+    deadlines               expires leases
     compaction, catch_up    takes this member's snapshots, and installs the leader's
     log_catch_up            sends a lagging follower the entries that are only in the journal
     snapshot_sender         sends a snapshot to a follower that is further behind
@@ -220,7 +220,7 @@ class Engine:
         """Returns how long the next tick can wait: until a timer is due, or 0 while any work needs ticks.
 
         Requests advance with messages and syncs, and need a tick only for their deadlines. A tick costs more
-        than a read, so no other ticks are scheduled for them.
+        than a read, so requests cause no ticks beyond those that check their deadlines.
 
         A request, a handover or a change of role shortens the delay with `Hooks.on_wake`, because each sets a
         timer that may be due earlier. Other work, such as a snapshot, can wait for that tick.
@@ -307,9 +307,9 @@ class Engine:
     def forwards_writes(self) -> bool:
         """Whether a write must go through `forward` instead of `propose`.
 
-        A leader forwards during a handover, so that the write waits for the successor, and while the write
-        could overtake earlier forwarded ones. A node that cannot apply entries does not forward, because it
-        would never learn the result.
+        Even a leader forwards in two cases: during a handover, so that the write waits for the successor, and
+        while a direct proposal could overtake writes that it forwarded earlier. A node that cannot apply
+        entries does not forward, because it would never learn the result.
         """
         core = self.core
         if core.is_leader and self.transfer.to is None:
@@ -342,7 +342,7 @@ class Engine:
         self._advance_soon()
 
     def holds_read_lease(self) -> bool:
-        """Returns whether this node leads with a lease, so that it can read without a round trip."""
+        """Returns whether this node leads with a read lease, so that it can read without a round trip."""
         return not self._stopped and self.reads.confirmed_now() and not self._first_commands.awaits_adoption
 
     def transfer_leadership(self, to: str | None = None, among: Sequence[str] = ()) -> bool:

@@ -20,7 +20,8 @@ HISTORY = Window(changes=100_000, bytes=64 << 20, age_ms=86_400_000)
 class EngineSettings:
     timing: Timing = field(default_factory=Timing)
     compaction: CompactionLimits = field(default_factory=CompactionLimits)
-    # How much of the history of changes to keep. The leader logs its own, which then holds for all members.
+    # How much of the history of changes to keep. The leader writes its own limits to the log, and they then
+    # apply to all members.
     history: Window = HISTORY
     lasting_history: Window | None = None  # larger history limits that apply once an etcd client appears
     # A leader rejects writes while this many, or this many bytes of them, wait for the next entry. The

@@ -1,7 +1,7 @@
 """Repeats a write of the journal that found no space for a new segment. No I/O.
 
 To the rest of the engine this is a slow sync: nothing is acknowledged until it ends. Stopping the node would
-gain nothing, and would end its reads and its snapshot, which may be about to free the space.
+gain nothing, because it can still serve reads, and a snapshot in progress may be about to free the space.
 """
 
 from __future__ import annotations

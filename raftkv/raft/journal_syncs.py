@@ -24,9 +24,10 @@ from raftkv.raft.messages import Message
 from raftkv.raft.ports import Hooks, Ports
 
 SLOW_S: Final = 0.5
-FAST_S: Final = 0.25  # The gap to `SLOW_S` keeps a borderline disk from changing sides all the time.
+FAST_S: Final = 0.25  # The gap to `SLOW_S` keeps a borderline disk from flapping between slow and fast.
 FAST_SYNCS_MIN: Final = 3  # This many in a row show that the disk has recovered.
-# A write may have to wait for a probe, so probes take only a small share of the disk's time.
+# A write may have to wait for a probe (a sync that only measures the disk), so the pause after one is this
+# many times its duration.
 PROBE_PAUSE_FACTOR: Final = 10
 PROBE_PAUSE_S_MAX: Final = 30.0
 SYNC_S_MAX: Final = 5.0  # Beyond this a disk counts as hung. A slow one syncs the largest entry within 1 s.

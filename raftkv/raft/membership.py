@@ -107,7 +107,7 @@ class Move:
     """Changes a member's addresses."""
 
     member: Member
-    others: tuple[Member, ...] = ()  # that move at the same time, perhaps from or to its address
+    others: tuple[Member, ...] = ()  # members that move in the same change, for example to swap addresses
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +159,8 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
     """Returns the membership that the entry at `term` and `index` is to hold.
 
     Raises MemberExists, NoSuchMember or BadRequest if the change does not fit this membership, QuorumAtRisk
-    if it takes the only vote, and NotCaughtUp if it promotes a learner whose disk is not known yet.
+    if it removes or demotes the only voter, and NotCaughtUp if it promotes a learner whose disk is not known
+    yet.
     """
     match change:
         case Add():
@@ -203,7 +204,9 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
 
 
 def completed(after: Membership, change: Change) -> Membership:
-    """Returns the membership at the end of a change, given that after its first entry."""
+    """Returns the final membership of a change. `after` is the membership after its first log entry, which
+    differs only for a `Substitute`, whose promotion follows in a second entry.
+    """
     return _without_learner_status(after, change.by) if isinstance(change, Substitute) else after
 
 
@@ -304,12 +307,14 @@ def _sorted_by_name(members: Collection[Member]) -> tuple[Member, ...]:
 
 
 def check_quorum(before: Sequence[MemberRecord], after: Sequence[MemberRecord]) -> None:
-    """Raises QuorumAtRisk if a change would end writes. It takes effect at once, and without a quorum it
-    can't be taken back. The arguments are the records of the members before and after it."""
+    """Raises QuorumAtRisk if a change would stop the cluster from committing writes. A change takes effect
+    immediately, and can't be undone without a quorum. The arguments are the records of the members before and
+    after it.
+    """
     voters = [record for record in after if record.is_voter]
     if _lack_majority(voters, lambda voter: voter.is_dependable):
         raise _quorum_at_risk(voters, [voter.why_undependable for voter in voters if not voter.is_dependable])
-    # If the disks are full already, replacing members may be the very cure.
+    # If the disks are full already, the change is allowed, because replacing members may fix that.
     if _lack_majority(voters, accepts_data) and not _lack_majority(before, accepts_data):
         full = [voter for voter in voters if not accepts_data(voter)]
         raise _quorum_at_risk(

@@ -150,7 +150,8 @@ class MembershipChanges:
                 f"it would delay commits: {learner.why_undependable}. Try again when it has caught up, or "
                 "add it with auto_promote"
             )
-        # If the memory of the voters is full as well, nothing gets worse.
+        # A voter without free memory blocks all writes that add data. The promotion is allowed anyway if an
+        # existing voter already blocks them.
         data_bytes = self._applier.machine.bytes
         tightest = voter_with_least_memory(self._health.records_for(core.membership))
         if learner.is_full(data_bytes) and not (tightest is not None and tightest.is_full(data_bytes)):
@@ -160,8 +161,9 @@ class MembershipChanges:
             )
 
     def _has_kept_up(self, name: str) -> bool:
-        """Whether a whole round of replication was fast. Nobody waits for an automatic promotion, so it
-        asks for more evidence than one by hand."""
+        """Whether the learner's latest round of replication was fast (thesis §4.2.1). No operator waits for
+        an automatic promotion, so it can require more evidence than a manual one.
+        """
         return self._core.replication.progress[name].lag_s <= self._core.timing.lag_s_max
 
     def begin_due(
@@ -220,8 +222,9 @@ class MembershipChanges:
 class Departures:
     """Lets a removed member finish its clients' requests, until it falls silent or for `DEPARTURE_S_MAX`.
 
-    Its writes and reads need the leader. So the leader goes on replicating to it, as to a learner that no
-    membership names, and tells it once its removal is committed. It then stops as it does on SIGTERM.
+    Its writes and reads need the leader. So the leader goes on replicating to it, as if it were a learner,
+    and notifies it once its removal is committed. The removed member then shuts down gracefully, as on
+    SIGTERM.
 
     Its responses count for nothing, since it is no voter. If leadership changes meanwhile, the new leader
     knows nothing of it, and it stops at once like a member that was down during its removal

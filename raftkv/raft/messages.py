@@ -128,8 +128,8 @@ class Echo(_Message, frozen=True, tag="ec"):
     """The follower has accepted the message `sequence` from the leader of `term`. With NO_SEQUENCE, only a
     part of some message has arrived.
 
-    An echo claims nothing about the log and never waits for the disk. For `promise_ms`, the sender votes
-    for nobody else (see `ReadLease`).
+    An echo claims nothing about the log and never waits for the disk. For `promise_ms`, the sender votes for
+    nobody else, which gives the leader its read lease.
     """
 
     term: Number
@@ -213,12 +213,12 @@ class HealthReport(_Message, frozen=True, tag="ft"):
     symptoms: tuple[str, ...] = ()  # recent early signs of a problem, such as slow syncs
     # Level 8 adds the rest, most of which `records.MemberRecord` describes. Older members ignore it, so it
     # does not wait for that level.
-    stalled: str = ""
+    stalled: str = ""  # why it is not persisting log entries, if so
     data_bytes_max: Number | None = None
     idempotency_bytes_max: Number | None = None
     history_bytes_max: Number | None = None  # the memory that it has for the revision history
     not_ready: str = ""
-    unreached: tuple[str, ...] | None = None
+    unreached: tuple[str, ...] | None = None  # the peers that it can't reach
     alarms: tuple[tuple[str, str], ...] = ()  # (name, detail)
     settings: dict[str, str] = {}
     behind_ms: dict[str, Number] = {}  # from a leader: the members that have not caught up
@@ -227,28 +227,32 @@ class HealthReport(_Message, frozen=True, tag="ft"):
     leader_priority: Number | None = None
     round_trips_ms: dict[str, float] = {}
     majority_ms: float | None = None  # its round-trip time to a majority of the voters
-    is_distant: bool = False
+    is_distant: bool = False  # whether `majority_ms` is much higher than another voter's
     lags: dict[str, Number] = {}  # from a leader: how many entries each member lacks
     backup_lag_s: float | None = None
     mirror_lag_s: float | None = None
-    drilled_at: float | None = None
+    drilled_at: float | None = None  # the Unix time of its last successful test restore of the backup
 
 
 class LogWatermarks(_Message, frozen=True, tag="mk"):
-    """For each member's disk, a committed index that it has held (`node/rollback_detection.py`). Level 6."""
+    """For each member's data directory, a committed index that its log has reached. This detects a directory
+    that was replaced by an older copy (`node/rollback_detection.py`). Level 6.
+    """
 
     watermarks: dict[str, Number]
 
 
 class Removed(_Message, frozen=True, tag="rm"):
-    """The leader has committed `membership`, which lacks the receiver. Level 6; see `Departures`."""
+    """The leader has committed `membership`, which lacks the receiver. The receiver shuts down. Level 6."""
 
     membership: Membership
 
 
 class Forward(_Message, frozen=True, tag="fw"):
     """Writes for the leader of `term`, numbered from `first`. Each is the id of the caller's token and an
-    encoded command. Level 5; see `requests/forwarding.py`."""
+    encoded command. `session` is a random ID under which the sender numbers its writes within one term. Level
+    5; see `requests/forwarding.py`.
+    """
 
     term: Number
     session: Number
@@ -258,7 +262,9 @@ class Forward(_Message, frozen=True, tag="fw"):
 
 
 class ForwardRejected(_Message, frozen=True, tag="fr"):
-    """`count` forwarded writes will never be in the log. The other fields describe the error."""
+    """The `count` forwarded writes from number `first` on will never be in the log. The other fields describe
+    the error.
+    """
 
     session: Number
     first: Number

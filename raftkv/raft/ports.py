@@ -1,7 +1,7 @@
 """The engine's interface to the node that runs it. The asyncio node and the simulation each provide one.
 
-`Ports` are the sockets and threads without which the engine can't run. `Hooks` are what it tells its node and
-asks of it, and each of them is optional.
+`Ports` are the sockets and threads without which the engine can't run. `Hooks` are optional callbacks,
+through which the engine notifies and queries its node.
 """
 
 from __future__ import annotations

@@ -10,7 +10,8 @@ The parts make three kinds of call:
 
 "§" cites the Raft paper (Ongaro and Ousterhout, 2014), and "thesis §" cites Ongaro's dissertation.
 
-A response counts once, in its own term, and only if it comes from the disk that the log names.
+A response counts once, in its own term, and only if it comes from the disk that the membership records for
+its sender.
 
 An *instance* is the random ID of a member's data directory, which is also called its *disk*. An *echo* is a
 follower's immediate confirmation that a message has arrived, sent without waiting for its disk.
@@ -171,7 +172,8 @@ class Core(MemberState):
         """Treats bulk data from the leader as a heartbeat, and from a follower as a sign of life.
 
         On a slow link, one message can take longer than an election timeout, and heartbeats or echoes queue
-        behind it. Such a sign confirms no read and extends no lease, because it names no sequence number.
+        behind it. Partial data confirms no read and extends no read lease, because it does not echo the
+        sequence number of a leader's message.
         """
         self.last_contact[peer] = now = self.clock()
         if self.is_leader:
@@ -199,8 +201,10 @@ class Core(MemberState):
         return self.leader is not None and self.settled_index == self.last_index
 
     def next_timer_s(self) -> float:
-        """Returns the time until the next heartbeat or election. A leader's message picks a new election
-        timeout, which may end before the current one."""
+        """Returns the time until the next heartbeat or election. On a follower it is capped at the shortest
+        election timeout: each message from the leader draws a new random timeout, which may end before the
+        current one.
+        """
         if self.is_leader:
             return self.replication.next_heartbeat - self.clock()
         return min(self.timer.deadline - self.clock(), self.timing.election_timeout_s_min)
@@ -244,7 +248,8 @@ class Core(MemberState):
         if self.is_leader:
             self.replication.become_leader()
         elif previous == "leader":
-            # Either it has lost its majority, or it has met a later term than that of its own entries.
+            # A leader steps down only if it has lost its majority, or has seen a term above that of its own
+            # entries.
             assert self.leader == self.name or self.term > self.last_term, f"two leaders in term {self.term}"
             self.timer.restart(self.clock())
 

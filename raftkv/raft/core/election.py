@@ -43,8 +43,9 @@ class Election:
         self._chosen: tuple[int, float] | None = None  # For which term an operator chose it, and when.
 
     def set_ranks(self, ranks: Mapping[str, tuple[int, ...]], contenders: Collection[str]) -> None:
-        """Lets the voters with the highest rank campaign first. `contenders` are those that could succeed
-        the leader. No vote depends on this, so members that disagree lose only time."""
+        """Lets the voters with the highest rank campaign first. `contenders` are those that could succeed the
+        leader. Ranks affect only timing, so if members disagree about them, an election is merely slower.
+        """
         self._ranks = ranks
         name, timer = self._raft.name, self._raft.timer
         if any(self._outranks(other, name) for other in contenders):
@@ -116,8 +117,9 @@ class Election:
         raft.send(peer, PreVote(raft.term + 1, raft.last_index, raft.last_term), AT_ONCE)
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
-        """Grants a pre-vote if this member supports nobody, and the peer's log could win its vote
-        (§5.4.1)."""
+        """Grants a pre-vote if this member has not recently heard a leader or cast a vote, and the peer's log
+        could win its vote (§5.4.1).
+        """
         raft = self._raft
         is_up_to_date = (message.last_log_term, message.last_log_index) >= (raft.last_term, raft.last_index)
         is_free = not raft.is_leader and not raft.timer.supports_someone(raft.clock())
@@ -135,8 +137,9 @@ class Election:
     def _overtake(self, peer: str) -> None:
         """Makes a lower-ranked candidate withdraw, by asking for its pre-vote before granting it ours.
 
-        Members miss their leader at different moments, so this one may not have asked yet, or too early. It
-        does this only in the first election after losing the leader, because it may be unable to win.
+        Members time out at different moments, so this member may not have requested pre-votes yet, or may
+        have been rejected for asking too early. It overtakes only in the first election after losing the
+        leader. Otherwise, a high-ranked member that cannot win would block every election.
         """
         timer = self._raft.timer
         if not timer.had_leader_lately(self._raft.clock()):

@@ -4,8 +4,9 @@ The rule: **a member gives whomever it supports time to respond.** It supports t
 else the candidate that it has voted for, which may be itself. For the shortest election timeout it then
 rejects pre-votes, and after a random one it starts its own.
 
-Unless it follows a leader, the member's own syncs don't count as that time. So a voter with a slow disk keeps
-rejecting pre-votes until its vote has left, and no new election can overtake one that only waits for disks.
+Unless the member follows a leader, its timer is paused while it syncs its own disk. So a voter with a slow
+disk keeps rejecting pre-votes until its vote has left, and no new election can overtake one that only waits
+for disks.
 
     event                            next state     the timer runs out
     the leader is heard              FOLLOWING      after a random timeout
@@ -29,9 +30,11 @@ STAGGER_HEARTBEATS = 0.2
 # Each failed election adds another longest timeout to the range of the next, up to this many in all.
 BACKOFF_MAX = 3
 
-# The part of the range of timeouts from which a follower picks one. A preferred voter goes early, rather than
-# the others later than the range allows, so a preference makes no failover slower. It avoids the very start,
-# when the others may still support the leader. Later attempts use the whole range, in case it can't win.
+# The part of the timeout range, as fractions, from which a follower picks its timeout. The voter that is
+# preferred as the next leader uses EARLY, and the voters that it outranks use LATE. Both lie within the
+# normal range, so a preference never makes a failover exceed the longest timeout. EARLY skips the start of
+# the range, when other voters would still reject a pre-vote. Later attempts use the whole range, in case the
+# preferred voter can't win.
 ANY_TIME, EARLY, LATE = (0.0, 1.0), (0.1, 0.3), (0.6, 1.0)
 
 
@@ -74,8 +77,8 @@ class ElectionTimer:
 
     def __init__(self, timing: Timing, rng: random.Random, now: float) -> None:
         self.state = SEARCHING
-        # Whether another voter would be a healthier leader. The health monitor overwrites this regularly.
-        # Another reason to let others campaign first needs its own condition in `is_due`.
+        # Whether another voter would be a healthier leader. The health monitor overwrites this regularly, so
+        # don't set it to delay a campaign for another reason: add a condition to `is_due` instead.
         self.others_are_healthier = False
         self.window = ANY_TIME  # `Election.set_ranks` chooses it.
         self.awake_since = now  # The process has run without a pause since then.
@@ -101,8 +104,9 @@ class ElectionTimer:
         self._enter(VOTED, now, backoff=min(self._votes, BACKOFF_MAX))
 
     def leader_gone(self, now: float, position: int) -> None:
-        """All voters learn this at once, so they stagger their attempts instead of waiting for a random time.
-        `position` is the number of voters that go before this one."""
+        """All voters see the leader's process exit at the same time, so they stagger their attempts instead
+        of waiting for a random time. `position` is the number of voters that go before this one.
+        """
         self.state, self._since = LEADER_GONE, now
         self.deadline = min(self.deadline, max(now, self._promised_until) + self._stagger_s(position))
 

@@ -1,12 +1,13 @@
 """Flow control: how much may be on its way to a peer. Pure.
 
 `Progress` is what a leader tracks for each peer, for one term, beyond PySyncObj's `next_index` and
-`match_index`. Its `LinkWindow` measures the link. Forwarded writes and snapshots have such a window too.
+`match_index`. Its `LinkWindow` measures the link. Forwarded writes and snapshot transfers each use a
+`LinkWindow` too.
 
 A message with entries is first *in transit*. Once the peer echoes a later message, it is *received*, and only
-waits for the peer's disk. An acknowledgement ends either stage. The link limits the first stage, and only
-memory the second. A follower applies committed entries without waiting for its disk, so even with a slow one
-it serves its clients promptly, as long as it is sent the entries.
+waits for the peer's disk. An acknowledgement ends either stage. The link's capacity limits the bytes in
+transit, whereas only memory limits the received ones. A follower applies committed entries without waiting
+for its disk, so even with a slow one it serves its clients promptly, as long as it is sent the entries.
 
 An *echo* is a follower's immediate confirmation that a message has arrived, sent without waiting for its
 disk. It repeats that message's sequence number.
@@ -25,7 +26,8 @@ import msgspec
 WINDOW_BYTES_MIN = 64 << 10  # takes half a second at 1 Mbit/s
 IN_FLIGHT_MESSAGES_MAX = 64  # in transit; beyond this, entries wait and then share a message
 
-# Data in flight takes memory at both ends, so only distance justifies more of it than a LAN needs.
+# Data in flight takes memory at both ends, so the limit is `LAN_BYTES_MAX` and grows only with the round-trip
+# time.
 LAN_BYTES_MAX = 4 << 20
 DISTANT_BYTES_PER_S = 125_000_000  # 1 Gbit/s
 DISTANT_BYTES_MAX = 32 << 20
@@ -205,8 +207,9 @@ class LinkWindow:
 
     def delivered(self, size_bytes: int, seconds: float) -> None:
         """A message has arrived after `seconds`. `size_bytes` includes what was in transit ahead of it."""
-        # A longer round trip is believed only if a smaller window would not shorten it: the window is at its
-        # minimum, or far below a single message. Otherwise its own queue would justify ever larger windows.
+        # An increase of the round-trip time is accepted only if our own queueing can't have caused it: the
+        # window is at its minimum, or far below a single message. Otherwise, a larger window would lengthen
+        # the queue and the round trip, which would enlarge the window again.
         is_smallest = self.bytes <= max(self._bytes_min, size_bytes // 2)
         believed_s = ROUND_TRIP_S_MAX if is_smallest else self._idle_round_trip_s
         round_trip_s = self._idle_round_trip_s = min(self._round_trip_s(), believed_s)

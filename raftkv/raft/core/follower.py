@@ -45,7 +45,7 @@ class Follower:
         # None before the first match, after a mismatch, and after a disconnect.
         self.matched_term: int | None = None
         self._partial_message_at = -math.inf  # When a part of a message was last echoed.
-        # These two are for `node/staleness.py`.
+        # These two bound how stale a local read may be (`node/staleness.py`).
         self.leader_commit: LeaderCommit | None = None  # from the latest AppendEntries
         self.silence_ended_at = -math.inf  # when a leader's message last came after a long gap
 
@@ -91,7 +91,8 @@ class Follower:
             if is_catching_up and raft.log.bytes_after(raft.last_applied) > UNAPPLIED_BYTES_MAX:
                 index = min(index, raft.last_applied)
             raft.send(peer, AppendReply(term, sequence, True, index), guards.after_sync(raft))
-        elif message.acknowledged:  # We have acknowledged the very entry that we now lack.
+        # We acknowledged this entry earlier, so our disk has lost it. The node must stop.
+        elif message.acknowledged:
             raise older_copy(raft.name, raft.last_index, prev_index)
         else:
             probe_index = self._skip_term(index, prev_index)
@@ -111,7 +112,7 @@ class Follower:
 
     def _follow_or_reject(self, peer: str, term: int, sequence: int) -> bool:
         """Restarts the election timer and returns True if PySyncObj has followed `peer`. It ignores a
-        stale leader, so that one is told our term here, which makes it step down."""
+        stale leader, so this method sends that leader our term, which makes it step down."""
         raft = self._raft
         if term != raft.term:
             reply = AppendReply(raft.term, sequence, success=False, match_index=raft.last_index)

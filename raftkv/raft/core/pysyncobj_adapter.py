@@ -13,7 +13,7 @@ The adapter decides no vote, append or commit, but it does choose how many entri
 The core calls it, and `guards.py` keeps PySyncObj's bugs from firing. A test pins PySyncObj's source by its
 hash, so an upgrade starts with reading it.
 
-PySyncObj reads the real clock, which would make a simulation unrepeatable. So every time that it compares
+PySyncObj reads the real clock, which would make a simulation unrepeatable. So every deadline that it compares
 with the clock is set to plus or minus infinity, meaning "not yet" or "now", and the real timers are ours.
 """
 
@@ -349,7 +349,9 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySync
         return inf  # `election_timer.py` decides when to campaign.
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        return True  # PySyncObj asks before it campaigns. A pre-vote or a handover has settled that.
+        # PySyncObj checks this before it campaigns. A campaign always follows a successful pre-vote or a
+        # leadership transfer, so the check is redundant.
+        return True
 
     def _SyncObj__getEntries(
         self, index: int, count: int | None = None, batch_bytes: float | None = None

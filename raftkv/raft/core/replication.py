@@ -124,7 +124,8 @@ class Replication:
 
     def _new_progress(self, peer: str) -> Progress:
         raft = self._raft
-        # Only the next heartbeat's echo may show that entries have arrived, so the window must outlast one.
+        # The arrival of entries may not be confirmed before the next heartbeat's echo, so the window must
+        # hold more than one heartbeat interval of data.
         window = LinkWindow(WINDOW_BYTES_MIN, 2 * raft.timing.heartbeat_s, partial(raft.round_trip_s, peer))
         return Progress(window, last_response=raft.clock(), probe_sequence=self.sequence)
 
@@ -202,8 +203,8 @@ class Replication:
         no-op, which committed or overwrote the promotion: a contradiction. So V can win.
 
         Safety: the rule only delays entries, as the network may, and no commit waits for a non-voter. Votes,
-        commits and message formats are unchanged, so it needs no protocol level and is safe beside 0.6.0.
-        Only a leader that runs 0.6.0 can still cause the second deadlock.
+        commits and message formats are unchanged, so it needs no protocol level and is safe in a mixed
+        cluster with release 0.6.0. Only a leader that runs 0.6.0 can still cause the second deadlock.
 
         Snapshots and entries read from the journal are exempt, because they are committed.
         `tests/exhaustive` checks both properties.
@@ -345,7 +346,9 @@ class Replication:
             self.progress[peer].on_echo(message.sequence, message.promise_ms, raft.clock())
 
     def confirmed_sequence(self) -> int:
-        """Returns the highest sequence number that a majority has echoed. Until then, nobody else led."""
+        """Returns the highest sequence number that a majority has echoed. No newer leader had been elected
+        when that message was sent.
+        """
         return self._majority_reached(self.sequence, lambda progress: progress.echoed)
 
     def promised_ms(self, sequence: int) -> int:
@@ -385,8 +388,9 @@ class Replication:
     def responding(self) -> frozenset[str]:
         """Like `reachable`, without the members that are known to be gone.
 
-        A leader gives every peer an election timeout to respond, or it would step down too soon. Nobody else
-        should count on a peer in that time whose connection has closed, or whose silence caused the election.
+        `reachable` gives every peer an election timeout to respond, so that the leader does not step down too
+        soon. Health checks should not rely on a peer during that time if its connection has closed, or if it
+        was already silent before the election.
         """
         raft = self._raft
         unheard = {peer for peer in self._missing & self.progress.keys() if not self.progress[peer].echoed}

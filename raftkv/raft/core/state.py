@@ -1,7 +1,7 @@
 """What the core's parts share: the member's role and leader, and which of its peers are silent. No I/O.
 
-PySyncObj changes the role, the leader and the term one after the other (Raft §5.1). So whoever calls it calls
-`report_role` afterwards, when the three agree again.
+PySyncObj, the Raft library, changes the role, the leader and the term one after the other (Raft §5.1). So
+whoever calls it calls `report_role` afterwards, when the three agree again.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from raftkv.raft.messages import SendAfterSync
 
 log = logging.getLogger("raftkv.raft")
 
-# Requests wait this many election timeouts for an election to begin, and twice as many for its syncs.
+# Without a leader, client requests wait this many election timeouts for an election to begin. Once it has
+# begun, they wait twice as many, because votes must be synced to disk.
 AWAITED_ELECTIONS = 2
 
 # Without a leader, each voter sends a pre-vote per election timeout. One that misses this many is silent.

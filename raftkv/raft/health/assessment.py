@@ -20,7 +20,7 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
-# From the worst in a leader to the mildest.
+# In order of how much each harms a leader, the worst first.
 Reason = Literal[
     "stopping",
     "state_diverged",
@@ -59,9 +59,9 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     mirror_silent_s: float = 0.0
     mirror_error: str = ""
     stores: int = 0  # 1 with a backup store, and 2 with a mirror too
-    stores_of_others: int = 0  # the most that another member has
-    agreed_store: str = ""  # the store that a majority of the voters names, if this node names another
-    failing_jobs: Sequence[tuple[str, str]] = ()  # (job, error)
+    stores_of_others: int = 0  # the highest `stores` that another member reports
+    agreed_store: str = ""  # the backup store of most voters, if this node is configured with another
+    failing_jobs: Sequence[tuple[str, str]] = ()  # (background job, error)
     divergence: str = ""  # how its state differed from the leader's
     # The remaining fields don't affect this node's health, and are only passed on to the other members; see
     # `records.MemberRecord`.
@@ -95,7 +95,7 @@ def assess(condition: Condition) -> tuple[Defect, ...]:
 
 
 def symptoms(condition: Condition) -> Iterator[Reason]:
-    """Yields the defects that come and go, if the node is at least halfway to having them."""
+    """Yields early warnings: the intermittent defects whose threshold the node has at least half reached."""
     if condition.slow_syncs_s > SLOW_SYNCS_S_MAX / 2:
         yield "disk_slow"
     if condition.store_silent_s > STORE_LATE_S:
@@ -116,7 +116,7 @@ def _defects(condition: Condition) -> Iterator[Defect]:
         yield Defect("stopping", "the node is stopping", serves=False)
     if condition.slow_syncs_s > SLOW_SYNCS_S_MAX:
         cause = "slow syncs: stop other writers on its disk, or give it a faster one"
-        if condition.low_headroom_bytes is not None:  # To the timer, waiting for space is a slow sync.
+        if condition.low_headroom_bytes is not None:  # Waiting for disk space also counts as a slow sync.
             cause = "space, or for slow syncs: free some space first"
         yield Defect("disk_slow", f"the journal has waited {condition.slow_syncs_s:.0f} s for {cause}")
     if condition.shortages:

@@ -52,10 +52,11 @@ log = logging.getLogger("raftkv.raft")
 ASSESS_S: Final = 0.2
 # Members notice a shared fault at different times, because they poll their disks and the backup store.
 HANDOVER_DELAY_S: Final = 3.0
-# A report is repeated once per election timeout, but at most once per assessment. It expires after this many.
+# A report is repeated once per election timeout, but at most once per assessment. It expires after this many
+# such intervals.
 REPORT_INTERVALS: Final = 3
-# Some jobs run only on the leader, and seem to recover on a follower. If such a job fails everywhere,
-# leadership would circle forever, unless the failure is held against a member for a while.
+# Some background jobs run only on the leader, and seem to recover on a follower. If such a job fails
+# everywhere, leadership would circle forever, unless the failure is held against a member for a while.
 JOB_MEMORY_S: Final = 600.0
 SYMPTOM_MEMORY_S: Final = 30.0  # This spans 15 probes, and a flaky store is unlikely to pass them all.
 HEADROOM_CHANGE_DIVISOR: Final = 8  # A member reports at once when its free space has changed by this share.
@@ -149,7 +150,9 @@ class HealthMonitor:
             self._own = self._with_placement(self._own)
 
     def _with_placement(self, report: HealthReport) -> HealthReport:
-        """Each member says itself whether it is distant, so that all agree on the order of the voters."""
+        """Adds this member's placement to its report. Each member decides for itself whether it is distant,
+        so that all members rank the voters the same way.
+        """
         core = self._core
         peers, voters = core.members.peers, core.members.voters - {core.name}
         trips_ms = {peer: round(trip_s * 1000, 3) for peer in peers if (trip_s := core.round_trip_s(peer))}
@@ -261,7 +264,9 @@ class HealthMonitor:
         return self.records_of(membership.names, membership.learners)
 
     def records_of(self, names: Iterable[str], learners: Collection[str] = ()) -> list[MemberRecord]:
-        """A removal takes its member's vote at once, so that member is no voter even before it commits."""
+        """Returns the records of these members. A removal takes effect when it is appended, so a member that
+        is being removed counts as a non-voter even before that is committed.
+        """
         core = self._core
         responding = core.liveness.responding()
         voteless = set(core.committed_membership.voters).difference(core.membership.voters).union(learners)
@@ -279,7 +284,9 @@ class HealthMonitor:
         )
 
     def _last_placement(self, name: str) -> tuple[str, int | None, bool]:
-        """Returns a member's zone, its priority and whether it is distant, which outlast its connection."""
+        """Returns a member's zone, its priority and whether it is distant, as last reported, even if it has
+        disconnected since.
+        """
         if name == self._core.name:
             return self._placement.zone, self._placement.leader_priority, self._own.is_distant
         report = self._reports[name].message if name in self._reports else _NO_REPORT

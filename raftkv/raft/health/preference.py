@@ -4,8 +4,8 @@ A voter's `Rank` is its `--leader-priority` and, among equals, whether it is nea
 no vote. It orders the campaigns after a failure (`core/election.py`) and the successors in a transfer, so the
 lowest rank still leads if nobody else can.
 
-A working leader is worth more than a well placed one. So it steps down only for a voter that could have done
-its job for `STEADY_S` without a break, and it waits twice as long for each recent attempt. That covers a
+A stable leader matters more than a well placed one. So the leader steps down only for a voter that has been
+able to lead for `STEADY_S` without a break, and it waits twice as long for each recent attempt. That covers a
 preferred voter that fails to take over, and one that fails whenever it leads.
 
 A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
@@ -51,7 +51,8 @@ class Distance:
 
     def __init__(self) -> None:
         self.majority_ms: float | None = None  # None until it has measured enough of the voters
-        # These outlast the connections, or the death of a leader would make its neighbour look distant.
+        # Round trips are remembered after a peer disconnects. Otherwise, when a leader fails, a voter next to
+        # it would need a remote peer for its majority, and would look distant.
         self._round_trips_ms: dict[str, float] = {}
         self._counted_ms: dict[str, float] = {}  # the same, without the increases while this member leads
 
@@ -113,8 +114,10 @@ class PreferredVoters:
 
 
 def displaces(rank: Rank, leader: Rank, chosen_s_ago: float | None) -> bool:
-    """Whether a voter should take over from the leader, which an operator may have chosen. Only a priority
-    overrides that choice, because the operator has set that too."""
+    """Whether a voter should take over from the leader, which an operator may have chosen. Only a higher
+    priority overrides that choice, because priorities are also set by the operator. `chosen_s_ago` is the
+    time since that manual transfer, or None.
+    """
     if chosen_s_ago is None:
         return rank > leader
     return rank.priority > leader.priority and chosen_s_ago >= CHOSEN_S - STEADY_S

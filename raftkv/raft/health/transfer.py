@@ -1,8 +1,8 @@
 """Leadership transfer (thesis §3.10).
 
-The leader appends no new writes until its successor has caught up and campaigned. They wait in
-`requests/forwarding.py`, like those of a follower. The leader gives up after an election timeout, or after
-`Timing.lag_s_max` if the successor keeps up and may only be waiting for its disk.
+The leader appends no new writes until its successor has caught up and campaigned. New writes wait in the
+forwarding queue (`requests/forwarding.py`), like those of a follower. The leader gives up after an election
+timeout, or after `Timing.lag_s_max` if the successor keeps up and may only be waiting for its disk.
 
 `_SuccessorRank` chooses the successor for every kind of transfer. Only an operator who names a target
 overrides it.
@@ -34,9 +34,11 @@ class _SuccessorRank(NamedTuple):
 
     stores: bool  # It persists log entries.
     is_dependable: bool  # It has also caught up, and is not stopping.
-    can_win: bool  # It is known to reach a majority. One that has yet to report only seems free of defects.
+    # It is known to reach a majority. False until its first health report, before which it merely appears to
+    # have no defects.
+    can_win: bool
     health: int  # the negated `severity` of its defects, so that 0 is best
-    followers: int  # how many members it reaches; the clients of the others would lose their service
+    followers: int  # how many members it reaches; those that it can't reach could not serve their clients
     rank: Rank
     match_index: int
 

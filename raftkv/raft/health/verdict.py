@@ -154,9 +154,10 @@ def _mismatch(flag: str, names: Mapping[str, list[str]]) -> str:
 def _broken_links(
     members: Sequence[MemberRecord], addresses: Mapping[str, str], known_down: Collection[str]
 ) -> Iterator[Problem]:
-    """Blames a member if nobody reaches it, and otherwise the links that fail. A split has one cause, so
-    the links between its groups are not listed. The links of a single isolated member are listed, since its
-    address may be wrong."""
+    """Reports a member as unresponsive if nobody reaches it, and otherwise reports each failed link. A
+    network partition is reported once, so the links between its groups are not listed. The links of a single
+    isolated member are listed, since its address may be wrong.
+    """
     groups = _groups(members)
     if len(groups) > 1:
         listed = " and ".join(f"({', '.join(each.name for each in group)})" for group in groups)
@@ -186,7 +187,7 @@ def _broken_links(
 def _groups(members: Sequence[MemberRecord]) -> list[list[MemberRecord]]:
     """Groups the members that have reported, so that no link between two groups works in either direction."""
     if any(member.responds and not member.has_reported for member in members):
-        return []  # It may be linked to all.
+        return []  # A member that has not reported its links may connect all the groups.
     groups: list[list[MemberRecord]] = []
     for member in (each for each in members if each.has_reported):
         joined = [group for group in groups if not all(_are_apart(member, other) for other in group)]

@@ -49,7 +49,8 @@ class FirstCommands:
         self._level = 0  # The cluster's level at that time.
         # The state still belongs to the cluster that it was restored from. Once false, this stays false.
         self.awaits_adoption = self._is_restored()
-        # These are found now, because reading every leased key would cost a new leader its first heartbeats.
+        # The leases to revoke are found at startup, because reading every leased key after an election would
+        # delay the new leader's first heartbeats.
         self._locked_leases = applier.machine.leases.with_locks() if self.awaits_adoption else []
 
     def check_adopted(self) -> None:

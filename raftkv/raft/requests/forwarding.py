@@ -45,7 +45,8 @@ from raftkv.raft.requests.proposals import EXPIRE_S, Done
 MESSAGE_WRITES_MAX: Final = 512
 MESSAGE_BYTES_MAX: Final = 1 << 20
 WINDOW_BYTES_MIN: Final = 256 << 10  # takes two seconds at 1 Mbit/s
-# A rejection takes the leader about 0.1 ms, and a window can hold enough small writes to cause an election.
+# A rejection takes the leader about 0.1 ms. A follower can have so many small writes in flight that rejecting
+# them all without a pause would delay heartbeats and cause an election.
 REJECTIONS_PER_ROUND: Final = 128
 SESSION_ID_BITS: Final = 63  # IDs are random, so that none repeats after a restart.
 RETRY_S: Final = 0.02  # before a new session in the same term, whose leader has just rejected one
@@ -107,7 +108,8 @@ class Forwarder:
         self._window = LinkWindow(WINDOW_BYTES_MIN, core.timing.lag_s_max, self._round_trip_s)
         self._sample: _Sample | None = None  # At most one write is timed at once.
         self._session: _Session | None = None  # It is replaced only while nothing is in flight.
-        self._retry_at = -math.inf  # A closed session gets no successor in its term before then.
+        # After a session was closed, no new one starts in the same term before this time.
+        self._retry_at = -math.inf
         self._expire_at = -math.inf  # when `tick` next checks the deadlines
         self.writes = 0  # accepted since the start, and so the number of the latest one
 

@@ -1,4 +1,4 @@
-"""The timers that end leases. No I/O.
+"""The timers that expire leases. No I/O.
 
 The log says which leases exist (`kv.leases`). The leader runs a timer for each, and proposes `EndLease` when
 it runs out. Followers run the same timers, but only to estimate the time that a key has left.
@@ -12,8 +12,8 @@ it runs out. Followers run the same timers, but only to estimate the time that a
 
 **A lease that nobody renews does end, however often the leader changes.** A new leader continues from the log
 time of the last renewal, and adds `GRACE_S` for the holder to find it. The grace is not logged, so it does
-not add up. While there are leases and nothing else is written, the leader logs empty entries, called
-*checkpoints*, because only entries advance the log time.
+not accumulate over several elections. While there are leases and nothing else is written, the leader logs
+empty entries, called *checkpoints*, because only entries advance the log time.
 
 Below level 5 a renewal only restarts the leader's timer (`keep`), and a new leader gives every lease its full
 time again.
@@ -53,8 +53,8 @@ CHECKPOINTS_PER_TERM = 4
 _STALE_ENTRIES_MAX = 1_000  # stale queue entries allowed, beyond one per live lease
 
 
-# Changes when the cluster begins to log renewals, or was restored. Then all timers are set again. It is only
-# compared, but after every entry, so it is a plain tuple.
+# A value that changes when the cluster begins to log renewals, or has been restored. All timers are then set
+# again. It is a plain tuple for speed, because it is compared after every applied batch.
 _Epoch = tuple[int, int]
 
 

@@ -33,7 +33,7 @@ from raftkv.raft.messages import AT_ONCE, NO_READ_INDEX, ReadIndexReply, ReadInd
 from raftkv.raft.requests.proposals import EXPIRE_S
 
 FIRST_REQUEST_ID_BITS = 48  # This leaves ample room to count up within the 63 bits of a message.
-BACKOFF_MAX = 2  # A request is tiny, so the pause between two repeats grows only this much.
+BACKOFF_MAX = 2  # A request is tiny, so the pause between its retries grows by at most this factor.
 
 CLOCK_ERROR = 0.1  # the tolerated drift between two members' clocks
 

@@ -47,7 +47,7 @@ log = logging.getLogger("raftkv.snapshot")
 
 RETRY_S = 10.0  # the pause after a failed snapshot, which usually means that the disk is full
 ENTRY_OVERHEAD_BYTES = 64  # roughly what the journal adds to an entry that has a frame of its own
-_AMPLE_HEADROOM_BYTES = sys.maxsize  # The headroom on a disk limits nothing until that is nearly full.
+_AMPLE_HEADROOM_BYTES = sys.maxsize  # stands for any headroom, as long as the disk is not nearly full
 
 SHARE_MIN = 0.5  # No member's snapshot is due below this share of the limits; see `SnapshotSchedule`.
 # Reading one page blocks the event loop for about 0.1 ms.
@@ -56,7 +56,7 @@ PAGE_RECORDS = 250
 RECORDS_PER_TICK = 2_000
 # Compressing and hashing this much takes about a tenth of a tick. A gigabyte takes 40 s.
 BYTES_PER_TICK = 500_000
-# A snapshot exceeds that limit if it must, to advance this many times as fast as the journal grows.
+# A snapshot may exceed `BYTES_PER_TICK` in order to advance this many times as fast as the journal grows.
 BYTES_PER_JOURNAL_BYTE = 16
 _TICKS_PER_S = 50  # See `Engine.tick`.
 
@@ -184,8 +184,8 @@ class Compaction:
         """Starts a snapshot if one may start, would cover new entries, and is not bound to fail."""
         applied, failure = self._core.last_applied, self._last_failure
         if failure is not None and failure.log_index == applied and self._full_journal.waits:
-            # The same snapshot would fail again, and the journal would use up the reserved disk space that
-            # the attempt releases.
+            # The same snapshot would fail again. An attempt also releases the disk space that is reserved for
+            # snapshots, and the journal, which is waiting for space, would use it up.
             return
         if self._may_start_unrequested() and applied > self._trimmer.snapshot_end().index:
             self._start()
@@ -303,7 +303,8 @@ class Compaction:
         term = core.term_at(index)
         assert term is not None, f"the entry at last_applied {index} is not in the log"
         started_at = core.clock()
-        if self._schedule.allows_long_journal:  # Such a journal takes the disk space of one snapshot.
+        # A long journal can be as large as a snapshot, so an older snapshot is deleted to make up for it.
+        if self._schedule.allows_long_journal:
             self._snapshots.retain(SNAPSHOTS_KEPT - 1, headroom_bytes=self._headroom_bytes)
         membership = core.members.at(index)
         image = self._applier.machine.image(self._forced_layout or Layout.at(membership.level))
@@ -421,8 +422,9 @@ class SnapshotSchedule:
 
     @property
     def _scale(self) -> float:
-        # A limit below the default is meant to keep the journal small. So the history of changes is measured
-        # against the default at least, or its size alone would undo such a limit.
+        # An operator who sets a limit below the default wants a small journal. The revision history is
+        # therefore divided by at least the default limit. Otherwise, the history alone would raise the scale
+        # enough to cancel that setting.
         limit, history_bytes = self._limits.log_bytes_max, self._applier.machine.open_history.bytes_kept
         data_bytes = self.state_bytes - history_bytes
         return max(1.0, data_bytes / limit + history_bytes / max(limit, LOG_BYTES_MAX))

@@ -29,7 +29,7 @@ from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 
 LOG_BYTES_MAX = 64 << 20  # the default
-KEPT_SHARE_DIVISOR = 10  # This share of the limits stays in memory; see `CompactionLimits`.
+KEPT_SHARE_DIVISOR = 10  # A tenth of the limits stays in memory; see `CompactionLimits`.
 DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
 
 SNAPSHOTS_KEPT = 2
@@ -85,7 +85,8 @@ class LogSize(NamedTuple):
 class LogTrimmer:
     """Takes entries through the three steps.
 
-    `headroom_bytes` is what the disk has left. The entries that are kept for others may take half of it.
+    `headroom_bytes` is the disk space that would be left after the next snapshot. The entries that are kept
+    only for followers and the backup may take half of it.
     """
 
     def __init__(
@@ -185,7 +186,8 @@ class LogTrimmer:
         # A follower that is cut off for a moment resumes its transfer, and then needs the log after it.
         fetched = self._snapshots.being_fetched()
         fetched_indexes = [manifest.index for manifest in self._snapshots.kept if manifest.id in fetched]
-        # One that has just returned may take an offer before it counts as reachable, or requests a part.
+        # A follower that has just reconnected may accept a snapshot offer before it counts as reachable or
+        # has requested a part, so the log after an offered snapshot is kept too.
         snapshot_indexes = (*fetched_indexes, *self._snapshots.offered_indexes())
         return min(self._hooks.archived(), self._core.replication.matched_by_all, *snapshot_indexes)
 

@@ -71,7 +71,9 @@ class LogCatchUp:
         return self._wal.memory.evicted_term(self._core.next_index[peer] - 1)
 
     def _read(self, peer: str) -> None:
-        """Starts reading the peer's next entries, unless its position is a guess or its window is full."""
+        """Starts reading the peer's next entries, unless the leader is still probing for the end of its log,
+        or too many bytes are in flight to it.
+        """
         progress, index = self._core.replication.progress[peer], self._core.next_index[peer]
         if peer in self._reading or progress.state is PROBE or not progress.window_open:
             return
@@ -152,8 +154,8 @@ class SnapshotSender:
     def offer_if_disk_full(self, peer: str, report: HealthReport, image_bytes: int) -> None:
         """Offers a snapshot to a follower that reports a disk too full for the log, if one fits there.
 
-        With it, the follower skips the values that were written and deleted since it stopped. If only a new
-        snapshot would fit, whose size is at most `image_bytes`, that is taken first.
+        A snapshot can be smaller than the missing log, because it omits overwritten and deleted values. If
+        only a new snapshot would fit, whose size is at most `image_bytes`, that is taken first.
         """
         applied_index, space_bytes = report.applied_index, report.space_bytes
         if space_bytes is None or not self._core.is_leader or peer not in self._core.members.peers:
