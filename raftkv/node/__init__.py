@@ -12,11 +12,11 @@ its result to the loop as a callback. No code here needs a lock.
     data_directory.py      opens its disk; `startup.py` reconciles the journal and the snapshot
     rollback_detection.py  notices that a member runs on an older copy of its disk
     succession.py          stops a member whose cluster was replaced by a recovered or restored one
-    copies.py              keeps a copy of a cluster off its original's addresses
+    copies.py              keeps a test copy of a cluster from using the original's addresses
     staleness.py           how old this member's data may be
     threads.py             executor threads for blocking work
     snapshots.py           the operations on snapshots that the API offers
-    store_jobs.py          runs the backup and the other jobs for the cluster's store, and probes that store
+    store_jobs.py          runs the backup and the other jobs for the backup store, and probes that store
     drill_schedule.py      schedules test restores of the backup, which `drill.py` runs
     status.py              the member's status; `measures.py` has its metrics
     restore.py             creates the data directories of a new cluster from a backup

@@ -1,10 +1,10 @@
-"""Keeps a copy of a cluster, made for a rehearsal or for staging, out of its original's way.
+"""Prevents a copy of a cluster, made for a rehearsal or for staging, from being mistaken for the original.
 
 Unlike a cluster restored after a disaster, a copy does not announce that it replaces the original. So the
-original's members keep running (`succession.py`), and clients don't switch to the copy. But the original's
-clients and load balancers still know the address of the machine that it was made on, and most can't tell one
-cluster from another. They would read old data there, and lose their writes. So a copy does not run at an
-address of its original, which a file in its data directory lists.
+original's members keep running (`succession.py`), and clients don't switch to the copy. But if the copy runs
+at an address of the original, the original's clients and load balancers may connect to it, and most can't
+tell one cluster from another. They would read old data, and lose their writes. So a copy refuses to start at
+any of those addresses, which `original.json` in its data directory lists.
 
 Host names are resolved before addresses are compared. A forwarded port can't be seen from this machine, so a
 copy also stops as soon as a member of the original dials it.

@@ -53,7 +53,7 @@ class DataDirectory:
 
     path: Path
     stored: Stored  # the content of the identity file
-    opened: InitialState  # Its machine and snapshot are those that the node started from.
+    opened: InitialState  # the journal, and the state machine and snapshot that the node started from
     journal: OsDisk
     reserve: Reserve
     watermarks: dict[str, int]  # the index that each disk's log has reached (`rollback_detection.py`)
@@ -138,7 +138,9 @@ class DataDirectory:
             raise data_removed(str(error.filename)) from error
 
     def join_cluster(self, action: Persist) -> None:
-        """Durably records that this disk belongs to the cluster. Blocks."""
+        """Durably records that this disk belongs to the cluster. `action` has the cluster's initial
+        membership and, if this node was added later, the one that added it (`joined`). Blocks.
+        """
         if action.joined is not None:
             self.stored = begin_join(self.path, self.stored, action.joined)
         startup.bootstrap(self.opened.wal, action.membership)

@@ -1,8 +1,8 @@
 """Runs one drill (a test restore of the backup) in a separate process, which `drill_schedule.py` starts.
 
 It reads a request from stdin, restores that state from the backup store into memory, and compares the SHA-256
-of its records with that of the node's own snapshot. It also reads every value that the state has in the
-backup store. It prints an empty line on success, or the problem.
+of its records with that of the node's own snapshot. It also reads every offloaded value that the state refers
+to. It prints an empty line on success, or the problem.
 
 The drill must not harm the serving node. It runs at the lowest priority, has a memory limit, is the OOM
 killer's first choice, and writes nothing to the data directory. It does record in the backup store what it
@@ -53,7 +53,9 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], None] = time.sleep) -> str:
-    """Returns what a restore gets wrong, or "". Raises RaftkvError if there is nothing to restore."""
+    """Restores the state at the index of `expected`, the manifest of the node's own snapshot, and returns
+    what is wrong with the result, or "". Raises RaftkvError if there is nothing to restore.
+    """
     _wait_for_log(store, expected, sleep)
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
     check = Check(store, threads=1)

@@ -58,7 +58,7 @@ def is_due_here(name: str, leader: str | None, voters: Iterable[str]) -> bool:
 
 
 class Drills:
-    """Runs this node's drills, one at a time. The supervisor repeats `step`."""
+    """Runs this node's drills, one at a time. The node calls `step` repeatedly as a background job."""
 
     def __init__(self, settings: DrillSettings, engine: Engine) -> None:
         self._settings = settings
@@ -86,7 +86,9 @@ class Drills:
     async def _drill(self) -> None:
         started_at = time.monotonic()
         try:
-            check_version()  # The drill's process would run the code that is installed now.
+            # Raises if another release was installed since startup, because the drill's process would run
+            # that release.
+            check_version()
             created: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
             self._engine.compaction.request(callback_for(created))
             async with asyncio.timeout(SECONDS_MAX):

@@ -6,8 +6,9 @@ That directory may be a mount point, so it can't be renamed. Instead:
 2. The directory is marked as an unfinished restore, which no node starts on, and is cleared.
 3. `restore.py` writes the new cluster, and removes the mark.
 
-A crash before step 2 leaves the old member intact. After it, the next attempt reads the copy. If the
-node starts first, it puts the copy back, so that an abandoned recovery changes nothing.
+A crash before step 2 leaves the old member intact. After step 2, the next recovery attempt reads the copy. If
+the node is started before such an attempt, it puts the copy back, so that an abandoned recovery changes
+nothing.
 """
 
 from __future__ import annotations

@@ -223,7 +223,8 @@ class Links:
                     result if isinstance(result, Fatal) else Fatal(f"can't bootstrap the cluster: {result}")
                 )
                 self._on_fatal(fatal)
-            elif not self._executors.is_stopped:  # Nothing would stop an engine that started after a halt.
+            # If the node is already shutting down, nothing would stop a new engine.
+            elif not self._executors.is_stopped:
                 self._act(self._forming.persisted())
 
         self._executors.run("journal", lambda: self._disk.join_cluster(action), persisted)
@@ -243,7 +244,9 @@ class Links:
             self._act(self._forming.membership_committed(committed))
 
     def _adopt_membership(self, engine: Engine) -> None:
-        """Admits peers by the engine's membership, and stops the node if its level is too new."""
+        """Admits peers by the engine's membership, and stops the node if this release does not support that
+        membership's protocol level.
+        """
         try:
             protocol.check_level(engine.membership, self._name)
         except ReleaseTooOld as error:
@@ -307,7 +310,9 @@ class Links:
         """This node's connection to the peer was admitted."""
         self._rejections.on_admitted()
         if self._running is not None:
-            self._running.rollback.tell(peer.name)  # This must be the first message.
+            # This must be the first message, so that a peer on an outdated copy of its disk stops before it
+            # can vote.
+            self._running.rollback.tell(peer.name)
         if self.known.outbound_connected(peer):
             self.membership_changed()
         self._act(self._forming.peer_connected(peer))
@@ -330,7 +335,8 @@ class _Addresses:
     """Tells the transport where to dial the members.
 
     A new address closes the connection to the old one. So the change is postponed, for at most `RELAY_S_MAX`,
-    while the member is relaying a client's request. That may be the request that changed its address.
+    while a client's request is being relayed to or from that member. It may be the very request that changed
+    the address, whose response would be lost.
     """
 
     def __init__(self, transport: Transport, tunnel: Tunnel) -> None:
@@ -423,10 +429,11 @@ class _Rejections:
         )
 
     def _stop_if_duplicate(self, peer: str, rejection: Rejection) -> None:
-        """Stops this node if it is a clone that no member admits. It would take the original's place at its
-        next restart.
+        """Stops this node if it is a clone that no member admits. Otherwise it would take the original's
+        place as soon as the original restarts.
 
-        One member may have met the copy first, so the others get the time of a handshake to admit this node.
+        This node may be the original, and be rejected by one member that met the clone first. So it waits one
+        handshake timeout for another member to admit it.
         """
         if not rejection.proven or self._known.reached:
             return

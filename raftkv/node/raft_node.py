@@ -91,7 +91,7 @@ MAINTAIN_MEMBERS_S = 0.2
 VERIFY_DISK_S = 1.0
 CLOCK_STEP_S = 1.0  # A smaller difference between the two clocks may be drift or scheduling.
 LEADER_POLL_S = 0.02
-_ABANDONED_MAX = 1_000  # waiters tolerated between sweeps, in addition to one per live waiter
+_ABANDONED_MAX = 1_000  # cancelled waiters that `Waiting` tolerates between sweeps, plus one per live waiter
 
 
 class _Phase(IntEnum):
@@ -147,7 +147,7 @@ class RaftNode:
         self.disk_space: DiskSpace | None = None
         self._staleness: Staleness | None = None
         self._drills: Drills | None = None
-        # Every request reads these two, so the engine's hooks keep them up to date here.
+        # Every request reads these two, so the engine's callbacks keep them up to date here.
         self.machine = Machine()
         self.leadership = Leadership(role="follower", term=0, leader=None, leader_url=None)
 
@@ -312,7 +312,9 @@ class RaftNode:
             self._schedule_tick(max(tick_delay_s, now + TICK_S - time.monotonic(), 0.0))
 
     def _tick_within(self, seconds: float) -> None:
-        """A tick that is due sooner stays, because it may be for a heartbeat."""
+        """Moves the next tick forward. One that is already due sooner is kept, because it may be for a
+        heartbeat.
+        """
         delay_s = max(seconds, TICK_S)
         if time.monotonic() + delay_s < self._next_tick_at:
             self._schedule_tick(delay_s)
@@ -356,7 +358,7 @@ class RaftNode:
             engine.wall_clock_stepped()
 
     def _verify_disk(self, engine: Engine) -> None:
-        """Stops the node if its files were removed, or writes its snapshot again if only that was."""
+        """Stops the node if its files were removed. If only the snapshot is incomplete, writes a new one."""
         disk, snapshot = self._disk, engine.compaction.manifest
 
         def verified(result: bool | BaseException) -> None:
@@ -478,7 +480,7 @@ class RaftNode:
             self.engine.stop()
 
     async def stop(self) -> None:
-        """Stops at once, without transferring leadership or finishing pending requests. Idempotent."""
+        """Stops immediately, without transferring leadership or finishing pending requests. Idempotent."""
         if self._phase is _STOPPED:
             return
         self._phase = _STOPPED
@@ -637,7 +639,9 @@ class RaftNode:
 
     async def _prove_quorum(self, engine: Engine, change: Change, deadline: Deadline) -> None:
         """Returns once a majority of the new voters has shown that it stores entries. Raises like
-        `change_membership`. Half of the time is left for the change itself."""
+        `change_membership`. It waits at most half of the remaining time, leaving the rest for the change
+        itself.
+        """
         after = engine.changes.plan(change)
         if after.voters == engine.membership.voters:
             return
@@ -658,6 +662,8 @@ class RaftNode:
             # The API repeats the request afterwards. A second successor now could split the vote.
             raise NoLeader(f"{engine.name} is transferring leadership to {engine.transfer.to}; try again")
         if to == engine.name:
+            # An operator chose the current leader. Recording that delays automatic transfers to a preferred
+            # voter.
             engine.core.election.mark_chosen()
         elif engine.name not in among:
             await self._transfer(engine, to, among)
@@ -715,7 +721,8 @@ class RaftNode:
                 return defect.detail
         if behind := engine.why_behind():
             return behind
-        # A new cluster can serve reads one entry before it can serve watches and leases.
+        # A new cluster can serve reads as soon as it has a leader, but watches and leases need the revision
+        # history, which the leader's next entry enables.
         expects_history = not self._was_ready and engine.core.committed_membership.level >= WITH_HISTORY
         if expects_history and engine.machine.history.window is None:
             return "the new cluster is still starting; try again shortly"
@@ -797,7 +804,7 @@ class Waiting:
 
 def _time_to_write_s(deadline: Deadline) -> float:
     """Converts a deadline for the engine, which has a clock of its own. Raises Overloaded if it has passed:
-    a write that began now could only be reported as unknown."""
+    a write that began now would time out, and its client could not tell whether it was applied."""
     seconds = deadline - time.monotonic()
     if seconds <= 0:
         raise Overloaded("the request timed out before the write could begin; nothing was written, try again")

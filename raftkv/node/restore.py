@@ -236,7 +236,7 @@ def _write_snapshots(
     keys: DiskKeys,
     progress: Progress,
 ) -> Manifest:
-    """Encoding the state is slow, so only the first directory gets it that way. The others get copies."""
+    """Encodes the snapshot into the first directory, and copies it to the rest, because encoding is slow."""
     name, *others = directories
     first = DirectoryStore.open(directories[name] / "snapshots", keys)
     on_progress = partial(progress, f"writing {name}")

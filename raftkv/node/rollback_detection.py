@@ -7,7 +7,7 @@ never again ends before a committed entry that it has held. That index is the di
 The leader learns the watermarks from the acknowledgements, and sends them to all members. Each member stores
 them, and sends them first on every connection. So a node that lacks its own watermark finds out before it
 gets a vote or a request for one from any member that knows it. It stops, and stores the watermark too, so
-that a restart does not help.
+that a restart cannot bypass the check.
 
 For example, n2 acknowledges entry 900, which is committed. Its disk is then restored from an image whose log
 ends at entry 700. When n2 reconnects, n1 sends it the watermark 900, and n2 stops.
@@ -42,7 +42,7 @@ from raftkv.raft.core.core import Core
 from raftkv.raft.messages import LogWatermarks, Message
 
 FILE: Final = "witness"
-SHARE_S: Final = 0.05  # the shortest time between two of the leader's messages
+SHARE_S: Final = 0.05  # the shortest time between two broadcasts of the watermarks by the leader
 
 
 class _Stored(msgspec.Struct, frozen=True):
@@ -109,7 +109,8 @@ class RollbackDetector:
             self._watermarks = message.watermarks | self._watermarks
             _write(self._directory, self._encoded())
             raise
-        # With a leader, ticks may be postponed, so don't wait for the next one.
+        # While there is a leader, an idle node ticks rarely, so the watermarks are saved without waiting for
+        # the next tick.
         if self._core.leader is not None:
             self._save_if_new()
 

@@ -124,7 +124,9 @@ def _newest_snapshot(directory: Path, keys: DiskKeys) -> tuple[Manifest | None, 
 def _entries_after(
     start: int, manifest: Manifest | None, entries: list[LogEntry], directory: Path
 ) -> list[LogEntry]:
-    """Returns the entries that continue the state at `start`. A log that contradicts it has none."""
+    """Returns the entries after the snapshot at index `start`, or none if the log ends before that index or
+    has another term there.
+    """
     positions = [(index, term) for _, index, term in entries]
     first = entries[0][INDEX] if entries else 0
     verdict = "keep" if manifest is None else reconcile_log(positions, start, manifest.term)

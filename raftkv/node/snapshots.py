@@ -39,8 +39,10 @@ T = TypeVar("T")
 log = logging.getLogger("raftkv.backup")
 
 NEWEST_FORMAT: Final = FORMATS[-1]
-CONVERSIONS_MAX: Final = 2  # Each holds a copy of the recent values. Two nightly jobs may overlap.
-CONVERSION_IDLE_S: Final = 300.0  # long enough for a job that has timed out to run again
+# Each conversion holds a copy of the recent values in memory, so few are kept. Two allow for overlapping
+# backup downloads.
+CONVERSIONS_MAX: Final = 2
+CONVERSION_IDLE_S: Final = 300.0  # long enough for a download that has timed out to be retried
 
 
 class Snapshots:
@@ -151,7 +153,8 @@ class Snapshots:
         if _needs_conversion(stored, format_max):
             converted = (await self._converter.convert(reader, stored, format_max)).manifest
             if stored.format > FORMAT_WITH_SHARED_RECORDS and (omitted := omitted_from(converted)):
-                # Rejecting the download would leave a nightly job with no backup at all.
+                # The older format can't hold everything. Rejecting the download would leave a scheduled job
+                # with no backup at all, so this only warns.
                 log.warning(
                     "download_incomplete snapshot=%s: an older raftkv command is saving this backup without "
                     "any %s. Upgrade that command",
@@ -222,7 +225,9 @@ def _verify(
 
 
 def _recording(reader: PublishedSnapshots | DirectoryStore, name: str, read: Callable[[str], T]) -> T:
-    """Reads a part of a snapshot for a client. Damage that this finds in a store is recorded there."""
+    """Reads a part of a snapshot for a client. If that finds damage in the backup store, the snapshot is
+    recorded there as damaged.
+    """
     try:
         return read(name)
     except SnapshotDamaged:

@@ -7,13 +7,14 @@ leader does not show that, because a member that is catching up hears it all the
 - A linearizable read has completed. The data was current when it began.
 - The member leads, and a majority has responded so recently that none can have elected another.
 
-The first assumes that the message was not old on arrival. After a silence it may be, since it may have waited
-behind a large one, in a partition, or while this process was paused. After a silence, messages are therefore
-trusted again only once a linearizable read has made the round trip.
+The first assumes that the message was not old on arrival. After a silence from the leader it may be old,
+since it may have waited behind a large one, in a partition, or while this process was paused. After a
+silence, messages are therefore trusted again only once a linearizable read has made the round trip.
 
 Writes can also form a queue without any silence: if a link becomes slow, those in transit trickle in for a
-long time. So while writes arrive, a read goes through the same queue now and then. Messages are trusted only
-for one election timeout after such a read began, which limits how long they can have been queued.
+long time. So while writes arrive, the member periodically makes a linearizable read, whose reply waits in the
+same queue. Messages are trusted only for one election timeout after such a read began, which limits how long
+they can have been queued.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ from raftkv.raft.engine import Engine
 # the oldest, and so overstates its staleness.
 UNAPPLIED_MAX: Final = 1000
 READ_S_MAX: Final = 60.0  # Only a lost response takes this long.
-READS_PER_TIMEOUT: Final = 4  # Over a long distance too, the next read completes before the last one expires.
+# Reads are repeated this often per election timeout, so that even with a long round trip the next one
+# completes before the last one expires.
+READS_PER_TIMEOUT: Final = 4
 
 
 class Staleness:

@@ -101,7 +101,8 @@ def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
             f"snapshot, or {READMIT}"
         )
     if verdict == "reset":
-        if snapshot.term > wal.term:  # A slow journal had not even recorded that leader's term.
+        # The snapshot came from a leader whose term the journal had not recorded yet.
+        if snapshot.term > wal.term:
             wal.set_hard_state(snapshot.term, None)
         wal.reset(snapshot.index, snapshot.term, NO_OP)
         sync(wal)
@@ -176,9 +177,9 @@ class _Checkpoint:
     writes the result as a new snapshot before the journal drops them. A crash at any point leaves either the
     old journal, which is read again, or the new snapshot with a journal that reaches it.
 
-    While the journal is opened, it keeps the last `bytes_kept` of the log in memory. It calls `apply` for the
-    entries before those, and then `commit`. Nothing is read from disk until it is first needed, because the
-    store may be opened only once the journal is locked.
+    While it is being opened, the journal keeps the last `bytes_kept` of the log in memory. It calls
+    `apply` for the entries before those, and then `commit`. Nothing is read from disk until it is first
+    needed, because the snapshot directory may be opened only once the journal is locked.
     """
 
     def __init__(

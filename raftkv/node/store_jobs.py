@@ -1,8 +1,8 @@
 """What a node does for the backup store, if it was started with one.
 
-Every node probes the store and its mirror, and follows how far the backup has come. The leader also writes
-the backup, and maintains the values there. `backup/` and `values/` do that work. This module connects them to
-the engine and the threads.
+Every node probes the store and its mirror, and tracks the backup's progress. The leader also writes
+the backup, and maintains the offloaded values. `backup/` and `values/` do that work. This module connects
+them to the engine and the threads.
 
 The *mirror* is a second backup store that holds a copy of the first. The *scrub* checks the store for damage,
 and a *migration* moves the cluster to another store. The *supervisor* runs background jobs: each returns the
@@ -45,7 +45,7 @@ from raftkv.values.store import ValueStore
 log = logging.getLogger("raftkv.backup")
 
 FLUSH_POLL_S: Final = 0.01
-PROBE_INTERVAL_S: Final = 2.0  # shorter than the time after which an unhealthy leader hands over
+PROBE_INTERVAL_S: Final = 2.0  # shorter than the time after which an unhealthy leader steps down
 PROBE_RETRY_S: Final = 1.0
 
 
@@ -179,7 +179,8 @@ class StoreJobs:
             interval_s=settings.archive_interval_s,
             lease_s=settings.timing.election_timeout_s_max,
             keep=lambda: values.retention.agreed,
-            # Each store has its own threads, since the one that the cluster leaves may hang.
+            # Each backup store has its own threads, because a store that the cluster is migrating away from
+            # may hang.
             run=lambda thread, job, done: self._executors.run(
                 f"{thread} {values.stores.name_of(store)}", job, done
             ),
@@ -231,13 +232,14 @@ class StoreProbe:
     """Checks that this node can reach the backup store, or its mirror.
 
     Only the leader makes backups, but each follower must know too. Otherwise a leader could not tell its own
-    broken route or credentials from an outage of the store, in which a handover would not help.
+    broken route or credentials from an outage of the store, in which a leadership transfer would not help.
 
     One request that hangs says little about the store. So a second probe starts beside a late one, and the
     response to either counts.
 
     `error` says why the last probe failed, or is empty. `step` is a job for the supervisor.
-    `is_recorded` returns whether the membership names the store. Until then, a missing store is no error.
+    `is_recorded` returns whether the membership records this store as the cluster's. Until it does, the store
+    may not have been created yet, so its absence is not an error.
     """
 
     def __init__(
@@ -326,7 +328,9 @@ def warn_if_backups_stopped(membership: Membership, settings: NodeSettings, *, h
 
 
 def _position_of(engine: Engine) -> Position:
-    """Returns how far the log has come. Only a leading member has a term and a log time to back up with."""
+    """Returns the log's progress, for the backup. Only the leader writes the backup, so the term and the log
+    time are set only there.
+    """
     core = engine.core
     return Position(
         term=core.term if core.leading else None,

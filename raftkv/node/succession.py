@@ -3,11 +3,11 @@
 A recovered or restored cluster has a new id, and its membership names its *predecessors*. If machines of a
 predecessor come back, they may still be a majority of their own, and would serve data that was given up.
 
-A cluster that is known to be a copy names no predecessor (`copies.py`). But a restored cluster may be a copy
-that nobody has declared, for a test or for staging, and that must not stop the original either. So
-only one thing counts as evidence: this node dials one of its own members, and the new cluster responds at
-that address. An inbound connection from the new cluster proves nothing, since a copy may have the original's
-configuration.
+A cluster that was explicitly restored as a copy, for a test or for staging, names no predecessor
+(`copies.py`). But an operator may restore a copy without saying so, and such a copy must not stop the
+original either. So only one thing counts as evidence: this node dials one of its own members, and the new
+cluster responds at that address. An inbound connection from the new cluster proves nothing, since a copy may
+have the original's configuration.
 
     the new cluster was made by   this node                              verdict
     `cluster recover`                                                    replaced: the command found no leader
@@ -24,8 +24,9 @@ member, so a recovered cluster also dials its configured members that have not j
 meet, both apply the same order (`_is_superseded`), and exactly one stops. A cluster without a leader stops no
 other in this way, because it may be left over from an abandoned attempt.
 
-The verdict is kept in the data directory. Otherwise a replaced node would serve whenever its successor
-restarts, and an original would take the copy for its successor at its own next start.
+The verdict is kept in the data directory. Otherwise a node of the old cluster would serve again whenever the
+new cluster is down. And after its next restart, a node of an original would mistake the copy for its
+replacement.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ from raftkv.system.sync import replace_file
 log = logging.getLogger("raftkv.node")
 
 FILE: Final = "successor.json"
-CALL_REMEMBERED_S: Final = 10.0  # A member that runs dials again every second.
-LISTEN_S: Final = 8.0  # A leader needs this long to dial a new process, if its name server is slow.
+CALL_REMEMBERED_S: Final = 10.0  # how long a contact counts as recent; a running member redials every second
+LISTEN_S: Final = 8.0  # the wait for a leader, which may need this long to dial this node if DNS is slow
 COPIES_MAX: Final = 16  # more than can be at the members' addresses at once
 
 
@@ -68,15 +69,20 @@ class Verdict(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class _LeaderSearch:
-    """A node that has had no leader keeps meeting a restored cluster."""
+    """The wait for a leader by a node that has had none since it started, and that keeps finding a restored
+    cluster at its members' addresses.
+    """
 
-    since: float  # From then on, it would have heard a leader.
+    since: float  # Since this time, the node would have heard from a leader if there were one.
     renewed_at: float
     accounted_for: set[str]  # the members that it has reached, or at whose addresses the new cluster runs
 
 
 class Succession:
-    """Judges the nodes of other clusters that this node meets. `verdict` is the one on its disk."""
+    """Decides whether another cluster that this node meets has replaced its own. `verdict` is the stored
+    result of an earlier decision. A `Hello` is the handshake message in which a node states its name and
+    cluster.
+    """
 
     def __init__(
         self,
@@ -139,8 +145,9 @@ class Succession:
             self._search = None
 
     def _rules_out_leader(self, own: Membership, accounted_for: set[str]) -> bool:
-        """Whether a leader would have been heard by now. One may yet exist while the voters that this node
-        knows nothing of are a majority."""
+        """Whether a leader would have been heard by now. A leader can't be ruled out as long as a majority of
+        the voters is neither reached by this node nor replaced by the new cluster.
+        """
         now, search = now_s(), self._search
         if search is None or not self.abstains:
             search = self._search = _LeaderSearch(now, now, set())

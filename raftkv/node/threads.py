@@ -2,13 +2,13 @@
 loop as callbacks.
 
     journal         opens the data directory, and writes the group commits that need a thread
-    snapshot        creates, receives and prunes snapshots, applies long entries, and frees replaced states
+    snapshot        creates, receives and prunes snapshots, applies long entries, and frees obsolete states
     snapshot-read   reads snapshots and entries for followers, checks the data directory, saves watermarks
     snapshot-store  reads the leader's snapshot from the backup store
     archive …       uploads snapshots to one store, and `log-archive …` the log
     conversion      converts a snapshot that an older client downloads
     store-probe     checks that the backup store responds, and `mirror-probe` its mirror
-    values-…        the pools of `values/store.py`
+    values-…        read and write offloaded values (`values/store.py`)
 
 A call to the backup store can block for as long as the store is unreachable. Unlike those of
 ThreadPoolExecutor, these are daemon threads, so such a call can't keep the process from exiting.
