@@ -1,8 +1,9 @@
 """The rules for admitting a peer that has proven the cluster secret (`handshake.py`). No I/O.
 
 The secret does not show that a peer is the member that it claims to be. A node with an empty or a copied disk
-knows it too, but not the votes and entries that were promised in its name. So each end introduces itself with
-a `Hello`, which the other compares with the membership. A `Rejection` tells the operator what to do.
+knows the secret too, but lacks the votes and entries that the real member has acknowledged. So each end
+introduces itself with a `Hello`, which the other compares with the membership. A `Rejection` tells the
+operator what to do.
 
 An *instance* is the random ID of a node's disk. A node has *formed* once it belongs to a bootstrapped
 cluster.
@@ -34,8 +35,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 
     `target` is the node that the sender means to reach, and `me` holds the addresses that the sender was
     started with. It supports the protocols from `protocol_min` to `protocol`, and versions of the frame
-    format up to `frame_form`. `process` is a random ID of this run of the node. Older releases neither send
-    nor read it.
+    format up to `frame_form`. `process` is a random ID of this run of the node, and is empty from older
+    releases.
 
     Before the cluster has formed, `cluster` is empty, `members` lists the configured members by name, and
     `joining` says that the sender waits to be added to an existing cluster. Afterwards, `membership` is the
@@ -129,7 +130,7 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Rejection 
         return None
     own = [committed]
     if effective is not None and effective.version > committed.version:
-        own = [effective, committed]  # A rejection gives the reason under the first.
+        own = [effective, committed]  # If all reject the peer, the reason for the first is reported.
     reported = [
         membership
         for membership in (hello.membership, *admission_state.reported)

@@ -32,7 +32,8 @@ _TLS_PREFIXES = (b"\x16\x03", b"\x15\x03")
 # tcpi_min_rtt in struct tcp_info (linux/tcp.h): the minimum of the last five minutes, in microseconds. The
 # smoothed value would include the receiver's delayed ACKs, because a connection carries data one way only.
 _TCP_MIN_ROUND_TRIP = struct.Struct("=148xI")
-# Linux rejects more. That shortens no timeout there, because TCP_USER_TIMEOUT overrides the count.
+# Linux rejects a higher TCP_KEEPCNT. The cap shortens no timeout, because TCP_USER_TIMEOUT overrides the
+# count.
 _KEEPALIVE_PROBES_MAX = 127
 
 
@@ -49,7 +50,7 @@ class Limits:
     reconnect_seconds_min: float = 0.05
     reconnect_seconds_max: float = 1.0
     peer_timeout_ms: int = 2000  # The wait for TCP's acknowledgements: a few election timeouts.
-    ping_seconds: float = 0.5  # a connection ends after `SILENT_PINGS_MAX` times this without a response
+    ping_seconds: float = 0.5  # the ping interval; a connection ends after several unanswered pings
 
 
 @dataclass(frozen=True, slots=True)

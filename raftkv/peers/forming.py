@@ -20,11 +20,11 @@ coordinator that crashes halfway leaves nobody behind.
 
 Why there is never a second cluster: suppose that a coordinator persists cluster X and then loses its disk.
 Its new instance bootstraps nothing without a Ready from every member, sent to that instance on its current
-connection. A member that X has reached is not empty, and sends none. A member that has sent one receives
-nothing more from the old instance, because the transport replaces a peer's older connection and discards what
-it still held. And X spreads only from members that have it on disk. `round` ties a Ready to the coordinator's
-current connection, so a member that has restarted must send it again. If every member that knew X loses its
-disk too, X is gone; this module cannot prevent that.
+connection. A member that has persisted X is not empty, and sends no Ready. A member that has sent a Ready
+receives nothing more from the coordinator's old instance, because the transport replaces a peer's older
+connection and discards what it still held. And X spreads only from members that have it on disk. `round` ties
+a Ready to the coordinator's current connection, so a member that has restarted must send it again. If every
+member that knew X loses its disk too, X is gone; this module cannot prevent that.
 
 A node that is added to an existing cluster learns of it in the same way. Any connected member that knows its
 disk to be the one that was added sends Found with the founding and the current membership. The node's log

@@ -9,7 +9,7 @@ The body of a tunnel's frame is also encrypted, with AES-256-GCM under a key der
 the nonce below. It can hold a client's token or password, and the Raft port may run without TLS while the API
 has it.
 
-The MAC uses the connection's frame key, in the latest form that both ends support:
+The MAC uses the connection's frame key, in the latest *form* (version) that both ends support:
 
     1   BLAKE2b-128, keyed, over sequence u64 | payload
     2   AES-256-GMAC over the payload; its nonce is sequence u64 | 0 u32
@@ -74,7 +74,7 @@ def mac_of(key: bytes, form: int) -> Mac:
 
 
 def reverse_key(key: bytes) -> bytes:
-    """Returns the key of the acceptor's frames, given the dialer's."""
+    """Given the dialing end's frame key, returns the key for the frames that travel the other way."""
     return hashlib.blake2b(b"raftkv acceptor frames", key=key, digest_size=32).digest()
 
 

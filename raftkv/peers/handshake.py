@@ -58,7 +58,8 @@ _GREETING = struct.Struct(f"<{len(_MAGIC)}sBB{NONCE_BYTES}s")
 _LENGTH = struct.Struct("<H")
 _MAC_BYTES = 32
 _STATEMENT_HEADER_BYTES = _LENGTH.size + _MAC_BYTES
-_NO_STATEMENT = b""  # A MAC also covers the statement before its own, but the dialer's is the first.
+# A statement's MAC also covers the preceding statement, but nothing precedes the dialer's.
+_NO_STATEMENT = b""
 
 
 class HandshakeFailed(Exception):

@@ -8,7 +8,7 @@ The *instance* is a random ID of this disk, and `founding` is the cluster's firs
 
 Invariants:
 - The instance ID is generated once, for a data directory without a journal or a snapshot. Data without an
-  identity is rejected, because a new instance would disown the votes and entries in it.
+  identity is rejected, because its votes and entries were given under an instance ID that is no longer known.
 - The file is replaced atomically (written to a temporary file, synced, renamed, and the directory synced), so
   a crash leaves either the old or the new one.
 - A cluster's founding becomes durable in the journal's first entry, and is recorded here afterwards.
@@ -222,7 +222,9 @@ def end_restore(directory: Path) -> None:
 
 
 def _finish_or_reject(directory: Path) -> None:
-    """Removes the marker if another directory of the same restore has lost its own; see `begin_restore`."""
+    """Removes the marker if that of another directory in the same restore was already removed, which proves
+    that all are complete. Otherwise raises Fatal.
+    """
     marker = _read_unfinished(directory)
     others = [] if marker is None else [Path(path) for path in marker.directories]
     if not any((path / FILE).exists() and not (path / UNFINISHED).exists() for path in others):
@@ -270,8 +272,9 @@ def _load(path: Path, name: str) -> Stored:
 
 
 def reject_foreign_directory(directory: Path) -> None:
-    """Raises ConfigError if a new node would bootstrap an empty cluster beside the data that it was meant
-    for."""
+    """Raises ConfigError if the directory holds etcd's data, or a whole cluster of `raftkv up`. A new node
+    would ignore that data, and bootstrap an empty cluster beside it.
+    """
     if (directory / FILE).exists():
         return
     reject_etcd_directory(directory, for_one_node=True)

@@ -11,7 +11,8 @@ Invariants:
   order. A violation closes the connection, logs a warning and changes nothing else.
 - At most one connection per peer delivers messages. A newer one replaces it, and whatever the older one still
   held is discarded.
-- If two processes claim to be one member, the one that this node has dialed is admitted, or else the first.
+- If two processes claim to be one member, the one that this node has dialed is admitted, or else the one that
+  connected first.
 - Unauthenticated connections are limited in number and in time.
 
 A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster. A
@@ -58,7 +59,9 @@ from raftkv.raft import messages
 
 _LISTEN_BACKLOG = 1024
 _CLOSE_WAIT_S = 1.0  # A connection that fails to close must not hold up a shutdown.
-_CONNECTIONS_PER_HANDSHAKE = 4  # A TLS port also counts those that are admitted or closing.
+# A TLS port's connection limit is this multiple of its handshake limit, because it also counts admitted and
+# closing connections.
+_CONNECTIONS_PER_HANDSHAKE = 4
 
 T = TypeVar("T")
 
@@ -237,7 +240,8 @@ class InboundConnection(asyncio.Protocol):
         self._peer_name: str | None = None  # None until the peer has proven the secret
         self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
         self._deadline: asyncio.TimerHandle | None = None  # for the handshake, from `connection_made` on
-        # The acceptor refers back to this object, which never learns if TLS fails. So it is made only later.
+        # The `Acceptor` is created only in `connection_made`. It refers back to this object, which gets no
+        # callback if the TLS handshake fails, so the reference cycle would never be broken.
         self._consumer: Acceptor | FrameReceiver | None = None
 
     def _on_hello(self, hello: Hello) -> Rejection | None:
@@ -432,8 +436,10 @@ class FrameReceiver:
         self._stall_check = asyncio.get_running_loop().call_later(STALL_CHECK_S, self._check_stall)
 
     def _check_stall(self) -> None:
-        """While a message is incomplete, takes a response on the other connection as a sign of life. That
-        bridges the time in which TCP recovers from packet loss."""
+        """Runs periodically while a message is incomplete. It pings the peer on this node's outbound
+        connection, and reports a response as if more of the message had arrived. So the peer is not presumed
+        dead while TCP recovers from packet loss, for up to `STALL_TIMEOUTS_MAX` peer timeouts.
+        """
         now = monotonic()
         has_timed_out = now > self._heard_at + STALL_TIMEOUTS_MAX * self._timeout_s
         if self._is_stopped or not self.has_partial_message or has_timed_out:

@@ -10,8 +10,8 @@ a majority of the other voters in its own committed membership rejects it, which
 needs.
 
 The node's own log cannot decide this, because the entry that removes it may be followed by one that adds it
-again. The node then continues with its disk, like any member that was away. It could not safely give that
-disk up, because a member that was removed together with it may still count on it.
+again. The node then continues with its disk, like any member that was away. It could not safely discard that
+disk, because a member that was removed together with it may still rely on the votes and entries there.
 
 Votes and acknowledgements are always counted by the membership in the log (`raft/core/core.py`).
 
@@ -223,7 +223,8 @@ class KnownMembers:
         return min((protocol.PROTOCOL, *(self._outbound[name].protocol for name in peers)))
 
     def awaiting_move(self) -> set[str]:
-        """Returns the members that still run at the address from which they were redirected."""
+        """Returns the members for which an operator has recorded a new address, but that still run at the old
+        one."""
         membership = self.effective or self.committed
         return set() if membership is None else self._moves.awaited(membership)
 
@@ -255,7 +256,7 @@ class KnownMembers:
         """Only a live connection counts, because an earlier Hello may name a disk that is gone."""
         hello = self._outbound.get(name)
         if hello is None or hello.process == self._departed_processes.get(name):
-            return None  # A member that is replaced while it runs is about to stop.
+            return None  # Not connected, or still the process that was removed and is about to stop.
         return Bind(name, hello.instance)
 
 

@@ -46,11 +46,13 @@ from raftkv.system.futures import wait_for_any
 # attempt adds a line to its log.
 RENEW_SECONDS = 2.0
 
-# A dying process closes its sockets one by one, so the first dial may come too early to show that it is gone.
-# Failover waits for that, so the backoff after a lost connection starts this many doublings lower.
+# A refused connection shows that a leader has exited, and starts an election early. But a dying process
+# closes its sockets one by one, so the first redial may not be refused yet. After a lost connection, the
+# backoff therefore starts this many doublings below its usual minimum.
 _QUICK_DIALS = 4
 _DOUBLINGS_MAX = 16  # This only bounds the exponent. `Limits` bounds the delay itself.
-_DUPLICATES_MAX = 16  # A clone that is restarted in a loop is a new process each time.
+# This bounds `_duplicates`: a clone of a member that restarts in a loop is a new process each time.
+_DUPLICATES_MAX = 16
 # A larger payload is written separately from its header, which is cheaper than copying it.
 _JOIN_BYTES_MAX = 64 * 1024
 
@@ -137,9 +139,9 @@ class Connector:
     async def _open(self, address: str, secret: bytes) -> OutboundConnection | Rejected | Unreachable:
         """Dials one address, and remembers it if the peer is there.
 
-        A proxy accepts a connection at once, so silence may mean a lost attempt as well as a slow one. New
-        attempts are therefore started beside the earlier ones. The first to get a response ends the others,
-        because the peer would keep only the last to finish.
+        A proxy accepts a connection at once, so an attempt without a response may be either lost or slow. New
+        attempts are therefore started in parallel with the earlier ones. The first to get a response ends the
+        others, because the peer would keep only the last to finish.
         """
         attempts: dict[OutboundConnection, asyncio.Task[Established | Rejected | Unreachable]] = {}
 
@@ -234,7 +236,8 @@ class Connector:
         finally:
             link.end("closed")
             self._disconnected()
-        # Only a stable connection is dialed again at once, or two nodes with one name would thrash.
+        # The backoff is reset only after a connection that lasted. Otherwise, two nodes with the same name
+        # would keep displacing each other in a tight loop.
         if loop.time() - connected_at > self._context.limits.reconnect_seconds_max:
             self._backoff.restart()
         return reason
@@ -306,8 +309,9 @@ class Connector:
             )
 
     def adopt_address(self, address: str) -> bool:
-        """Takes the address that the membership now records, if that is the old one, or the one at which the
-        peer is connected. Returns False for any other, which needs a new connector."""
+        """Accepts the address that the membership records, if it is unchanged or the peer is already
+        connected there. Returns False for any other address, which needs a new connector.
+        """
         if self.link is not None and address == self._found_at:
             self._address = address
         return address == self._address

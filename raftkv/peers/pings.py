@@ -39,10 +39,12 @@ RECEIPT: Final = b"\x01"
 RECEIPT_S: Final = 0.5
 # Silence is counted in pings, not in seconds, so that a pause of this process is not held against the peer.
 SILENT_PINGS_MAX: Final = 4
-STALL_CHECK_S: Final = 0.1  # A check stands in for a heartbeat.
+# The interval of probes during an incomplete message, where they replace heartbeats.
+STALL_CHECK_S: Final = 0.1
 STALL_TIMEOUTS_MAX: Final = 4  # A message that makes no progress for this many peer timeouts is lost.
 REPAIR_ROUND_TRIPS: Final = 4  # The responses may be lost too, and TCP needs a few to send them again.
-# With more, the flow control window would stay too small for longer after a route has changed.
+# The round trip is the minimum of this many samples. With more, an increase after a route change would be
+# noticed later, and flow control would keep too little data in flight until then.
 ROUND_TRIPS_KEPT: Final = 6
 
 
@@ -87,7 +89,9 @@ class Pings:
         self._unanswered.append(_Ping(now, is_probe=True))
 
     def is_prompt(self, now: float) -> bool:
-        """Returns whether the latest response is as recent as that of a living peer that is being probed."""
+        """Returns whether the peer has responded within about one probe interval, plus time for TCP to
+        retransmit.
+        """
         interval_s = 1.5 * STALL_CHECK_S  # A check may run late.
         repair_s = REPAIR_ROUND_TRIPS * min(self.round_trip_s or 0.0, ROUND_TRIP_S_MAX)
         return now - self._heard_at <= interval_s + repair_s

@@ -60,9 +60,9 @@ class Transport:
     """Listens while it is open as an async context manager, and dials the members from `set_members`.
 
     `admission_state` returns this node's identity and the memberships that decide which peers may connect. It
-    is called at each handshake, so a change of membership needs no restart. `legacy_secret` is how an earlier
-    release reads the same secret file. It is tried last, and is accepted until the secrets change or
-    `drop_legacy_secret` is called.
+    is called at each handshake, so a change of membership needs no restart. `legacy_secret` is the secret
+    that older releases derive from the same secret file, which they parse differently. It is tried last, and
+    is accepted until the secrets change or `drop_legacy_secret` is called.
     """
 
     def __init__(

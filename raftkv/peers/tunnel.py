@@ -33,7 +33,7 @@ from raftkv.raft.core.flow_control import LinkWindow
 from raftkv.system.futures import wake
 
 WINDOW_BYTES: Final = 64 << 10  # at first, and the most credit that one segment can carry
-WINDOW_BYTES_MAX: Final = 2 << 20  # A reader that stops holds this much, and there may be many.
+WINDOW_BYTES_MAX: Final = 2 << 20  # Each stream whose reader has paused may buffer this much.
 STREAM_ID_BITS: Final = 63
 
 
@@ -194,7 +194,7 @@ class Stream(asyncio.Transport):
         self._unsent = bytearray()  # written by the protocol, and waiting for credit
         self._unread = bytearray()  # received, and not yet passed to the protocol
         self._phase = _OPENING
-        # As in TCP, each direction pauses and closes by itself, so these four are independent.
+        # As in TCP, each direction pauses and closes separately, so these four flags are independent.
         self._is_reading = True  # false while the protocol has paused reading
         self._is_writing = True  # false while the protocol has been told to pause writing
         self._is_closing = False  # Writes are ignored, and the stream ends once everything is sent.
