@@ -22,7 +22,7 @@ TRIM_AFTER_BYTES = 64 << 20
 TRIM_AFTER_SHARE = 1 / 32
 TRIM_POLL_S = 0.5
 POLLS_PER_COUNT = 20  # Counting the free bytes blocks allocations too: for 4 to 9 ms with 200 MB of data.
-POLLS_PER_COLLECTION = 20  # A full collection blocks the event loop, so a lasting shortage causes few.
+POLLS_PER_COLLECTION = 20  # A full collection blocks the event loop, so a long shortage must cause few.
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # from malloc.h
 _libc = ctypes.CDLL(None)
@@ -79,7 +79,8 @@ class Trimmer:
     def _is_worth_a_trim(self) -> bool:
         free_bytes = _free_heap_bytes()
         self._least_free_bytes = min(self._least_free_bytes, free_bytes)
-        # Free pages that were used and freed again between two counts show only as growth.
+        # Pages that were returned, then reused and freed again, leave the free byte count unchanged. They
+        # show only as growth of the resident size.
         grown_bytes = (memory_resident() or 0) - self._trimmed_to_bytes
         gain_bytes = max(free_bytes - self._least_free_bytes, grown_bytes)
         return gain_bytes > min(TRIM_AFTER_BYTES, TRIM_AFTER_SHARE * self._trimmed_to_bytes)

@@ -28,13 +28,16 @@ from raftkv.service.resources import Reading
 CAPACITY_POLL_S: Final = 1.0
 # One second of bulk writes can take 20 MB, which is all the memory that a small node keeps free.
 TIGHT_POLL_S: Final = 0.1
-# Tiny keys fill the memory long before the quota. A full node still accepts overwrites and deletes, whose old
-# records stay in the history and in a running snapshot, so `--memory-bytes-max` leaves headroom for those.
+# With tiny keys, memory fills up long before the data quota is reached. A full node still accepts overwrites
+# and deletes, whose old records stay in the history and in a running snapshot, so this much of
+# `--memory-bytes-max` is reserved for each key.
 RESERVED_BYTES_PER_KEY: Final = 16
 
 
 class CapacityCheck:
-    """The supervisor repeats `run`. Between two runs, `read_followers` adds what other members report."""
+    """The node repeats `run` as a background job. Between two runs, `read_followers` adds what other members
+    report.
+    """
 
     def __init__(self, service: KVService, raft: RaftNode, config: Config) -> None:
         self._service = service
@@ -94,11 +97,13 @@ class CapacityCheck:
         finally:
             capacity.read(reading, memory_of(service.machine))
             self.data_bytes_max = capacity.data_bytes_max(state_bytes)
+            # Idempotency keys that have their own TTL are limited by the spare memory.
             service.writes.keys.long_lived.read_memory(capacity.spare_memory_bytes())
 
     def read_followers(self) -> None:
-        """Call this when the members' health records were updated. A leader with ample disk space checks only
-        once a second, in which its followers could fill up."""
+        """Call this when the members' health records were updated. A leader with ample disk space calls `run`
+        only once a second, and its followers could fill up in that time.
+        """
         capacity, machine, engine = self._service.capacity, self._service.machine, self._raft.engine
         if engine is None:
             return
@@ -118,7 +123,9 @@ class CapacityCheck:
 
 
 def _with_others(reading: Reading, space: DiskSpace) -> Reading:
-    """Adds what the other members have reported about their disks. Returns `reading` if it has that."""
+    """Adds what the other members have reported about their disks. Returns the same object if nothing has
+    changed.
+    """
     stage, headroom_bytes = space.others.followers_stage(), space.others.least_headroom_bytes()
     if (stage, headroom_bytes) == (reading.followers_stage, reading.least_headroom_of_others):
         return reading

@@ -1,8 +1,9 @@
 """Checks that a node's own client URL leads to its API.
 
 Members don't need the URL, but they hand it to clients, in redirects and in the list of members. A node may
-well be unable to reach a URL that works for clients: it may lack their CA, a certificate of theirs, or a
-route. So a running node reports only what would be wrong for every client, and stays ready even then.
+well be unable to reach a URL that works for clients: it may lack the CA that they trust, a client
+certificate, or a route. So a running node reports only what would be wrong for every client, and stays ready
+even then.
 """
 
 from __future__ import annotations
@@ -168,7 +169,8 @@ class OwnUrl:
         self._member = member
         self._credentials = credentials
         self._resolver = Resolver()
-        self._distrusted: ssl.SSLContext | None = None  # Trying it again would only fill the log.
+        # The TLS context that failed with DISTRUST. Retrying with it would only fill the log.
+        self._distrusted: ssl.SSLContext | None = None
 
     async def check(self) -> float:
         """Returns the seconds until the next check."""

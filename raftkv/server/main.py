@@ -41,8 +41,9 @@ log = logging.getLogger("raftkv.server")
 # default of 5 ms is several times the duration of the sync.
 SWITCH_S = 0.0005
 
-# How long a listening node holds up its host's boot. If the other members run, that is time enough to join
-# them, so the services that are ordered after the node find it ready.
+# While the host boots, a node that listens but is not ready reports READY=1 to systemd after this long, so
+# that it can't block the boot. If the other members are running, the node joins them sooner, so the services
+# that are ordered after it find it ready.
 BOOT_WAIT_S = 10.0
 
 EXIT_OK, EXIT_FATAL = 0, 1
@@ -74,7 +75,9 @@ def run(config: Config) -> int:
 
 
 def _collect_garbage(config: Config, loop: asyncio.AbstractEventLoop) -> None:
-    """Finalizers belong on the event loop. Stalling it is pointless if another process uses the memory."""
+    """Schedules a full collection on the event loop, where finalizers must run. It blocks the loop, so it is
+    skipped if the shortage is caused by other processes.
+    """
     if _memory_is_low(config, only_own=True):
         with suppress(RuntimeError):  # The loop is closed.
             loop.call_soon_threadsafe(gc.collect)

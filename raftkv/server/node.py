@@ -11,7 +11,8 @@ On `stop` the node reports that it is not ready, and transfers leadership. After
 listening, and sends its clients to other nodes. Only then does it reject new writes. It finishes those that
 it has accepted, and closes the API, the engine and the disk. The waits for clients and members have timeouts,
 but the one for running disk jobs has none. After a fatal error it skips all of that and drops its connections
-at once. A node that is removed from the cluster stops in order first.
+at once. A node that is removed from the cluster shuts down gracefully, and then reports its removal as a
+fatal error.
 
 The *supervisor* runs background jobs, each of which returns the seconds until its next run. *Headroom* is the
 disk space that would be left after the next snapshot. The *mirror* is a second backup store that holds a copy
@@ -117,7 +118,8 @@ class NodeServer:
         self._on_ready = on_ready
         self._on_waiting = on_waiting
         self._on_fatal = on_fatal
-        # `run` builds these in this order. The member is running by then, and may already call back.
+        # `run` builds these in this order. The Raft member is running by then, so its callbacks may find them
+        # still None.
         self._service: KVService | None = None
         self._capacity: CapacityCheck | None = None
         self._api: ApiServer | None = None
@@ -347,7 +349,9 @@ def _condition_of(service: KVService, security: Security) -> Condition:
 
 
 def _start_moving_values(service: KVService, raft: RaftNode) -> None:
-    """Moves values into the backup store and collects its garbage, whenever this node leads."""
+    """Starts the jobs that offload values to the backup store and delete unused ones. They act only while
+    this node leads.
+    """
 
     def restorable() -> Restorable:
         backup = raft.snapshots.backup
@@ -361,8 +365,9 @@ async def _create_first_token(text: str, service: KVService, api: ApiServer, aud
     timeout_s = float(api.limits.timeout_seconds)
 
     async def request_leadership() -> None:
-        # `to` would mark this node as an operator's choice, which would delay or prevent the automatic
-        # transfer to a preferred leader. `among` does not.
+        # A leadership transfer with `to` would mark this node as an operator's choice, which would delay or
+        # prevent the automatic transfer to a voter with a higher priority or lower latency. One with `among`
+        # does not, but needs all members to support it.
         is_supported = service.leadership.level >= WITH_TRANSFER_CANDIDATES
         body = encode_json({"among": [service.name]} if is_supported else {"to": service.name})
         await api.pipeline.relay.call("POST", "/v1/cluster/leader", {"Content-Type": JSON}, body)

@@ -2,8 +2,8 @@
 
 Whether an advertised address leads to a node depends on DNS, NAT and proxies, so it can't be judged from the
 settings. The check listens on the node's ports for a moment, with its real certificates, and connects to its
-advertised addresses the way members and clients will. A single member is never dialed, so its check only
-reads files and can run on any machine.
+advertised addresses the way members and clients will. No peer dials the member of a single-node cluster, so
+its check only reads files and can run on any machine.
 """
 
 from __future__ import annotations

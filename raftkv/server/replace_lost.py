@@ -1,4 +1,6 @@
-"""`--replace-lost`: a node whose disk is empty takes the place of the member that it was."""
+"""`--replace-lost`: a node that has lost its disk removes its old member from the cluster and adds itself
+again.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +35,8 @@ def replace_lost_member(config: Config) -> None:
 
     It first asks the leader whether the member exists, because the peer that rejected this node may itself
     have been removed and have a stale membership. Between the removal and the addition the member does not
-    exist, just as after a deliberate removal. The REPLACING marker lets the next start tell the two apart.
-    It also keeps the member's role, which the cluster forgets with the removal.
+    exist, just as after a deliberate removal. A marker file in the data directory (`REPLACING`) lets the next
+    start tell the two apart. It also keeps the member's role, which the cluster forgets with the removal.
     """
     marker = config.data_dir / REPLACING
     api = security_of(config).api

@@ -37,14 +37,17 @@ def host_is_booting() -> bool:
 def exit_code_for_retry() -> int:
     """The exit code of a node that lacks something which its host may still get, such as an address.
 
-    Other supervisors expect 2, as for an invalid setting. The unit of `raftkv init` must tell the two apart,
-    or it would restart a node with an invalid setting for ever, and never show as failed.
+    It is normally 2, as for an invalid setting. Under the systemd unit that `raftkv init` generates, it is 75
+    (EX_TEMPFAIL). That unit must tell the two cases apart, or it would restart a node with an invalid setting
+    for ever, and never show as failed.
     """
     return 2 if _start_directory() is None else os.EX_TEMPFAIL
 
 
 def _start_directory() -> Path | None:
-    """The directory that only the unit of `raftkv init` gives to a node."""
+    """Returns the runtime directory that only the systemd unit from `raftkv init` provides, or None under any
+    other supervisor.
+    """
     directories = map(Path, os.environ.get("RUNTIME_DIRECTORY", "").split(":"))
     return next((directory for directory in directories if directory.name == "raftkv-start"), None)
 

@@ -222,7 +222,7 @@ def _open(url: str | None, config: Config) -> BackupStore | None:
 
 
 def _open_unnamed(config: Config, url: str, *, encrypted: bool) -> Bucket:
-    """Opens a store that the cluster knows, but that no flag of this node names."""
+    """Opens a backup store that the cluster has recorded, but that is not among this node's flags."""
     return open_bucket(url, store_environment(config), config.backup_keys if encrypted else ())
 
 
@@ -230,7 +230,7 @@ def _other_addresses(config: Config, url: str) -> list[str]:
     """Returns the URLs to try for a store that the cluster has recorded.
 
     A recorded URL has no options, such as a keyring. So it is tried with the options of each flag that names
-    the same kind of store, and last without any, which leaves it the `--ceph-*` settings.
+    the same kind of store, and last without options, in which case only the `--ceph-*` settings apply.
     """
     flags = (urlsplit(each) for each in (config.snapshots, config.mirror) if each is not None)
     borrowed = (f"{url}?{each.query}" for each in flags if each.query and each.scheme == urlsplit(url).scheme)
@@ -300,7 +300,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         reads_in_flight_max=limits.reads_in_flight_max,
         idempotency_bytes_max=limits.idempotency_bytes_max,
         list_bytes_max=limits.list_bytes_max,
-        # A response may hold a page, and the value that ends it.
+        # A page of results ends after the value that reaches its limit, so it may exceed it by one value.
         response_bytes_max=limits.list_bytes_max + limits.etcd_value_bytes_max,
         exports_max=limits.exports_max,
         values=node.values,
