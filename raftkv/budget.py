@@ -15,7 +15,7 @@ closed, preferably an idle one. B can continue to displace A until both have abo
 | bytes of large values in transfer | half of `--buffered-body-bytes-max` |
 | exports | `--exports-max` |
 | requests and batches that a node relays to the leader | in `api/relay/relay.py` |
-| secrets of tokens that wait to be verified | in `access/hasher.py` |
+| token secrets that are queued for hashing | in `access/hasher.py` |
 """
 
 from __future__ import annotations

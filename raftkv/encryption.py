@@ -5,8 +5,8 @@
     nonce   = number of the piece u32 | number of the content u64     little endian
 
 A `Cipher` has a key of its own: the HMAC-SHA256 of a context under the key from the settings. Every context
-has a random salt, and a cipher encrypts each number once. So no nonce is used twice, even if a directory is
-copied and both copies stay in use.
+has a random salt, and each content that a cipher encrypts has a different number. So no nonce is used twice,
+even if a directory is copied and both copies stay in use.
 
     file = "rkv-enc" | format u8 | key's id (8 bytes) | salt (16 bytes) | size of the content u64 | content
 

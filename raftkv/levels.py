@@ -1,8 +1,8 @@
 """The protocol level that each feature needs. `raft/protocol.py` explains how a cluster's level rises.
 
 Like etcd's cluster version, the level rises once all members support it. Code compares a level with one of
-these names, never with a number, so a search for a name finds what is kept for older members. A command names
-its level as `since`. The values are stored, and must never change.
+these names, never with a number, so a search for a name finds what is kept for older members. Each command
+class declares the level that it needs in its `since` attribute. The values are stored, and must never change.
 
 Compare these names with the membership's level, which says what may be sent and logged now. The state
 machine's `rules_level` says under which rules an entry is applied, and does not rise with the cluster's.
@@ -42,12 +42,12 @@ WITH_FORWARDING: Final = 5  # followers forward operations to the leader (`raft.
 WITH_LOGGED_LEASES: Final = 5  # lease renewals are logged (`kv.leases`)
 WITH_LOCK_CLAIMS: Final = 5  # a lock is claimed in one write, which names its request
 WITH_UNLIMITED_KEYS: Final = 5  # transactions and leases may have any number of keys
-WITH_LASTING_HISTORY: Final = 5  # the history lasts longer for etcd clients (`kv.history`)
+WITH_LASTING_HISTORY: Final = 5  # the history is retained longer for etcd clients (`kv.history`)
 WITH_PLACEHOLDERS: Final = 5  # members that are added by their address alone (`raft.membership`)
 WITH_USERS: Final = 5  # users, key ranges in roles, and `auth enable` (`kv.tokens`)
 WITH_OPTIONAL_ECHO: Final = 5  # appends that need no reply before the sync (`raft.messages.AppendEntries`)
 WITH_STORED_VALUES: Final = 5  # values in the backup store (`kv.objects`)
-WITH_DECODED_SECRET: Final = 5  # no member reads the secret file the old way (`node.links`)
+WITH_DECODED_SECRET: Final = 5  # all members decode the cluster secret file alike (`node.links`)
 
 WITH_TUNNEL: Final = 6  # requests that need the leader travel over the Raft connection (`peers.tunnel`)
 WITH_HEALTH_REPORTS: Final = 6  # members report their health (`raft.health.monitor`)
@@ -57,17 +57,17 @@ WITH_DEPARTURES: Final = 6  # a member that is removed stops gracefully (`raft.m
 WITH_EXPIRING_SIGN_INS: Final = 6  # tokens of users that expire (`access.sign_ins`)
 WITH_REPEATABLE_CLAIMS: Final = 6  # lock claims that may be repeated, and releases in one step
 WITH_UNIQUE_OBJECTS: Final = 6  # object numbers that never repeat, and uploads that can be abandoned
-WITH_NAMED_STORES: Final = 6  # members name their store and their mirror (`kv.operations.values`)
+WITH_NAMED_STORES: Final = 6  # members log their backup store and mirror (`kv.operations.values`)
 
 WITH_SHORT_REVISIONS: Final = 7  # revisions of at most 14 digits after a restore (`node.restore`)
 WITH_SHARED_RECORDS: Final = 7  # snapshots hold each recent value once (`kv.history.format_6`)
 WITH_PINGS: Final = 7  # pings between members, as soon as both ends support them (`peers.pings`)
 WITH_STORE_LIST: Final = 7  # the list of stores, agreed retention, and log patches (`backup.stores`)
 
-WITH_PREDECESSORS: Final = 8  # a restored cluster names those that it came from (`node.succession`)
+WITH_PREDECESSORS: Final = 8  # a restored cluster lists its source clusters (`node.succession`)
 WITH_QUOTAS: Final = 8  # quotas, and grants of leases that name their token (`kv.quotas`)
-WITH_HASHED_RANGES: Final = 8  # the state hash takes a deleted range instead of its keys (`kv.state_hash`)
-WITH_ISOLATION: Final = 9  # summaries of dropped changes, and a lease reserve (`Bounds.isolates`)
+WITH_HASHED_RANGES: Final = 8  # a deleted range is hashed as a whole, not key by key (`kv.state_hash`)
+WITH_ISOLATION: Final = 9  # summaries of compacted keys, and a lease reserve (`Bounds.isolates`)
 WITH_LONG_LIVED_KEYS: Final = 9  # idempotency keys with a lifetime of their own (`kv.long_lived`)
 WITH_EXPIRING_COUNTERS: Final = 9  # `incr` and `append` give a time to live to the key that they create
 WITH_TOKEN_HANDOVER: Final = 9  # tokens can pass from their creator to another administrator
@@ -75,10 +75,10 @@ WITH_PLACEMENT: Final = 9  # members share their zones, priorities and distances
 WITH_VERIFIED_VALUES: Final = 9  # every node verifies a snapshot with its values (`replicas.check`)
 WITH_DEMOTION: Final = 9  # a voter can become a learner (`raft.membership`)
 
-WITH_ACKNOWLEDGEMENTS: Final = 10  # clients acknowledge responses, which frees them (`kv.idempotency`)
-WITH_BOUNDED_HANDOVER: Final = 10  # a handover of tokens keeps their effective limits (`access.handover`)
+WITH_ACKNOWLEDGEMENTS: Final = 10  # clients can release stored responses early (`kv.idempotency`)
+WITH_BOUNDED_HANDOVER: Final = 10  # transferred tokens keep their effective limits (`access.handover`)
 WITH_EXPORTED_EXPIRY: Final = 10  # a batch accepts the `expires_in_ms` that `kv get -o json` prints
 WITH_FENCED_KEYS: Final = 10  # a lost lock or lease does not use up an idempotency key (`kv.idempotency`)
-WITH_TRANSFER_CANDIDATES: Final = 10  # a transfer can restrict its successors (`raft.health.transfer`)
+WITH_TRANSFER_CANDIDATES: Final = 10  # a leader transfer can list its candidates (`raft.health.transfer`)
 
 WITH_QUEUES: Final = 11  # one command adds, claims or finishes a job

@@ -13,7 +13,7 @@ import msgspec
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 BOOTSTRAP_INDEX = 1  # Every log begins with the initial membership, which counts as committed and applied.
-ETCD_CLUSTER = "etcd"  # stands in for the old cluster's id in a state from a file of etcd's format
+ETCD_CLUSTER = "etcd"  # used as the previous cluster's id in a state that was imported from an etcd snapshot
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]  # small enough that sums fit into 64 bits
 
@@ -68,8 +68,9 @@ def key_fields(key: bytes, name: str = "key") -> dict[str, str]:
 class Result(msgspec.Struct, frozen=True, gc=False):
     """What `Machine.apply` returns for a command. Even a rejection is a result, never an exception.
 
-    Each node creates two per write, and a struct costs a fifth of a frozen dataclass. Results that are stored
-    under idempotency keys identify their type by its `tag`, so a tag must never change.
+    It is a struct because each node creates two such objects per write, and a struct costs a fifth of a
+    frozen dataclass. Results that are stored under idempotency keys identify their type by its `tag`, so a
+    tag must never change.
     """
 
     final: ClassVar[bool] = True  # if False, it is not stored under an idempotency key
@@ -106,7 +107,7 @@ class IdempotencyMismatch(Result, frozen=True, gc=False):
 
 class IdempotencyExpired(Result, frozen=True, gc=False):
     """The idempotency key is `<client>/<n>`, and that client's results are kept only from n = `lowest` on.
-    With `is_acknowledged`, the client has released the earlier results itself."""
+    With `is_acknowledged`, the client has confirmed receiving the earlier results, so they were deleted."""
 
     failed: ClassVar[bool] = True
 
@@ -173,8 +174,10 @@ class StoreIdentity:
 
 @dataclass(frozen=True, slots=True)
 class StoreList:
-    """A cluster's stores by role. Members write to the `primary`, and the leader keeps its `copies` up to
-    date. The stores that the cluster is `leaving`, the latest first, may have values that no other has."""
+    """A cluster's backup stores by role. Members write to the `primary`, and the leader keeps its `copies` up
+    to date. `leaving` has the stores that the cluster is migrating away from, the latest first. They may
+    still hold the only copy of some offloaded values.
+    """
 
     primary: StoreIdentity
     copies: tuple[StoreIdentity, ...] = ()
@@ -183,7 +186,9 @@ class StoreList:
 
 @dataclass(frozen=True, slots=True)
 class Predecessor:
-    """A cluster from whose data another was made. It is `abandoned` if the operator has declared it lost."""
+    """A cluster whose data was recovered or restored into a new cluster. It is `abandoned` if the operator
+    has declared it lost.
+    """
 
     cluster: str
     abandoned: bool
@@ -197,8 +202,8 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
       up.
     - `level` is the protocol that every member speaks. Nothing newer may be written.
     - `store` is the store for backups, or None. `copies` and `leaving` complete the `StoreList`.
-    - `placeholders` has (name, earlier name) for each member that began as a placeholder. Its etcd id
-      derives from the earlier name.
+    - `placeholders` has (name, earlier name) for each member that was added by its address alone, under a
+      provisional name. Its etcd member id derives from that earlier name.
     - `predecessors` are the clusters that this one was recovered or restored from, the latest first.
     - (`term`, `index`) of its log entry orders the memberships of one cluster.
     """
