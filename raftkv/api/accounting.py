@@ -11,8 +11,9 @@ proxy are told apart by their tokens.
 | a watch | `watch_memory`; also `slots`, if it shares a stream with many others |
 | a request that waits for a lock, a change or a revision | the slot of its connection or stream |
 
-These are budgets (`raftkv/budget.py`). Nothing is rejected until a budget is full, and then only the owner
-that holds the most is affected.
+`slots`, `memory` and `watch_memory` are *budgets* (`raftkv/budget.py`): limits that all owners share. Nothing
+is rejected until a budget is full. Then only the owner that holds the most is rejected, or has a connection
+or stream closed (*evicted*).
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ _rejection_log: Final = ThrottledLog(logging.getLogger("raftkv.http"))
 
 WATCH_BYTES: Final = 2 << 10  # what a watch takes besides its keys, if no other has the same range
 WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
-COUNTED_OWNERS_MAX: Final = 4_096  # four times the number of tokens; addresses have no limit of their own
+# Four times the token limit; the number of addresses has no limit of its own.
+COUNTED_OWNERS_MAX: Final = 4_096
 
 
 @dataclass(slots=True)
@@ -62,7 +64,8 @@ class ClientAccounting:
         self.slots = Budget(limits.connections_max)
         self.memory = Budget(limits.buffered_body_bytes_max)
         self.watch_memory = Budget(watch_bytes_max(limits, machine_bytes))
-        # The pipeline adds to this itself, since a method would cost each request a call. See `add_owner`.
+        # The number of requests by owner. The pipeline increments it directly, since a method would cost each
+        # request a call. See `add_owner`.
         self.requests: dict[str, int] = {}
         self._watches: Counter[str] = Counter()  # Both have only the owners whose count is not 0.
         self._waiters: Counter[str] = Counter()
@@ -70,7 +73,8 @@ class ClientAccounting:
         self.reclaimable: dict[str, set[WatchCharge]] = {}
 
     def add_owner(self, owner: str) -> None:
-        """Counts an owner's first request. If there are too many owners, the quieter half is forgotten."""
+        """Counts an owner's first request. If there are too many owners, the half with the fewest requests is
+        forgotten."""
         requests = self.requests
         if len(requests) >= COUNTED_OWNERS_MAX:
             for quiet in sorted(requests, key=requests.__getitem__)[: COUNTED_OWNERS_MAX // 2]:
@@ -190,7 +194,8 @@ class WatchCharge:
         self._slots.release()
 
     def _shrink(self) -> None:
-        """An allocation that was evicted is empty already, and must not grow again."""
+        """Reduces the allocations to what the remaining watches need. It never grows one, because an evicted
+        allocation must stay empty."""
         self._memory.resize(min(self._memory.size, self._bytes))
         self._slots.resize(min(self._slots.size, max(0, self._count - 1) // WATCHES_PER_SLOT))
 

@@ -67,8 +67,8 @@ class AccessControl:
         """The token verifier, or None while authentication is off. This can change whenever the log is
         applied.
 
-        It reads the state each time. A notification would be faster, but a missed one would leave the node
-        open.
+        The state is read on every call. Caching it until a notification would be faster, but a missed
+        notification would leave the node without authentication.
         """
         return self._guard if self.required or self._consensus.machine.tokens.enabled else None
 
@@ -81,9 +81,12 @@ class AccessControl:
             self.sites.check(route.method, head.host, head.headers)
 
     def check_cluster(self, head: Head) -> None:
-        """Raises NotReady if the client has seen a cluster that was restored or recovered from this one, so
-        that it tries its next endpoint. Anyone can claim that, so only the request fails, and the node keeps
-        running."""
+        """Raises NotReady if the client has already used a cluster that was restored or recovered from this
+        one, so that the client tries its next endpoint.
+
+        Any client can send that header (`Raftkv-Predecessors`), so only the request fails, and the node keeps
+        running.
+        """
         cluster = self._consensus.leadership.cluster
         if cluster in head.predecessors.split():
             raise NotReady(
@@ -101,8 +104,8 @@ class AccessControl:
         return f"Bearer {self._attestations.write(proof)}"
 
     def _proof(self, head: Head, certificate: Certificate | None) -> Head | Certificate:
-        """Returns whichever of the two identifies the caller. A member that relays a request presents its own
-        certificate, which says nothing about the client."""
+        """Returns what identifies the caller: the headers or the TLS certificate. A member that relays a
+        request presents its own certificate, which says nothing about the client."""
         if certificate is None or self._attestations is None:
             return head
         headers = head.headers
@@ -128,8 +131,9 @@ class AccessControl:
         return caller
 
     def identify_monitor(self, head: Head, certificate: Certificate | None) -> Caller | None:
-        """Returns a caller without permissions for a certificate that has no user, as health checks and
-        Prometheus have under etcd's `auth enable`. With `--auth tokens`, everyone needs a token.
+        """Returns a caller without permissions for a valid certificate that matches no user. Health checks
+        and Prometheus use such certificates after etcd's `auth enable`. With `--auth tokens`, everyone needs
+        a token.
 
         None means that this exception does not apply, so the request goes on to `identify`.
         """
@@ -142,8 +146,8 @@ class AccessControl:
         if the token must be verified first."""
         guard = self._guard
         proof = head if certificate is None else self._proof(head, certificate)
-        # The caller is cached in the head or the certificate. The cached one is valid only in the same epoch,
-        # that is, until any token changes.
+        # The caller is cached in the head or the certificate. It stays valid until any token changes, which
+        # replaces the epoch that `guard.current()` returns.
         caller = proof.caller
         if caller is not None and caller.validity.epoch is guard.current():
             guard.check_time(caller)
@@ -172,6 +176,7 @@ class AccessControl:
             case "write_key":
                 assert key is not None
                 caller.check_key("write", key)
+                # `POSTED` has the operations that `?op=` selects, such as incr and append.
                 kind = POSTED.get(query.get("op", ""))
                 # A write whose response shows the value is a read as well.
                 if query.get("prev", False) or (kind is not None and kind.reveals_value):
@@ -206,8 +211,9 @@ class AccessControl:
         return touched
 
     def current_rights(self, caller: Caller) -> Caller:
-        """Returns `caller`, or an updated caller if its permissions have changed. What the old one was
-        permitted must then be checked again. Raises Unauthenticated if the token is no longer valid."""
+        """Returns `caller`, or an updated caller if its permissions have changed. In that case, repeat the
+        permission checks that the request has passed. Raises Unauthenticated if the token is no longer
+        valid."""
         return caller if self.guard is None else self._guard.current_rights(caller)
 
     def audit_denial(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:

@@ -12,9 +12,11 @@ token's rights have changed.
 A request that a follower has relayed (proxied) to the leader is audited by the leader. A denial is audited by
 `audit_denial`.
 
-Two checks depend on replicated state. A lease has no owner: whoever may write all of its keys may use it, so
+Two checks depend on replicated state. A lease may be used by whoever may write all of its keys, so
 `permit_lease` looks those keys up. And a follower authorizes a write against its own state, which may be
 behind, so the leader checks each forwarded write again (`authorize_forwarded`).
+
+`admission.guard` is None while authentication is off.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ from raftkv.errors import Forbidden, RaftkvError
 from raftkv.kv.operations import Command, EndLease, Get, Put
 from raftkv.service.kv_service import KVService
 
-DENIED: Final = frozenset({401, 403, 429})  # These statuses have an audit event of their own.
+# Responses with these statuses are audited by `audit_denial` instead.
+DENIED: Final = frozenset({401, 403, 429})
 
 
 def authorize_route(request: Request) -> None:
@@ -70,7 +73,7 @@ def permit_lookup(request: Request, lookup: Lookup) -> None:
 
 
 def _note_keys(request: Request, touched: AccessedKeys, operation: KeyAccess) -> None:
-    request.touched = None  # Nothing is recorded if the audit log rejects these keys.
+    request.touched = None  # It stays None if `check_touched` raises NotAudited, so that nothing is recorded.
     operation.permit(touched)
     request.pipeline.admission.audit.check_touched(touched)
     request.touched = touched
@@ -88,9 +91,9 @@ def is_forbidden(request: Request, command: Command) -> bool:
 def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
     """Checks that the caller may write all keys of a lease, as attaching, renewing and revoking require.
 
-    Otherwise anyone who may write some key could hold others' locks forever, or keep their holders from
-    renewing them. `ends` means that the keys are deleted with the lease. Raises Forbidden without naming a
-    key, since the caller may not be allowed to know it.
+    Otherwise anyone who may write some key could keep another client's lock alive forever, or attach a key so
+    that the holder may no longer renew its lease. `ends` means that the lease is being revoked, which deletes
+    its keys. Raises Forbidden without naming a key, since the caller may not be allowed to know it.
 
     This does nothing on a follower, whose write the leader will check.
     """
@@ -106,7 +109,7 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
 
 def permit_renewal(request: Request, ids: Iterable[int]) -> None:
     """Like `permit_lease`, for writes that the node makes on the caller's behalf, which the leader does not
-    check again. Raises NotLeader if the request must not be forwarded."""
+    check again. On a follower, raises NotLeader if the request has to be relayed to the leader."""
     if not request.may_forward:
         request.service.check_leads()
     if request.admission.guard is not None:

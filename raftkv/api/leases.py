@@ -28,18 +28,19 @@ def random_lease_id() -> int:
 async def grant(request: Request, ttl_ms: int, requested_id: int) -> LeaseGranted:
     """Grants a lease, with a random id if `requested_id` is 0."""
     lease, owner = requested_id or random_lease_id(), request.caller.id
-    # Record the token that owns the lease, if all members support that command.
+    # Record which token owns the lease, if the protocol version that all members support (`level`) has that
+    # command.
     has_owner = owner and request.service.leadership.level >= GrantOwnedLease.since
     command = GrantOwnedLease(ttl_ms, lease, owner=owner) if has_owner else GrantLease(ttl_ms, lease)
-    # A retry is recognized by `requested`, which leaves out the random id.
+    # A retry under an idempotency key is recognized by comparing `requested`, which omits the random id.
     result = await write(request, command, requested=GrantLease(ttl_ms, requested_id))
     assert isinstance(result, LeaseGranted)
     return result
 
 
 async def revoke(request: Request, lease: int) -> LeaseEnded:
-    """With authentication, the leader serves this, since it must authorize and audit the lease's current
-    keys. Without, it is a write like any other."""
+    """Revokes a lease. With authentication on, only the leader can serve this, because it must authorize and
+    audit the lease's current keys. With authentication off, it is a write like any other."""
     command = requested = EndLease(lease)
     if request.admission.guard is not None:
         permit(request, requested)
@@ -57,6 +58,7 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
 async def schedule_lock_scan(request: Request, prefix: bytes) -> None:
     """Waits for the request's turn on the event loop if scanning the keys under a lock's prefix is expensive,
     and charges the caller for that scan."""
+    # Scanning the lock's keys costs as much as checking a write that is conditional on that lock.
     fenced_write = Fenced(lock=prefix, token=0, command=Put(prefix, b""))  # only measured, never proposed
     time_slices.charge(request, keys=await time_slices.take_for_range(request, fenced_write))
 

@@ -110,10 +110,12 @@ from raftkv.wire.responses import JSON, Response, encode_json
 log = logging.getLogger("raftkv.http")
 
 CLIENT_CLOSED: Final = 499  # The audit log has this status for a request without a response, as nginx does.
-PREFETCHES_MAX: Final = 4  # With more waiting reads, a second lookup would cost more time than it saves.
+# With more reads at the barrier, a prefetch's extra lookup costs more time than it saves.
+PREFETCHES_MAX: Final = 4
 HISTORY_POLL_S: Final = 0.01  # the interval between checks of `_awaits_history`
 
-# Not the coroutine itself, which nobody would await if its task is cancelled before it starts.
+# A function that returns the coroutine. A coroutine object would never be awaited if its task were cancelled
+# before it starts.
 _Work = Callable[[], Coroutine[Any, Any, Response | Streamed | Steps]]
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
@@ -122,7 +124,7 @@ class Restarting(Protocol):
     """A connection that starts reads without a task, although their response may have to be streamed."""
 
     def restart_in_task(self, request: Request) -> None:
-        """Serves the request, which is next in line, again from the beginning."""
+        """Serves the request again from the beginning, in a task. Its response must be the next one due."""
         ...
 
 
@@ -262,8 +264,8 @@ class Pipeline(RequestPipeline):
         """Starts a request on the fast path. Its endpoint, query and whole body must be known. The
         connection's `responded` is called with the response, possibly before this returns.
 
-        Returns False, having done nothing, if the request needs `serve`. That includes a request
-        that can't be authenticated or decoded, so that there is one order in which errors are reported.
+        Returns False, having done nothing, if the request needs `serve`. That includes a request that can't
+        be authenticated or decoded, so that both paths report errors in the same order.
         """
         admission = self.admission
         guarded = admission.guard is not None
@@ -306,8 +308,8 @@ class Pipeline(RequestPipeline):
             is_short = plan.is_short or not (
                 command.only_reads or time_slices.many_range_keys(request, command)
             )
-            # A client of `/v1/multiplex` can see whether a request took the fast path. That must not reveal
-            # how many keys a range has that the client may not access.
+            # A forbidden command takes the fast path whatever its size. A client of `/v1/multiplex` can see
+            # which path a request took, and could otherwise learn how many keys a forbidden range has.
             return (is_short or is_forbidden(request, command)) and not _awaits_history(consensus)
         if type(plan) is Lookup:
             revision = plan.freshness.min_revision  # It may have to wait until this is applied here.
@@ -337,8 +339,8 @@ class Pipeline(RequestPipeline):
             self.fail(request, outcome)
             return
         applied = outcome[0]  # The request has only one command.
-        # A result may refer to a value that is only in the backup store. That is fetched, and this step runs
-        # again. Most clusters have no objects there, which is cheaper to check than the result.
+        # A result may refer to an offloaded value. That value is fetched, and this step runs again. Most
+        # clusters have no offloaded values (`objects.count` is 0), which is cheaper to check than the result.
         if self._consensus.machine.objects.count and has_offloaded_value(applied.result):
             self.service.resolver.committed_soon(
                 applied, partial(self._written, request, plan), request.deadline
@@ -385,14 +387,16 @@ class Pipeline(RequestPipeline):
             self._prefetch(request, plan)
 
     def _prefetch(self, request: Request, plan: Lookup) -> None:
-        """Reads an offloaded value while the request waits for its barrier. The key will rarely change."""
+        """Starts to fetch an offloaded value while the request waits for its read barrier. The key rarely
+        changes meanwhile, so the fetch is seldom wasted."""
         record = self.service.machine.lookup(plan.key)
         if record is not None and plan.needs_value and request.connection.is_next(request):
             read = self.service.resolver.start_read(record, LONG_BYTES)
             plan.prefetch = None if read is None else Prefetch(record, read)
 
     def _fresh(self, request: Request, plan: Lookup, error: RaftkvError | None) -> None:
-        """Looks up a pipelined read only when its response is next, so that it holds no memory meanwhile."""
+        """Continues after the read barrier. A pipelined read is looked up only when its response is next, so
+        that it holds no memory meanwhile."""
         if error is not None:
             self.fail(request, error)
         elif request.connection.is_next(request):
@@ -585,8 +589,8 @@ def _instead_of_relay(request: Request, error: NotLeader) -> Response | None:
 
 
 def _awaits_history(consensus: Consensus) -> bool:
-    """Whether the cluster has a history, but this node has yet to apply the entry that begins it. That is
-    so just after a start, when the node would reject every write but a plain put."""
+    """Whether all members support the revision history, but this node has yet to apply the entry that enables
+    it. That happens just after a start, and the node would then reject every write but a plain put."""
     # `window` has the history's retention limits. `level` is the protocol version that all members support.
     return consensus.machine.open_history.window is None and consensus.leadership.level >= WITH_HISTORY
 
@@ -594,9 +598,10 @@ def _awaits_history(consensus: Consensus) -> bool:
 async def _serve_with_leader(request: Request) -> Response | Streamed:
     """Runs the handler, and lets the request wait out an election or a leadership transfer.
 
-    A write waits before its handler runs, which may consume the body. A read is repeated instead, because
-    only its handler knows whether it needs a leader. So is an administrative request, because a transfer can
-    begin while its handler waits, for example for a password's hash. NoLeader means that it had no effect.
+    A write waits before its handler runs, because the handler may consume the body. A read is retried after
+    NoLeader instead, because only its handler knows whether it needs a leader. An administrative request is
+    retried too, because a transfer can begin while its handler waits, for example for a password hash.
+    Retrying is safe, since NoLeader means that the request had no effect.
     """
     consensus, effect = request.pipeline.service.consensus, request.route.effect
     if effect == "write" and consensus.leadership_moves:

@@ -61,7 +61,8 @@ async def require_queues(request: Request) -> None:
     if not has_queues(request):
         release = RELEASE_OF_LEVEL[WITH_QUEUES]
         error = NoSuchRoute(f"/v1/queues needs raftkv {release} on every member: upgrade all members first")
-        error.settled = True  # No other node can have accepted an earlier attempt either.
+        # Tell the client that no earlier attempt was applied either: no node can have accepted one.
+        error.settled = True
         raise error
 
 
@@ -79,11 +80,15 @@ async def _despite_shortage(send: Callable[[_Command], Awaitable[_Result]], comm
 
 
 class JobRequest:
-    """One request for a job, which waits for up to `wait_s`. A job that has already had `attempts_max`
-    attempts becomes a *dead letter* instead, and is no longer delivered. 0 means no limit. With
-    `protects_last_attempt`, a request that has waited ends early instead of claiming a job's last attempt.
-    Its worker may have been suspended meanwhile, so it is *invited* to prove that it is running by asking
-    again."""
+    """One request for a job, which waits for up to `wait_s`.
+
+    A job that has already had `attempts_max` attempts becomes a *dead letter* instead, and is no longer
+    delivered. 0 means no limit.
+
+    With `protects_last_attempt`, a request that has waited returns without a job instead of claiming a job's
+    last attempt. Its worker may have been suspended during the wait, so the worker is *invited* to prove that
+    it is running by sending another request.
+    """
 
     def __init__(
         self,
@@ -121,6 +126,7 @@ class JobRequest:
 
     async def _claim_next(self, worker: Worker) -> JobClaimed | None:
         request = self._request
+        # A new request lets the workers that already wait go first, unless it can't wait itself.
         may_claim = worker.has_priority or not self._remaining_s
         is_up_to_date = False
         while True:
@@ -176,7 +182,8 @@ class JobRequest:
             request.exclude_from_latency(monotonic() - began)
 
     async def _propose(self, command: ClaimJob | FailJob | ReleaseJob) -> Applied:
-        """Unlike `write`, this uses no idempotency key, and leaves an offloaded job in the backup store."""
+        """Proposes or forwards the command. Unlike `write`, this uses no idempotency key, and does not fetch
+        the job's value if that is offloaded."""
         request = self._request
         applied: Applied
         (applied,) = await outcome_of(
@@ -201,7 +208,9 @@ class JobRequest:
         done(outcome)
 
     def _release(self, claimed: JobClaimed) -> None:
-        """Returns a job that can't be delivered. If this fails, the claim expires."""
+        """Gives back a job that can't be delivered. If this fails, the claim expires."""
+        # The worker may have retried and received the job from another node by now. With `unless_repeated`,
+        # it keeps the job in that case.
         command = replace(self._undoing(claimed), unless_repeated=True)
         writes = self._request.service.writes
 
@@ -218,8 +227,9 @@ class JobRequest:
         )
 
     async def _with_value(self, claimed: JobClaimed) -> JobClaimed:
-        """Fetches the job's value if it is offloaded. If the backup store is down, the attempt is not
-        counted. If the value is lost, it is counted, or the job would block the queue forever."""
+        """Fetches the job's value if it is offloaded. If the backup store is down, the job is given back
+        without counting the attempt. If the value is lost, the attempt counts, because the job would
+        otherwise block the queue forever."""
         if claimed.job.reference is None:
             return claimed
         try:
@@ -239,6 +249,7 @@ class JobRequest:
         elif not isinstance(
             applied.result, ClaimLost
         ):  # The dead letters are full. Later jobs must go ahead.
+            # Delay this job, so that it does not block the queue.
             delay_ms = DEAD_LETTER_RETRY_MS
             delay = FailJob(command.queue, command.token, error, 0, delay_ms, delay_ms, lease=command.lease)
             await _despite_shortage(self._propose, delay)

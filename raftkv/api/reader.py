@@ -82,7 +82,8 @@ class Reader:
         return RangeView(self._request, _ReadRange(start, end), start, end)
 
     def lock(self, prefix: bytes) -> LockView:
-        """Opens the order of a lock's claims, which those who may write all claims can also see."""
+        """Opens a view of the order of a lock's claims. It needs either read or write permission on the
+        lock's whole prefix."""
         return LockView(self._request, _ReadLockOrder(prefix), prefix, prefix_end(prefix))
 
     def queue(self, name: bytes) -> QueueView:
@@ -153,10 +154,10 @@ class Reader:
         return visible
 
     async def leases(self, after: int, count: int) -> list[Lease]:
-        """Returns up to `count` leases whose ids follow `after`, and that are listed for the caller.
+        """Returns up to `count` leases with ids above `after` that the caller may list (`_is_listed`).
 
-        Unless it may see all, the search begins at its own keys and its token, so other teams' leases cost it
-        nothing."""
+        Unless the caller may read all keys, only the leases of its readable keys and of its own token are
+        examined, so other tenants' leases don't slow the search down."""
         request = self._request
         attached = None if request.caller.may_all("read", b"") else await self._attached_leases(after)
         visible: list[Lease] = []
@@ -201,7 +202,8 @@ class Reader:
             return True
         if not lease.keys:
             return leases.owner_of(lease.id) == caller.id
-        first = leases.keys_of(lease.id, 1)[0]  # It nearly always decides, however many grants there are.
+        # The first key nearly always settles it, and is cheaper to check than every permitted range.
+        first = leases.keys_of(lease.id, 1)[0]
         return caller.may("read", first) or self._has_key_in(lease.id, caller.spans("read"))
 
     def _has_key_in(self, lease: int, ranges: set[Range]) -> bool:
@@ -304,7 +306,8 @@ class RangeView(View):
         return bool(page) and len(self.machine.scan_page(page.keys[-1] + b"\0", self.end, 1)) > 0
 
     def snapshot(self, *, is_long: bool) -> AbstractContextManager[TableView]:
-        """Returns the records as of one revision. Raises like `Exports.view`."""
+        """Returns the records as of one revision. A view that `is_long` counts as an export, and raises
+        Overloaded if too many are running."""
         self.recheck()
         request = self._request
         return request.service.exports.view(
@@ -348,7 +351,7 @@ class PrefixView(RangeView):
     _holders: Holders | None = None
 
     def export(self) -> AbstractContextManager[Image]:
-        """Raises like `Exports.image`."""
+        """Returns a point-in-time image of these keys. Raises Overloaded if too many exports are running."""
         self.recheck()
         request = self._request
         return request.service.exports.image(self.start, request.client, request.connection)
@@ -386,7 +389,7 @@ class LockView(View):
 
 
 class QueueView(View):
-    """Whether the queue with the prefix `start` has jobs that are ready."""
+    """Lets a worker wait for the jobs of the work queue with the prefix `start`."""
 
     def join(self, must_wake: Callable[[], bool]) -> AbstractContextManager[Worker]:
         """Registers the request as a worker of this queue. `must_wake` is polled while it waits."""

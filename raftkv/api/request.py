@@ -282,7 +282,7 @@ class Request:
     On the fast path, a request is routed, parsed and received before it is authenticated. It then gets a
     `plan`, and keeps its answer in `response` until the connection can write it.
 
-    Four methods move the deadline. The two that are named after the timeout also set `timeout_s`.
+    Four methods move the deadline. The first two also set `timeout_s`.
 
         method             new deadline                   used for
         start_timeout      now + seconds, if earlier      the timeout that is known at routing
@@ -369,7 +369,8 @@ class Request:
         self.caller: Caller = ANYONE
         # The latest authorized operation, which is checked again after a wait.
         self.permitted: Permitted | None = None
-        # What an administrator acts on, such as a member or a token. If it is empty, `path_argument` is.
+        # What an administrator acts on, such as a member or a token. If it is empty, the audit log uses
+        # `path_argument`.
         self.audit_target = ""
         self.touched: AccessedKeys | None = None  # the keys that are yet to be audited, if keys are audited
 
@@ -377,20 +378,22 @@ class Request:
         # responded.
         self.plan: RequestPlan | None = None
         self.deferred: Callable[[Request], None] | None = None  # a step to run once the request is next
-        # It stays set during the relay. No later write may overtake the request.
+        # Set once the request is to be relayed, and during the relay. No later write may overtake it.
         self.queued_for_relay = False
 
         # For a request that may be relayed to the leader.
         self.went_to_leader = False  # whether the latest attempt was relayed, so that the leader audits it
         self.span: AnySpan = None  # this node's span, if tracing is on
         self.trace: TraceContext | None = None  # makes the leader's span a child of `span`
-        self.lease_to_revoke: int | None = None  # a lock's lease, which the relay ends if the client leaves
+        # A lock's lease, which the relay revokes if the client leaves.
+        self.lease_to_revoke: int | None = None
 
         # The response.
         self.response: Response | None = None  # set when it is ready, which may be before it is next
         self.revision: int | None = None  # the revision that was read; None reports the newest
         self.extra_headers = ""  # complete lines, which are sent even with an error
-        self.ending = PERSISTENT  # the last lines of the head in HTTP/1.1
+        # The end of the HTTP/1.1 response head: any Connection header, and the empty line.
+        self.ending = PERSISTENT
 
     @property
     def service(self) -> KVService:
@@ -431,7 +434,7 @@ class Request:
     @property
     def owner(self) -> str:
         """The id of the token that owns the idempotency key. It is empty without a token, and while a member
-        may be running an older release."""
+        may run a release in which idempotency keys don't belong to tokens."""
         return self.caller.id if self.service.leadership.level >= WITH_OWNED_KEYS else ""
 
     @property
@@ -459,9 +462,12 @@ class Request:
 
     @property
     def may_forward(self) -> bool:
-        """Whether a follower may forward this request's writes as operations. Administrators' requests are
-        relayed whole, so that the leader audits them. So is a request with a token while authentication is
-        off on this node, because the leader may require it."""
+        """Whether a follower may forward this request's writes to the leader as log commands, instead of
+        relaying the whole request.
+
+        Administrative requests are relayed, so that the leader audits them. A request with a token is also
+        relayed while authentication is off on this node, because the leader may already require that token.
+        """
         return (
             (self.head.routing or self.endpoint.routing) == "forward"  # `self.routing` would cost a call.
             and not self.endpoint.is_administrative
@@ -492,7 +498,9 @@ class Request:
         return self.pipeline.accounting.wait(self.client, event, self._check_client)
 
     def _check_client(self) -> None:
-        if self.connection.gone:  # Its slot has been released, so nothing else bounds such requests.
+        # A closed connection no longer counts against the connection limit, so nothing else would bound such
+        # waiters.
+        if self.connection.gone:
             raise ConnectionResetError("the client is gone")
         self.recheck_rights()
 
@@ -574,7 +582,8 @@ def path_parameter(request: Request, name: str) -> str:
 
 
 def reject_conditions(request: Request) -> None:
-    """Rejects conditional headers that the route would ignore, making the write unconditional."""
+    """Rejects conditional headers that the route does not support. Ignoring them would make the write
+    unconditional."""
     headers = request.head.headers
     for name in CONDITION_HEADERS:
         if name in headers and request.route.effect == "write" and name not in request.route.headers:

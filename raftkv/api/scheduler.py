@@ -9,16 +9,16 @@ iteration of the loop are a *round*.
 
 - Within one loop iteration, no long request starts after `ROUND_S`. The rest wait, with no response in
   memory.
-- Callers are served round robin, however many requests each has. A long list is built in parts. The caller's
-  next list starts once this one is sent, or once its client stops reading. It then counts toward the caller's
-  memory.
-- If several callers are connected, long requests get half of the time: after `ROUND_S` or more, they pause
-  for as long. A caller that is alone on a node loses nothing.
+- Callers are served round robin, however many requests each has. A long list response is built in parts. The
+  caller's next list starts once the current one is sent, or once its client stops reading. The unread
+  response then counts toward the caller's memory.
+- If several callers are connected, long requests get half of the time: after running for `ROUND_S` or more,
+  they pause for equally long. There is no pause if only one caller is connected.
 - A write of many keys blocks every node's loop when it is applied, which is after its time slice. The next
-  long request waits until that is over.
-- While others send short requests, a caller is throttled after each long request for three times its
-  duration. So a caller that sends them back to back gets a quarter of the time. What it has used while
-  it was alone is not held against it, and no pause lasts longer than `PAUSE_S_MAX`.
+  long request waits until the write has been applied, by an estimate of its duration (`keep`).
+- While other callers send short requests, a caller is throttled after each long request for three times its
+  duration. So a caller that sends long requests back to back gets a quarter of the time. A caller is not
+  throttled while it is the only active one, and no pause lasts longer than `PAUSE_S_MAX`.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Scheduler:
         self._grant_is_scheduled = False  # `_grant_slice` will be called
         self._blocked_until = 0.0  # until then, a write blocks every node's loop
         self._throttled_until: dict[str, float] = {}  # when each caller's throttling ends
-        self._contended_until = 0.0  # Throttling applies only until then.
+        self._contended_until = 0.0  # Until this time, other callers count as active, so throttling applies.
 
     async def take(self, caller: str, *, continuation: bool = False) -> None:
         """Waits until the caller may block the loop. Call this right before doing so. `continuation`
@@ -81,7 +81,8 @@ class Scheduler:
             resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._later(delay_s, partial(wake, resumed))
             await resumed
-        self._throttled_until.pop(caller, None)  # It has waited, or nobody needed it to.
+        # The caller has waited out its throttling, or no other caller was active.
+        self._throttled_until.pop(caller, None)
         if caller in self._waiting or self._is_full():
             await self._wait(caller, continuation)
         if self._round_began is None:
@@ -143,8 +144,8 @@ class Scheduler:
             raise
 
     def _end_round(self) -> None:
-        """Runs in the iteration after a round. Charges the round's first caller, and schedules the next
-        one."""
+        """Runs in the iteration after a round. Charges the round's first caller, and schedules the next time
+        slice."""
         assert self._round_began is not None
         elapsed_s = self._clock() - self._round_began
         self._round_began = None

@@ -27,7 +27,8 @@ from raftkv.wire.body import overload_error
 SECONDS_PER_BYTE: Final = 4e-9
 SECONDS_PER_KEY: Final = 0.7e-6  # the time to delete, read or search one key of a range
 RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for a time slice
-# --transaction-keys-max is meant for this timeout. A client that waits longer can get more work done.
+# `--transaction-keys-max` applies to requests with up to this timeout. With a longer timeout, the limit rises
+# in proportion.
 KEYS_LIMIT_TIMEOUT_S: Final = 5.0
 
 
@@ -85,11 +86,14 @@ def many_range_keys(request: Request, command: Command) -> int:
 async def check_work(
     request: Request, command: Command, keys: int, freshness: Freshness = LINEARIZABLE
 ) -> int:
-    """Raises BadRequest if a transaction would visit too many keys. Other commands visit each key only
-    once, and a range that could not be deleted would be worse than a slow delete.
+    """Raises BadRequest if a transaction would visit too many keys. Returns the number of keys.
 
-    `keys` is the estimate of `many_range_keys`, and is returned if it is within the limit. Otherwise the keys
-    are counted more closely, after a read barrier, and that count decides and is returned."""
+    Other commands are not limited: they visit each key only once, and a slow range delete is better than a
+    range that can't be deleted.
+
+    `keys` is the estimate from `many_range_keys`, and is returned if it is within the limit. Otherwise the
+    keys are counted more precisely after a read barrier, and that count is checked and returned.
+    """
     limit = int(request.limits.transaction_keys_max * max(1.0, request.timeout_s / KEYS_LIMIT_TIMEOUT_S))
     transaction = command.command if isinstance(command, Fenced) else command
     if keys <= limit or not isinstance(transaction, Transaction):

@@ -16,14 +16,15 @@ from raftkv.api.request import Request
 from raftkv.kv.operations import RevokeToken
 from raftkv.kv.tokens import TOKENS_MAX, Token, TokenTable
 
-# These slots are reserved. Half are for teams (administrators of a prefix) with few tokens, and half for
-# cluster-wide administrators.
+# The last slots are reserved. Half are for administrators of a prefix (*teams*) that have few tokens, and
+# half for cluster-wide administrators.
 TOKENS_KEPT: Final = TOKENS_MAX // 4
 REMOVED_MAX: Final = 32  # the limit per request, which keeps the request short
 
 
 async def free_expired_slots(request: Request) -> int:
-    """Call this before a token or a user is added. Returns how many hold a slot. Raises NotLeader."""
+    """Revokes expired tokens if few slots are left. Call this before a token or a user is added. Returns how
+    many tokens and users still need a slot. Raises NotLeader."""
     tokens = request.service.machine.tokens
     if tokens.count < TOKENS_MAX - TOKENS_KEPT:
         return tokens.count

@@ -55,9 +55,10 @@ async def write(
     """Runs one command for the request's caller, on any node, and returns its result. Raises the error if
     the command is rejected or fails, and NotLeader if this node can neither propose nor forward it.
 
-    `requested` is the command without the defaults that this node has filled in. If it is given, retries are
-    recognized by it. A handler that writes more than once numbers its attempts. Each has its own outcome
-    under the request's idempotency key, so a repeated request takes the same steps.
+    `requested` is the command without the defaults that this node has filled in. If it is given, the
+    fingerprint is computed from it. A handler that writes more than once numbers its writes with `attempt`.
+    Each has its own stored outcome under the request's idempotency key, so a repeated request takes the same
+    steps.
     """
     key = parse_idempotency_key(request.headers)
     if command.only_reads:
@@ -76,6 +77,8 @@ async def write(
         command = await choose_revision(request, command, conditions.revisions)
     scanned = await time_slices.take_for_range(request, command)
     request.recheck_rights()  # Any of the steps above may have waited.
+    # If the state or this node's role has changed meanwhile, the leases may have keys that were not
+    # authorized.
     if (request.service.machine.applied_index, request.service.leads) != checked_in:
         for lease in leases_used_by(command):
             permit_lease(request, lease)
@@ -92,7 +95,7 @@ async def write(
 
 
 async def read_only(request: Request, command: Command, freshness: Freshness) -> Result:
-    """Runs a transaction that writes nothing on this node. It is not logged, so it needs no key."""
+    """Runs a read-only transaction on this node. It bypasses the log, so it needs no idempotency key."""
     command = prepare(request, command)
     await request.read_barrier(freshness)
     await time_slices.check_work(request, command, time_slices.many_range_keys(request, command), freshness)
@@ -132,7 +135,7 @@ def prepare(
         check_level(request, WITH_LONG_LIVED_KEYS)
     if is_checked:
         permit(request, command)
-    if type(command) is not Put:  # Every release knows a put, and it names no lease.
+    if type(command) is not Put:  # Every release supports a plain put, and it names no lease.
         check_history_and_leases(request, command)
     return command if key is None else _under_key(request, command, key, extra, requested, ttl_ms)
 
@@ -199,7 +202,8 @@ def result_of(request: Request, applied: Applied, *, first: bool = True) -> Resu
 
 
 def check_history_and_leases(request: Request, command: Command) -> None:
-    """Raises NotReady while a member's release may not know the command, and Forbidden (`permit_lease`)."""
+    """Raises NotReady while a member's release may not support the command, and Forbidden if the caller may
+    not use one of its leases. `command.level` is the protocol version that the command needs."""
     level = command.level
     if level < WITH_HISTORY:
         return
@@ -233,9 +237,12 @@ def fence_of(request: Request) -> tuple[Key, int] | None:
 
 
 async def choose_revision(request: Request, command: Command, revisions: tuple[int, ...]) -> Command:
-    """Picks one of the revisions in If-Match, since a command takes only one: the key's current revision if
-    it is listed, or else one that will fail. The command is proposed either way, because it may be a retry of
-    a request that was applied. If that outcome is known, the revision does not matter."""
+    """Picks one of the revisions in If-Match, since a command's condition takes only one.
+
+    It picks the key's current revision if that is listed, and otherwise one that will fail. The command is
+    proposed even then, because it may be a retry of a request that was applied. If this node already has the
+    outcome of that request, the command is returned unchanged.
+    """
     if command.idempotency is not None and request.service.machine.outcome(command.idempotency) is not None:
         return command
     if isinstance(command, Fenced):

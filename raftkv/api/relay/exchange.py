@@ -60,14 +60,16 @@ class Exchange:
         self._cleanup.close()
 
     def mark_sent(self) -> None:
-        """Call this before sending. It raises if the process was paused after the request was created
-        (`wire/pause_detector.py`), because its client may have retried elsewhere long ago."""
+        """Call this before sending. It raises if the process was suspended for a long time after the exchange
+        was created (`wire/pause_detector.py`), because the client may have retried on another node long
+        ago."""
         if isinstance(self.body, bytes) and now_s() - self.began_s > PAUSE_THRESHOLD_S:
             raise ConnectionAbortedError("this process was paused")
         self.is_sent = True
 
     def streams(self, status: int) -> bool:
-        """Whether a response with this status is passed on in pieces, as that of an accepted batch is."""
+        """Whether a response with this status is passed on in pieces. That is so only for a successful
+        request with a streamed body, which is a `/v1/batch`."""
         return status == 200 and not isinstance(self.body, bytes)
 
     def response(self, status: int, received: Mapping[str, str], body: bytes) -> Response:

@@ -1,8 +1,8 @@
 """Sends one request to the current leader, and reports truthfully whether it may have arrived.
 
-The request normally takes a *tunnel*, a stream of its own in the Raft connection (`peers/tunnel.py`). That
-does without aiohttp, because loading it would delay a node's first relayed request by a quarter of a second
-or more, and would cost every follower memory.
+The request normally goes through a *tunnel*, a stream of its own in the Raft connection (`peers/tunnel.py`).
+Tunnels don't use aiohttp, because importing it would delay a node's first relayed request by a quarter of a
+second or more, and would cost every follower memory. An *exchange* is one request with its response.
 """
 
 from __future__ import annotations
@@ -107,8 +107,8 @@ class Leader:
         return await wait_unless(give_up, self._send(exchange))
 
     def reason_if_replaced(self, exchange: Exchange) -> str | None:
-        """Returns a reason to stop waiting if the leader has changed. A paused leader never responds, so a
-        request stops waiting once there is another."""
+        """Returns a reason to stop waiting if another member has become the leader. The old leader may be
+        suspended, and would then never respond."""
         return None if self._service.leadership.leader in (None, exchange.leader) else "the leader changed"
 
     async def close(self) -> None:

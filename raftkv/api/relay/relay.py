@@ -6,12 +6,12 @@ passed.
 - The node acts as a client of the leader. `client/retry.py` decides on retries and on the final response.
 - Some requests, such as membership changes, take no idempotency key. They are retried only if they certainly
   were not applied.
-- Clients share the slots for requests fairly (`raftkv/budget.py`). A request that loses its slot to another
-  client is *evicted*, and retried.
+- The number of relayed requests is limited, and clients share those *slots* fairly (`raftkv/budget.py`). A
+  request that loses its slot to another client is *evicted*, and retried.
 
-A batch is the exception: its response arrives while its body is being sent, so it is sent only once. The body
-waits for the leader's 100 Continue. A leader that is shutting down may close the connection before that, and
-then it is certain that nothing was applied.
+A `/v1/batch` request is the exception: its response arrives while its body is being sent, so it is sent only
+once. The body waits for the leader's 100 Continue. A leader that is shutting down may close the connection
+before that, and then it is certain that nothing was applied.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ from raftkv.wire.body import TooLarge
 from raftkv.wire.parsing import body_too_large, value_too_large
 from raftkv.wire.responses import Response
 
-# Requests in flight to the leader. Together they stay below `http.listeners.FILES_RESERVED`.
+# Limits on requests in flight to the leader. Their sum stays below the number of file descriptors that the
+# node reserves for its own use (`http.listeners.FILES_RESERVED`).
 REQUESTS_MAX: Final = 96  # any more wait for a slot
 WAITERS_MAX: Final = 96  # Lock requests have their own slots, so that they don't block other requests.
 BATCHES_MAX: Final = 64
@@ -54,7 +55,7 @@ WAITING_ROUTES: Final = ("take_lock", "campaign", "lock", "claim_job")
 
 OWN_CALL_S: Final = 5.0  # the timeout of a request that this node originates
 END_LEASE_RETRY_S: Final = 0.2
-SILENCE_S: Final = 1.0  # how long the leader may be silent, beyond the timeout of a batch's line
+SILENCE_S: Final = 1.0  # how long the leader may be silent during a batch, beyond the request's timeout
 
 
 class Relay:
@@ -132,6 +133,8 @@ class Relay:
                 if isinstance(response, Streamed) or response.status < 400:
                     return response
                 problem = problem_of(_received(response), write=write)
+                # `Attempts` tracks whether any attempt may have been applied. `refused`, `lost` and
+                # `not_sent` each record one attempt, and return the next step, such as `Again` or `Fail`.
                 step = attempts.refused(problem, headers={})
                 is_worth_retrying = attempts.has_unknown_outcome or problem.code in LEADERSHIP_MOVES
                 if isinstance(step, Fail) or not is_worth_retrying:
@@ -171,8 +174,11 @@ class Relay:
             await self._slot_freed.wait()
 
     async def _end_lease(self, request: Request) -> None:
-        """Revokes the lease of a lock request whose client is gone and can't return to it. The leader can't
-        do that itself, because this node may retry after a lost connection. If this fails, it expires."""
+        """Revokes the lease of a lock request whose client is gone and can't resume it. If this fails, the
+        lease expires.
+
+        The leader can't do this when the relayed connection closes, because this node may be about to retry.
+        """
         lease, deadline = request.lease_to_revoke, deadline_in(OWN_CALL_S)
         if lease is None:
             return
@@ -185,7 +191,7 @@ class Relay:
 class _Attempt:
     """One attempt at a request, and the holder of its slot."""
 
-    is_idle = False  # It waits for the leader, never for its client.
+    is_idle = False  # A full budget evicts requests that wait for their client first. This one never does.
 
     def __init__(self, request: Request, leader: Leader) -> None:
         self.request = request
@@ -210,7 +216,8 @@ class _Attempt:
 
     @property
     def is_abandoned(self) -> bool:
-        """Other requests are completed anyway, but a lock must not go to a client that is gone."""
+        """Whether the client of a lock request has left. The lock must not go to that client, while other
+        requests are completed anyway."""
         return _may_wait_for_lock(self.request) and self.request.body.abandoned()
 
     def evict(self) -> bool:
@@ -226,8 +233,8 @@ class _Attempt:
             return "the client is gone"
         if not seconds_until(self.request.deadline):
             return ATTEMPT_TIMED_OUT
-        # A leader that steps down still responds, and nothing else can determine the outcome of such a
-        # request.
+        # If a request was sent and can't be repeated, only its receiver can report the outcome. A leader that
+        # has stepped down still responds, so keep waiting for it.
         needs_this_leader = self.is_sent and not self.repeatable
         if self._exchange is None or needs_this_leader:
             return None
@@ -237,8 +244,9 @@ class _Attempt:
 class KeyGenerator:
     """Generates idempotency keys of the form `<client>/<n>`, for writes that came without one.
 
-    For each client id, the cluster keeps the results of a limited window of the highest numbers. The ids are
-    random for each process, and there are only as many as the writes in flight need."""
+    For each client id, the cluster keeps only the results of a limited window of the highest numbers. So a
+    further id is added when the writes in flight fill the windows of all existing ones. The ids are random
+    for each process."""
 
     def __init__(self, node: str) -> None:
         safe = "".join(char if char.isalnum() and char.isascii() else "-" for char in node)[:32]
@@ -370,8 +378,11 @@ class _RelayedBatch:
         self._response_due_since = monotonic()
 
     def _give_up(self, exchange: Exchange) -> GiveUp:
-        """Returns the rule for one wait, which begins now. It also ends the wait for a silent leader that no
-        other has replaced, or a paused one would hang the batch forever."""
+        """Returns a function that says why to abandon a wait that begins now, or returns None to continue.
+
+        It also gives up on a leader that stays silent without being replaced. Otherwise a suspended leader
+        would hang the batch forever.
+        """
         waits_since = monotonic()
 
         def reason() -> str | None:
@@ -386,8 +397,11 @@ class _RelayedBatch:
         return reason
 
     def _error_after(self, lost: NoResponse) -> Exception:
-        """If the client's side failed first, that is the error. But rejecting the body implies that nothing
-        was applied, which is true only if none of it was relayed."""
+        """Returns the error to report after the leader's response was lost.
+
+        If reading the client's body failed first, that error is preferred. But such an error implies that
+        nothing was applied, so a client that is still connected gets it only if no line was relayed.
+        """
         error = self._client_error
         if self._sent is _Sent.HEAD:
             return unreachable(f"it received none of the batch: {lost}")

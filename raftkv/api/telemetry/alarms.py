@@ -87,6 +87,8 @@ def _retention_alarms(service: KVService) -> Iterator[Alarm]:
             "idempotency_full",
             f"writes with an idempotency key are rejected: {service.writes.keys.rejection()}",
         )
+    # etcd clients compact the history themselves, and expect later revisions to remain. This detects that
+    # automatic compaction has discarded some of those. `floor` is the oldest readable revision.
     if machine.history.outran_compaction(service.estimate_log_time_ms()):
         yield Alarm(
             "history_cut",
@@ -121,6 +123,8 @@ def _value_alarms(status: NodeStatus) -> Iterator[Alarm]:
 
 
 def _move_alarms(move: MoveStatus) -> Iterator[Alarm]:
+    # `move.store` is the backup store that the cluster uses, and `move.wanted` the one in this node's
+    # `--snapshots`. `move.needed` lists earlier stores that the cluster still depends on.
     if move.wanted != move.store:
         advice = (
             f"To migrate to the new backup store, restart every node with --snapshots {move.wanted}, and "
@@ -202,6 +206,7 @@ def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
         yield Alarm("no_leader", status.ready_reason or "no leader is known here")
     if errors := [peer.client_url_error for peer in status.peers if peer.client_url_error]:
         yield Alarm("client_url_failing", "; ".join(errors))
+    # A predecessor is a cluster from which this one was restored or recovered.
     if status.running_predecessor:
         yield Alarm(
             "predecessor_running",

@@ -1,9 +1,9 @@
 """Estimates the load by caller and by the first segment of the key. Each such pair is a *cause* of load.
 
-About one request in `SAMPLED_EVERY` is sampled, and stands for all since the previous sample. The others cost
-one addition. The table keeps the largest causes (space-saving algorithm, Metwally et al., 2005): a new cause
-replaces the smallest and inherits its count. So large counts are accurate to a few percent, and small ones
-churn.
+About one request in `SAMPLED_EVERY` is sampled, and represents all requests since the previous sample. An
+unsampled request only increments a counter. The table keeps the largest causes (space-saving algorithm,
+Metwally et al., 2005): a new cause replaces the smallest and inherits its count. So large counts are accurate
+to a few percent, while small causes keep replacing each other.
 
 Prometheus keeps a series for every cause that it has seen, and with a key prefix per user, thousands come and
 go. So a cause that replaced another is exported only once it has `REPORTED_MIN` requests of its own.

@@ -36,7 +36,7 @@ class CompletedRequest:
     headers: Mapping[str, str]
     body: bytes  # the response body, which is read only for errors
     streamed: bool = False  # A stream is long-lived by design, so it never counts as slow.
-    probe: bool = False  # An error is its normal response on an unhealthy node, so it never counts as failed.
+    probe: bool = False  # A probe normally fails on an unhealthy node, so it is never logged as failed.
 
 
 class Spans(Protocol):

@@ -290,7 +290,8 @@ def _archive_samples(status: ArchiveStatus) -> Iterable[Sample]:
 
 
 def _drill_samples(status: DrillStatus) -> Iterable[Sample]:
-    """Only the member that runs the restore drills knows more than their interval."""
+    """Yields the restore drill metrics. Except for the interval, they have values only on the member that
+    runs the drills."""
     yield _gauge("drill_interval_seconds", "Interval between restore drills.", status.interval_s)
     if status.succeeded_at:
         help = "Unix time of the last successful restore drill."

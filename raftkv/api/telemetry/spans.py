@@ -129,8 +129,9 @@ def _session() -> Session | None:
 
 
 class _OwnTlsContext(HTTPAdapter):
-    """Verifies certificates as the rest of raftkv does. From Python 3.13 on, urllib3's own context rejects
-    private CAs that worked before, such as one without a key usage. The library still chooses the CAs."""
+    """Verifies certificates as the rest of raftkv does. From Python 3.13 on, urllib3's default TLS context
+    rejects some private CAs, such as one without a key usage extension. The exporter still chooses which CAs
+    to trust."""
 
     def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
         super().init_poolmanager(*arguments, **options, ssl_context=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))

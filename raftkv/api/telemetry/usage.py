@@ -20,7 +20,7 @@ from raftkv.metrics import Sample
 
 CLIENTS_MAX: Final = 10  # the number of series per resource
 QUOTAS_MAX: Final = 20
-# How the names of these metrics begin. They describe every team, so one team's token must not get them.
+# The name prefixes of these metrics. They describe all tenants, so they are hidden from a tenant's token.
 USAGE_METRICS: Final = ("raftkv_client_held", "raftkv_client_busy_", "raftkv_owner_quota_")
 
 _HELD: Final = (
@@ -117,6 +117,7 @@ def _limits(machine: Machine, held: accounting.ClientAccounting) -> Iterator[_Li
             yield _Limit(prefix, "keys", account.used.keys, account.quota.keys)
     for token_id, quota in machine.quotas.tokens.items():
         if quota.leases is not None:
+            # `charged` has the leases of tokens that have a lease quota.
             yield _Limit(token_id, "leases", machine.leases.charged.counts[token_id], quota.leases)
         if quota.watches is not None:
             yield _Limit(token_id, "watches", held.watches_of(token_id), quota.watches)
