@@ -35,7 +35,8 @@ POLICY = "; ".join(
         "frame-ancestors 'none'",
     )
 )
-# Unlike a redirect, a script can move the fragment, as in an error's `/docs#CODE`, into the view's address.
+# A page that forwards to the console. It uses a script, because a redirect could not append the fragment of a
+# link such as `/docs#CODE` to the address of the console's view.
 FORWARDING_PAGE = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><title>raftkv</title>
 <script>location.replace("{target}" + location.hash.slice(1))</script>
@@ -45,7 +46,8 @@ FORWARDING_PAGE = """<!doctype html>
 FORWARDING_POLICY = (
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
 )
-# The console's links are relative, so that it works under a proxy's sub-path. So it runs only at the root.
+# The console's links are relative, so that it works under a proxy's sub-path. They resolve correctly only
+# from `/`, so these names under `/console/` forward there.
 ALIASES = {PAGE: "../#", "reference": "../#/reference/"}
 
 # The files are read at startup, because an upgrade replaces them under a running node.

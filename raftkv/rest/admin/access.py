@@ -190,16 +190,20 @@ def _requested_expiry_ms(body: CreateBody, now_ms: int) -> int:
 
 def _capped_expiry_ms(expires_ms: int, caller: Caller) -> int:
     """Returns the earlier of this expiry and the caller's, which may be that of a sign-in or a certificate.
-    Otherwise whoever steals a token for five minutes could make one that lasts. 0 means never."""
+    Otherwise whoever steals a token that is valid for five minutes could create a permanent one. 0 means
+    never."""
     if caller.expires_s is NEVER:
         return expires_ms
     return min(expires_ms or INTEGER_MAX, round(caller.expires_s * 1000), INTEGER_MAX)
 
 
 def _check_token_count(request: Request, count: int) -> None:
-    """Raises TooManyTokens if the caller may not use one of the last `TOKENS_KEPT` tokens below the limit.
-    Half are reserved for cluster-wide administrators. Of the other half, the administrator of a prefix (a
-    team) gets one only if it administers fewer tokens than remain."""
+    """Raises TooManyTokens if only the last `TOKENS_KEPT` slots for tokens are free, and the caller may not
+    use one.
+
+    Half of them are reserved for cluster-wide administrators. The administrator of a prefix (a *team*) gets a
+    slot from the other half only if it administers fewer tokens than that half has left.
+    """
     administers_every_key = b"" in request.caller.admins
     if count < TOKENS_MAX - TOKENS_KEPT or administers_every_key:
         return
@@ -252,9 +256,9 @@ async def get_own_token(request: Request) -> Response:
 
 
 def token_id_of(request: Request, text: str, among: Callable[[Token], bool] | None = None) -> str:
-    """Returns the id of the token with this id, or else with this name. Names are looked up `among` some
-    tokens, by default those that the caller administers. Other text is returned as it is. Call it once this
-    node's state is up to date. Raises BadRequest."""
+    """Resolves `text`, a token's id or name, to its id. Names are looked up `among` some tokens, by default
+    those that the caller administers. If nothing matches, `text` is returned unchanged. Call this once this
+    node's state is up to date. Raises BadRequest if the name is ambiguous."""
     among = among or request.caller.administers
     tokens = request.service.machine.tokens
     if tokens.get(text) is not None:
@@ -279,7 +283,8 @@ async def hand_over_tokens(request: Request) -> Response:
         )
     request.audit_target = f"{creator.id}>{successor.id}" + (":dry_run" if body.dry_run else "")
     moves = plan_handover(tokens, request.caller, creator, successor, time.time())
-    # A retry is recognized by this command, because its list of moves may differ.
+    # A retry under an idempotency key is recognized by `requested`, which omits the list of moves, because
+    # that list may differ between attempts.
     requested = HandOverTokens(creator.id, successor.id)
     command: HandOverTokens | TransferTokens = requested
     # Use the newer command only if all members support it.
@@ -324,7 +329,8 @@ async def revoke_token(request: Request) -> Response:
     if token is not None:
         request.audit_target = token.id
         _check_revocable(request, token, tokens)
-    elif "Idempotency-Key" not in request.headers:  # with a key, this may be a retry
+    # With an idempotency key, this may be the retry of a revocation that succeeded.
+    elif "Idempotency-Key" not in request.headers:
         raise NoSuchToken(
             f"there is no token with the id or name {quoted(token_id)}; see `raftkv token list`"
         )

@@ -21,7 +21,7 @@ from raftkv.system.futures import wait_for_any
 from raftkv.wire.problems import PROBLEM, problem
 from raftkv.wire.responses import Response, encode_json, json_response
 
-READY_TIMEOUT_S = 1.0  # how long probes wait by default, unless the node is only slow
+READY_TIMEOUT_S = 1.0  # the timeout of the quick check in `_check_ready`
 # A member counts as in contact for this long: several heartbeats, but less than READY_TIMEOUT_S.
 CONTACT_MS = 800
 CONTACT_POLL_S = 0.1

@@ -130,7 +130,8 @@ class NodeHandlers:
 
     async def metrics(self, request: Request) -> Response:
         caller, parts = request.caller, []
-        sees_usage = caller.is_operator or not caller.id  # Monitoring has no token, and so no id.
+        # A monitoring system that presents only a certificate has no token, and so no id.
+        sees_usage = caller.is_operator or not caller.id
         for part in self._metrics.parts(without=() if sees_usage else USAGE_METRICS):
             parts.append(part)
             await asyncio.sleep(0)  # lets other requests run

@@ -131,9 +131,12 @@ async def list_quotas(request: Request) -> Response:
 
 
 def _headroom_of(service: KVService) -> schemas.Headroom | None:
-    """Returns how much more data the cluster accepts, or None. It reports only what is certain, because
-    clients rely on it to reject their own writes. How much a disk takes before it is low is not certain, and
-    neither is the free memory while values can be offloaded."""
+    """Returns how much more data the cluster accepts, or None if that is not certain.
+
+    Clients rely on the result to reject their own writes, so it is never an estimate. It is 0 while a disk is
+    low, and otherwise what remains of the quota. With tiered storage on, it is None, because offloading can
+    free memory.
+    """
     capacity, used_bytes = service.capacity, service.machine.bytes
     if (reason := capacity.shortages(used_bytes).get("disk")) is not None:
         return schemas.Headroom(bytes=0, code=DiskSpaceLow.code, detail=reason)

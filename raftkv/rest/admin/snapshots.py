@@ -80,8 +80,9 @@ class Downloads:
         return Streamed(_octets(b"", chunk.sha256), self._pieces(data))
 
     async def _pieces(self, data: bytes) -> AsyncIterator[bytes]:
-        """Counts the chunk only from its first piece on, because a HEAD request reads none. Chunks that are
-        still being loaded are limited by the node instead."""
+        """Yields the chunk in pieces. It counts toward `CHUNKS_SENT_MAX` only from its first piece on,
+        because a HEAD request reads none. Chunks that are still being loaded count against the node's limit
+        on calls to the backup store instead."""
         self._chunks_in_flight += 1
         try:
             for at in range(0, len(data), PIECE_BYTES):
@@ -201,6 +202,7 @@ def _chunk_address(request: Request) -> tuple[str, int]:
 def _format_max(request: Request) -> int:
     """Returns the newest format that the client reads. Clients up to 0.3.0 don't name one. The format
     comes in a header, because older nodes reject unknown query parameters."""
+    # The snapshot format that such clients read.
     oldest = FORMAT_WITH_RENEWALS
     given = request.headers.get("Raftkv-Snapshot-Format", str(oldest))
     if not _NUMBER.fullmatch(given.encode()) or int(given) < oldest:

@@ -64,7 +64,8 @@ NOT_WRITES = (Get, type(None))
 # The limit for the lines and responses of one batch; the line count has its own limit.
 BYTES_IN_FLIGHT_MAX = 8 << 20
 OUTPUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
-OVERHEAD_DIVISOR = 16  # An unfinished line was measured to take up to 3% more memory than its bytes.
+# An unfinished line is charged 1/16 more than its bytes. The measured overhead is up to 3%.
+OVERHEAD_DIVISOR = 16
 
 log = logging.getLogger("raftkv.http")
 
@@ -171,7 +172,8 @@ class BatchRunner:
             else:
                 together.append(line)
         self._write_and_clear(together)
-        self._request.permitted = None  # The last line may be large, and an idle batch would keep it.
+        # Drop the last authorized operation. It may be large, and an idle batch would keep it in memory.
+        self._request.permitted = None
 
     def _write_and_clear(self, lines: list[Line]) -> None:
         self._write(lines.copy())
@@ -198,6 +200,7 @@ class BatchRunner:
         request, admission = self._request, self._request.admission
         operation: Command | Get = line.operation
         try:
+            # `bucket` is the caller's rate limit, if it has one.
             if request.caller.bucket is not None:
                 admission.check_rate(request.caller)
             if isinstance(operation, Get):

@@ -140,7 +140,8 @@ def _line_body(name: str) -> type[msgspec.Struct]:
         members += [Member("lock", Text), Member("token", Number), Member("idempotency_ttl", Ttl)]
     if kind is Put:  # lines of an export are puts as well, with more members
         members += [Member(field, Number) for field in ("create_revision", "mod_revision", "version")]
-        members += [Member("expires_in_ms", Number)]  # from `kv get -o json`, and ignored like its lease
+        # From `raftkv kv get -o json`; ignored, like an exported item's lease.
+        members += [Member("expires_in_ms", Number)]
         return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(KeyBody,))
     op = ("op", Literal[name])
     return defstruct(f"{kind.__name__}Line", [op, *members], bases=(KeyBody,), kw_only=True)

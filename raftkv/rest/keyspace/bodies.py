@@ -95,7 +95,8 @@ def parse_arguments(body: Any, parameters: Iterable[Parameter], at: str, limits:
             continue
         argument = getattr(body, parameter.name)
         if argument is UNSET:
-            if parameter.limit and not parameter.unbounded:  # The default is the most that this node allows.
+            # The default is the highest value that this node's limit allows.
+            if parameter.limit and not parameter.unbounded:
                 argument = getattr(limits, parameter.limit)
             else:
                 argument = parameter.missing

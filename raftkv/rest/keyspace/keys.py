@@ -92,8 +92,8 @@ def _decode_read(request: Request) -> RequestPlan:
         has_invalid_freshness = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
         if "after" in query or "revision" in query or has_invalid_freshness:
             return partial(_read_in_steps, request, key)
-    # HEAD has no body and a 304 neither, so an offloaded value is fetched only once it turns out to be
-    # needed.
+    # A response to HEAD has no body, and neither has a 304. For those, an offloaded value is fetched only if
+    # it turns out to be needed.
     needs_value = request.endpoint.method != "HEAD" and "If-None-Match" not in request.head.headers
     return Lookup(key, _encode_lookup, freshness, needs_value)
 
@@ -128,11 +128,11 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
 def _answer_read(
     request: Request, key: bytes, stored: record.Record | None, revision: int | None = None
 ) -> Response | Steps:
-    """Responds with `stored`, the key's record, which is None if the key is absent. It is from `revision`, or
-    current if that is None.
+    """Responds with `stored`, the key's record, which is None if the key is absent. The record is from
+    `revision`, or current if that is None.
 
-    An offloaded value is fetched only if the response needs it. Raises
-    KeyNotFound, ConditionFailed or RangeNotSatisfiable.
+    An offloaded value is fetched only if the response needs it. Raises KeyNotFound, ConditionFailed or
+    RangeNotSatisfiable.
     """
     if stored is None:
         missing = f"no key {quoted(key)} at revision {revision or request.service.machine.revision}"
@@ -152,7 +152,7 @@ def _answer_read(
     if reference is not None and not reference.large:
         if request.method != "HEAD" or as_json:
             return partial(_fetch_offloaded, request, key, stored, conditions, revision)
-        stored = blank(stored)  # Only the length matters, so the backup store is not asked.
+        stored = blank(stored)  # Only the length matters, so zeros stand in for the offloaded value.
     return _encode_item(request, key, stored, conditions, revision)
 
 
@@ -318,9 +318,9 @@ class _PutOfAnySize(Planned):
             put, conditions = _command(request)
             assert isinstance(put, Put)
             reject_encoding(request)
-            # A follower that redirects or rejects does so before it reads the body. One that forwards must
-            # learn the size first: raising NotLeader would proxy the request to the leader, but each node
-            # uploads large values itself.
+            # A follower that redirects or rejects writes does so before it reads the body. A follower that
+            # forwards them must learn the size first. Raising NotLeader would proxy the request to the
+            # leader, but a large value must be uploaded by the node that receives it.
             if request.routing != "forward":
                 request.check_writable(keyed="Idempotency-Key" in request.headers)
             is_large = await request.body.read_if_within(request.limits.value_bytes_max) is None

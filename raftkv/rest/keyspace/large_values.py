@@ -114,8 +114,9 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> Up
 class _Attempt:
     """One attempt at an upload, which may be the retry of an earlier one.
 
-    The earlier attempt may be committed at any time. The state machine forgets its outcome after two minutes,
-    and a transfer may take longer. So this one looks for that outcome throughout, and keeps it.
+    The earlier attempt may be committed at any time during this one. The state machine forgets its outcome
+    after two minutes, and a transfer may take longer. So this attempt checks for that outcome after each
+    piece of the body, and remembers it once found.
     """
 
     def __init__(self, request: Request, put: Put, conditions: WriteConditions) -> None:
@@ -123,8 +124,8 @@ class _Attempt:
         self._put = put
         self._conditions = conditions
         self._client_key = parse_idempotency_key(request.headers)
-        # None without an idempotency key. Its fingerprint, the digest that identifies the request, is not
-        # used, since the real one depends on the body's digest.
+        # None without an idempotency key. Only the key is used. The fingerprint, the digest that identifies
+        # the request, is not final here, because the real one depends on the body.
         self._idempotency = writes.prepare(request, put, self._client_key).idempotency
         self._earlier: writes.StoredOutcome | None = None
 
@@ -143,11 +144,13 @@ class _Attempt:
         request = self._request
         values = _store(request)
         _check_preconditions(request, self._put)
+        # Verify that the backup store is reachable and is the one that the cluster uses.
         await values.transfers.submit(values.check_identity, timeout_s=seconds_until(request.deadline))
         size = request.body.length or FIRST_RESERVED_BYTES
         async with reserve(request.service, size, deadline=request.deadline) as reserved:
             parts = Parts(self._pieces(reserved))
             left_s = seconds_until(request.deadline)  # The deadline stands still during the transfer.
+            # `SecondCopy` writes the object to the mirror.
             copy = SecondCopy(values, reserved.object, left_s)
             await write_object(values.transfers, reserved.object, parts, copy)
             request.restart_deadline(left_s)
@@ -201,6 +204,7 @@ class _Attempt:
 def _store(request: Request) -> ValueStore:
     """Returns the backup store. Raises unless tiered storage is enabled."""
     values, objects = request.service.values, request.service.machine.objects
+    # `is_configured` means that tiered storage has been explicitly set to a mode.
     if objects.mode != "on" and objects.is_configured:
         raise value_too_large(request.limits, request.body.length)
     if values is None:
@@ -233,7 +237,7 @@ def _check_quota(request: Request, key: bytes, value_bytes: int) -> None:
 def _early_rejection(result: Result) -> Exception:
     error = rejection(result)
     assert error is not None
-    error.settled = False  # The state machine has not stored this outcome.
+    error.settled = False  # The state machine has not stored this outcome, so a retry may get another.
     return error
 
 
@@ -282,9 +286,12 @@ async def _chunks(request: Request, reference: Reference, offsets: range) -> Asy
 
 @contextmanager
 def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None]:
-    """Charges a transfer's buffers to the memory budget. Transfers get at most half of it, so that they
-    cannot starve small requests. They may have further, smaller `shares`. One transfer is always
-    admitted. Raises Overloaded."""
+    """Charges a transfer's buffers to the memory budget, the limit that all clients share.
+
+    Transfers get at most half of it, so that they cannot starve small requests. `shares` are further, smaller
+    limits that also apply, such as the one for downloads. A single transfer always fits these limits. Raises
+    Overloaded.
+    """
     connection = request.connection
     share, memory = connection.server.transfer_memory, connection.server.memory
     transfer = _Transfer(connection)
@@ -309,8 +316,9 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
 
 
 class _Transfer:
-    """Represents a transfer in the memory budget, which aborts (evicts) requests when it is full. Repeating a
-    transfer is expensive, so it never counts as idle: it is evicted only for a caller that holds less."""
+    """Represents a transfer in the memory budget, which aborts (*evicts*) requests when it is full, idle ones
+    first. Repeating a transfer is expensive, so it never counts as idle: it is evicted only in favor of a
+    client that holds less memory."""
 
     is_idle = False
 

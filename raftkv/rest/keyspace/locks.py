@@ -112,20 +112,21 @@ def _recognize_replay(request: Request, key: bytes, value: bytes) -> None:
 
 
 async def _check_connected(request: Request) -> None:
-    """Raises ConnectionResetError if the client is gone. While this node was paused, the client may have
-    acquired and released the lock through another. Granting it again would block the other waiters."""
-    for _ in range(2):  # the loop sees the connection close only after the request
+    """Raises ConnectionResetError if the client is gone. If this node was suspended, the client may meanwhile
+    have acquired and released the lock through another node. Granting the lock to it again would block the
+    other waiters."""
+    for _ in range(2):  # The event loop reports a closed connection only after delivering its request.
         await asyncio.sleep(0)
     if request.body.abandoned():
         raise ConnectionResetError("the client is gone")
 
 
 def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, ResumePolicy]:
-    """Returns the claim's lease, and when the client can come back to the claim.
+    """Returns the claim's lease ID, and the policy for when the client can resume its claim.
 
-    It also prepares the request for being proxied to the leader, which may change meanwhile. That takes an
-    idempotency key, under which the new leader finds the claim, and the lease to revoke if the client leaves
-    permanently.
+    It also prepares the request for being proxied to the leader, which may change during the wait. The
+    request gets an idempotency key, from which a new leader derives the same lease and so finds the claim. If
+    the client can't resume, `lease_to_revoke` names the lease to revoke when the client disconnects.
     """
     has_key = "Idempotency-Key" in request.headers
     if not has_key:
@@ -137,7 +138,8 @@ def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int,
     is_served_again = request.lease_to_revoke is not None
     if has_key and not is_served_again:
         return lease, ResumePolicy.AFTER_ERRORS
-    request.lease_to_revoke = lease  # The client does not know the key, so it can't find the claim again.
+    # The client does not know the idempotency key, so it can't find the claim again.
+    request.lease_to_revoke = lease
     return lease, ResumePolicy.NEVER
 
 
@@ -226,7 +228,7 @@ async def release_lock(request: Request) -> Response:
 
 
 def _release_command(service: KVService, lock: LockView, claim: Item) -> Command:
-    """Returns a command that removes the claim, and that every member understands."""
+    """Returns a command that removes the claim, and that every member's release supports."""
     if service.leadership.level >= ReleaseLock.since:
         return ReleaseLock(claim.key, claim.create_revision)
     if lock.has_own_lease(claim):

@@ -165,12 +165,14 @@ class _InnerConnection:
             began = monotonic()
             self._has_lines.clear()
             await self._has_lines.wait()
-            self._outer.exclude_from_latency(monotonic() - began)  # The inner requests report it.
+            # The inner requests report this time as their own latency.
+            self._outer.exclude_from_latency(monotonic() - began)
         ready, self._ready = self._ready, []
         return encode_lines(ready)
 
     async def lines_from(self, first: bytes) -> AsyncIterator[bytes]:
-        self._body.keep(self._value_bytes)  # They pile up if the client doesn't read.
+        # Charge the values to the memory budget, since they pile up if the client doesn't read.
+        self._body.keep(self._value_bytes)
         yield first
         while not self.is_done:
             yield await self.take_lines()
@@ -213,6 +215,7 @@ class _InnerConnection:
                 return None
             headers[name] = text.strip()
         head = Head(headers, 0, PERSISTENT, None, self._api.pipeline.limits)
+        # Only requests with `plain` headers can take the fast path.
         if not head.plain:
             return None
         head.caller = self._outer.head.caller

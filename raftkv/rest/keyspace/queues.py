@@ -192,7 +192,8 @@ def _number(queue: bytes, claimed: JobClaimed) -> bytes:
 async def fail_job(request: Request) -> Response:
     queue, token, lease = _claim_of(request)
     body = await read_body(request, FailJobBody, '{"error": "why", "attempts_max": 10, "backoff_ms": 1000}')
-    # A worker that may not write dead letters can still delay a job.
+    # A worker without write permission on the dead letters can still delay a job, but the job then has no
+    # limit on attempts.
     may_write_dead = request.caller.may_all("write", JobKeys(queue).dead)
     attempts_max = (body.attempts_max or 0) if may_write_dead else 0
     error = _stored_error(request, body.error)

@@ -165,7 +165,8 @@ class ListedRange:
 
     def _hash(self) -> bytes:
         parts: list[object] = [self.prefix, self.start, self.end, self.delimiter]
-        if self.glob is not None or self.descending:  # Other cursors must stay those of older releases.
+        # Other lists omit these fields, so that their cursors stay compatible with older releases.
+        if self.glob is not None or self.descending:
             parts += [None if self.glob is None else self.glob.pattern, self.descending]
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=8).digest()
 
@@ -263,7 +264,8 @@ async def _delete_range(request: Request) -> RangeDeleted:
         )
     limit = bounded(request, "limit", "delete_keys_max")
     await no_body(request)
-    # This needs no `requested`: `DeleteRange.as_requested` keeps the limit out of the fingerprint.
+    # Unlike `_delete_prefix`, this needs no `requested`, because `DeleteRange` itself keeps its limit out of
+    # the fingerprint.
     result = await write(request, DeleteRange(start, end, limit))
     assert isinstance(result, RangeDeleted)
     return result

@@ -207,8 +207,9 @@ def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Lim
 
 
 def _reject_ignored_bounds(body: _RangeBody, at: str, limits: Limits) -> None:
-    """Raises BadRequest if `_range` would pick a form that reaches beyond one of the others. A delete would
-    then remove keys that a list with the same parameters does not show."""
+    """Raises BadRequest if a delete gives several of `key`, `prefix`, `start` and `end`, and the one that
+    `_range` picks covers keys that another excludes. The delete would then remove keys that a list with the
+    same parameters does not show."""
     start, end = _range(body, at, limits)
     prefix, lower, upper = (optional_bytes(body, name, at) or b"" for name in ("prefix", "start", "end"))
     for name, low, high in (
@@ -241,7 +242,8 @@ def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | No
 
 
 def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
-    """A `Compare` has no target lease, so that becomes the comparison of a range with one key."""
+    """Builds a comparison. `Compare` does not support the target `lease`, so that becomes a `RangeCompare` on
+    a range of one key."""
     target, value = body.target, _expected_value(body, at)
     names_key = body.key is not UNSET or body.key_base64 is not UNSET
     if names_key and target != "lease":

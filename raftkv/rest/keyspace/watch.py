@@ -86,6 +86,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     _check_capacity(request, ((start, end),))
     request.revision = machine.revision
     opening = _Opening(server, request, keys)
+    # `position_for` returns None if changes to these keys after that revision have been compacted.
     position = None if after is None else machine.history.position_for(after, [(start, end)])
     can_resume = position is not None and position <= machine.revision
     if request.query.get("initial", False) and not can_resume:
@@ -169,11 +170,13 @@ class _Opening:
             keys, records = self._next_items(view)
             silent_since = now_s()
             while not view.is_over:
-                # A glob may match nothing for long, and the client must not take that for a dead node.
+                # A glob may match nothing for a long time. An empty page shows the client that the node is
+                # alive.
                 if keys or now_s() - silent_since >= PROGRESS_S:
                     yield await self._page(keys, records, cache_values=not is_long)
                     silent_since = now_s()
-                # Both let other requests run. Without output, no slow client would limit this one's share.
+                # Both let other requests run. A glob may produce no output, so backpressure from the client
+                # can't slow the scan down. It therefore takes turns with other expensive requests.
                 await (asyncio.sleep(0) if self._glob is None else time_slices.take_next(self._request))
                 keys, records = self._next_items(view)
         if keys:  # The view is released before the last page, which may wait for the client.
@@ -288,8 +291,11 @@ class WatchStream(asyncio.Protocol):
         """Ignores all data. The response never ends, so no request can follow."""
 
     def eof_received(self) -> bool:
-        """The client has half-closed the connection, and may still be reading. If it isn't, the second of two
-        probes fails. Until then, it must not keep out a new watch. With TLS, EOF closes both directions."""
+        """Handles a half-closed connection, whose client may still be reading or may be gone.
+
+        Two progress messages probe it: if the client is gone, the second write fails. Until then, the watch
+        is ended if its client needs the quota for a new one. With TLS, EOF closes both directions.
+        """
         self.is_idle = True
         self._charge.allow_reclaiming()
         self._probe()
@@ -335,8 +341,8 @@ class WatchStream(asyncio.Protocol):
             return TakeResult.NOT_READING  # type: ignore[unreachable]  # writing may have paused it
         caught_up = self._feed.is_caught_up(batch.position)
         if last and caught_up:
-            # An idle client's last progress is seconds old, and that revision may be compacted by now, so it
-            # gets a newer one to resume from.
+            # The last progress message of an idle watch is seconds old, and its revision may be compacted by
+            # now, unless nothing ever was (`is_whole`). So the client gets a newer revision to resume from.
             can_resume = batch.message or self._server.service.machine.history.is_whole
             self._finish(b"" if can_resume else self.format.progress(self.position))
             return TakeResult.NOT_READING
@@ -384,8 +390,8 @@ class WatchStream(asyncio.Protocol):
         self._transport.write(data)
 
     def _finish(self, last_message: bytes = b"") -> None:
-        """Ends the response and closes the connection, after what has been written is delivered. No budget
-        counts the connection any more, so a client that does not read must not keep it forever."""
+        """Ends the response and closes the connection, after what has been written is delivered. The
+        connection no longer counts against any limit, so a timeout aborts it if the client does not read."""
         if not self._ended:
             timeout_s = self._server.limits.write_stall_seconds_max
             self._close_timeout = asyncio.get_running_loop().call_later(timeout_s, self.abort)

@@ -24,6 +24,7 @@ _AUTH_CODES = ("unauthenticated", "forbidden", "rate_limited")
 _DENIALS: dict[Access, tuple[str, ...]] = {"open": (), "token": ("unauthenticated", "rate_limited")}
 
 # The headers of error responses, each with the codes that have it.
+# These errors occur after the read's consistency is known, so they report it.
 _AFTER_READ = {"key_not_found", "lease_not_found", "compacted", "range_not_satisfiable"}
 _PROBLEM_HEADERS = {
     "WWW-Authenticate": {"unauthenticated"},

@@ -29,8 +29,9 @@ from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.responses import EVENTS, JSON, NDJSON
 
 ANY_TYPE = "*/*"
-# A value is returned with the type that it was stored with. A narrower schema would make generated clients
-# fail on values that are JSON. So would a union with `Item`, which oapi-codegen decodes as an object.
+# A value is returned with the content type that it was stored with, so this schema accepts any JSON. A
+# narrower schema would make generated clients fail on values that are JSON. So would a union with `Item`,
+# which the generator oapi-codegen decodes as an object.
 ANY_JSON = {"description": "A value that was stored as JSON. With `format=json`, it is an `Item` instead."}
 PATH_PARAMETERS = {
     "key": "The key: 1 to 4096 bytes of UTF-8. It may contain slashes.",
@@ -95,7 +96,8 @@ def _either(of_key: Json, of_range: Json) -> Json:
     merged = {**of_range, **of_key}
     for kind in of_key.keys() & of_range.keys():
         schemas = [of_range[kind]["schema"], of_key[kind]["schema"]]
-        if schemas[1] is ANY_JSON:  # The union can name both types, since it has a member for the rest.
+        # Here `Item` can be listed too, because `ANY_JSON` remains in the union for all other values.
+        if schemas[1] is ANY_JSON:
             schemas.insert(1, RESPONSE_SCHEMAS["get_key"])
         merged[kind] = {"schema": {"anyOf": schemas}}
         merged[kind]["examples"] = {
