@@ -48,8 +48,9 @@ def member_id(service: KVService, name: str) -> int:
 
 @lru_cache
 def _member_id(cluster: str, name: str, placeholders: Placeholders) -> int:
-    """The etcd API adds a member by its address, and returns its ID before its name is known. Until then the
-    member has a placeholder for a name, and its ID is always derived from that."""
+    """Derives a member's ID. The etcd API adds a member by its address, and must return the ID before the
+    member's name is known. Such a member first gets a placeholder name, and its ID is derived from the
+    placeholder even after it has a real name."""
     return _number(f"{cluster}/{dict(placeholders).get(name, name)}")
 
 
@@ -107,8 +108,9 @@ def check_readable(machine: Machine, revision: int, keys: tuple[bytes, bytes | N
 
 def is_retained(machine: Machine, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
     """Whether a range can still be read at a revision below `compacted`. As in etcd, nothing before a
-    client's explicit compaction can be read. After automatic compaction, a range remains readable if none of
-    the dropped changes affect it. `history.isolates` says whether the cluster tracks that."""
+    client's explicit compaction (`compacted_to`) can be read. After automatic compaction, a range remains
+    readable if none of the dropped changes affect it. `history.isolates` says whether the cluster tracks
+    which ranges those changes affect."""
     history = machine.history
     return (
         history.isolates
@@ -124,6 +126,7 @@ def compacted(machine: Machine) -> int:
     floor, so the compacted revision is the one after the floor. It never exceeds the current revision, which
     can be read even if its changes did not fit into the history."""
     history = machine.history
+    # `is_whole` means that nothing was ever compacted.
     return 0 if history.is_whole else min(history.floor + 1, machine.revision)
 
 

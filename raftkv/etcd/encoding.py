@@ -50,7 +50,7 @@ _FIELD_SIZES: Final = bytes([1 + max(1, (bits + 6) // 7) for bits in range(256)]
 
 MESSAGE: Final = "application/x-protobuf"
 
-# The header without its revision, and the leadership that it was encoded for.
+# A cache of the encoded response header without its revision, with the `Leadership` that it was encoded for.
 _encoded_ids: list[tuple[object, bytes]] = [(None, b"")]
 
 
@@ -125,7 +125,7 @@ def messages(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool 
 
 
 def message_sizes(keys: Sequence[Key], records: Sequence[Record], *, keys_only: bool = False) -> list[int]:
-    """Returns the lengths of `messages`. It only has to encode those with a content type or a lease."""
+    """Returns the lengths of `messages`. Only records with `extras` have to be encoded for that."""
     sizes: list[int] = []
     for key, stored in zip(keys, records):  # noqa: B905  # as in `key_values`
         created, modified, version, extras = _unpack_head(stored)

@@ -219,7 +219,8 @@ def response_status(request: Request, response: Response) -> Status:
     problem = msgspec.json.decode(response.body)
     if problem["code"] == "unauthenticated" and "Authorization" not in request.headers:
         certificate = request.connection.certificate
-        # Over gRPC, etcd takes any common name as a user, and `etcdctl endpoint health` relies on this error.
+        # Over gRPC, etcd treats any certificate's common name as a user, so the error is "permission denied".
+        # `etcdctl endpoint health` relies on that.
         if certificate is not None and certificate.common_name and JSON not in request.route.produces:
             return grpc_status(Forbidden.code, problem["detail"])
         return Status(Code.INVALID_ARGUMENT, NO_USER)
@@ -227,7 +228,8 @@ def response_status(request: Request, response: Response) -> Status:
 
 
 def render_etcd_error(request: Request, response: Response) -> Response:
-    """Converts an error to the gateway's format. A relaying node gets it unchanged, to decide on a retry."""
+    """Converts an error to the format of etcd's JSON gateway. If a follower has proxied the request, the
+    error is returned unchanged, because the follower needs it to decide on a retry."""
     if (
         response.content_type != PROBLEM
         or JSON not in request.route.produces

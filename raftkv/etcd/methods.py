@@ -65,7 +65,9 @@ class Method:
     streams: bool = False  # Over gRPC it takes a stream of requests, and responds to each.
     plan: Planner | None = None
     responses: Responses | None = None
-    keeps_history: bool = False  # Its callers expect the history to last until they compact it.
+    # Calling it switches the cluster to a longer history retention, since etcd clients expect revisions to
+    # remain until they compact them.
+    keeps_history: bool = False
 
     @property
     def response(self) -> type[Message]:

@@ -4,8 +4,8 @@ A user is a token with a password (`kv/tokens.py`), and both APIs share one set 
 `kv/operations/users.py`; this module validates requests, hashes passwords, and words the errors.
 
 Signing in returns a token, which the client sends with its later calls. A user that was restored from etcd
-has only a bcrypt hash, from which no token can be derived. Its first sign-in supplies the password, and
-stores what was missing (`users.CompletePassword`).
+has only a bcrypt hash, from which no token can be derived. The user's first sign-in supplies the password,
+from which the node derives and stores the hash that tokens are checked against (`users.CompletePassword`).
 
 `request.admission.guard` is None while authentication is off. `request.admission.required` means that the
 node runs with `--auth tokens`, so that it cannot be turned off.

@@ -75,7 +75,7 @@ ATTEMPTS_MAX: Final = 100  # the limit on attempts to write a key that others ch
 def plan_get(request: Request, message: pb.RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = message.key
-    # The body is too short for any other field.
+    # A shortcut: if the body has only the key's tag, length and bytes, no other field is set.
     if key and len(request.whole_body) == _SMALL_FIELD_BYTES + len(key):
         return Lookup(key, _encode_get, LINEARIZABLE)
     if single_key(message) is None:
@@ -115,8 +115,8 @@ def encode_put(request: Request, result: Written) -> Response:
 
 
 def find_nothing(put: pb.PutRequest) -> None:
-    """A `Find` for building a command that does not depend on the state. An idempotency key's fingerprint is
-    taken from that command, so that it is the same for a retry."""
+    """A `Find` for building a command that does not depend on the state. A retry under an idempotency key is
+    recognized by a digest of that command, which must be the same for every attempt."""
 
 
 def put_command(message: pb.PutRequest, limits: Limits, find: Find) -> Put:
@@ -200,8 +200,9 @@ def _encode_delete(request: Request, result: Deleted) -> Response:
 
 
 async def delete_range(request: Request, message: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    """Under the rules of releases before 0.2.0, a delete blocks every node's loop until it is done. So a
-    large range is then deleted in parts, each with its own revision, unless the request has `prev_kv`."""
+    """Deletes a range. While the cluster follows the rules of releases before 0.2.0, a delete blocks every
+    node's event loop until it is done. A large range is then deleted in parts, each with its own revision,
+    unless the request has `prev_kv`."""
     command = delete_of(message)
     if isinstance(command, DeleteRange) and request.service.machine.rules_level < WITH_UNLIMITED_KEYS:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
@@ -261,7 +262,7 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
     if message.revision > service.machine.revision:
         raise EtcdError(FUTURE_REVISION)
     history = service.machine.history
-    # Nothing was compacted yet, and nothing precedes revision 0.
+    # Compacting to revision 0 is a no-op if nothing was ever compacted (`is_whole`).
     if message.revision == 0 and history.is_whole:
         return pb.CompactionResponse(header=header(service))
     if 1 < message.revision == history.floor == service.machine.revision:  # A restore has left no history.
@@ -274,7 +275,8 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
             with suppress(Compacted):
                 await write(request, Compact(message.revision - 1))
         raise Compacted(message.revision, oldest_revision=compacted(service.machine))
-    # A restore skips revisions, so the first one after it is preceded by the last one before it.
+    # A restore skips a range of revisions, a *gap*. The revision that precedes the first one after a gap is
+    # the last one before the gap.
     preceding = next(
         (gap.before for gap in history.gaps if gap.after == message.revision), message.revision - 1
     )

@@ -134,7 +134,7 @@ async def _leaders(request: Request, claims: PrefixView) -> AsyncGenerator[pb.Le
             yield pb.LeaderResponse(header=header(service, revision), kv=key_value(item))
         _recheck_observer(request, prefix)
         try:
-            # After Compacted, the next round reads the state, and needs no history.
+            # After Compacted, the next `next_holders` reads the current state, and needs no history.
             with suppress(Compacted), request.pipeline.accounting.waiting(request.client):
                 await claims.changed(position, deadline_in(locks.RECHECK_S))
         except NoLeader as error:
@@ -145,7 +145,9 @@ def _recheck_observer(request: Request, prefix: bytes) -> None:
     """Raises if the observer's credentials or permissions no longer allow it to continue."""
     try:
         request.recheck_rights()
-    except Superseded as error:  # The client can sign in again and resume.
+    # The credentials are outdated, but the user or token still exists. The client can sign in again and
+    # resume.
+    except Superseded as error:
         if error.successor.may_all("read", prefix):
             raise EtcdError(CREDENTIALS_CHANGED) from error
         raise
@@ -154,7 +156,8 @@ def _recheck_observer(request: Request, prefix: bytes) -> None:
 async def proclaim(request: Request, message: pb.ProclaimRequest) -> pb.ProclaimResponse:
     """Updates the leader's value without a new election."""
     check_value(message.value, "value", request.limits)
-    if message.leader.key and not message.leader.rev:  # This matches an absent key, which the put creates.
+    # With `rev` 0, the comparison matches an absent key, so the put would create it.
+    if message.leader.key and not message.leader.rev:
         check_key(message.leader.key, "leader.key", request.limits)
     put = LeasedPut(
         message.leader.key, message.value, DEFAULT_CONTENT_TYPE, lease=unsigned(message.leader.lease)

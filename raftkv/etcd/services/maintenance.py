@@ -44,7 +44,8 @@ async def status(request: Request, message: pb.StatusRequest) -> pb.StatusRespon
     errors += (
         f"memberID:{member} alarm:{pb.AlarmType.Name(kind)} " for member, kind in local_alarms(service)
     )
-    in_use = max(machine.bytes, 1)  # In etcd it is never 0, nor above the size, and tools divide the two.
+    # In etcd, this is never 0 and never exceeds `dbSize`. Tools divide one by the other.
+    in_use = max(machine.bytes, 1)
     return pb.StatusResponse(
         header=header(service),
         version=VERSION,
@@ -131,7 +132,8 @@ async def _hash(request: Request, revision: int) -> tuple[int, int]:
     # Keep offloaded values from being deleted from the backup store meanwhile.
     with service.holds.reading():
         for keys, records in _batches(items):
-            if items.extra_bytes is not None:  # The hash must not change when a value is offloaded.
+            # Some values are offloaded. Fetch them, since offloading must not change the hash.
+            if items.extra_bytes is not None:
                 # Each batch has its own deadline, since there may be many.
                 deadline = deadline_in(request.timeout_s)
                 records = await service.resolver.records(records, deadline, keep=False)
@@ -185,8 +187,8 @@ def local_alarms(service: KVService) -> list[Alarm]:
 class Alarms:
     """The leader keeps the alarms that clients raise in memory, and lists them with its own.
 
-    They last for the leader's term. The next leader does not know them, so nobody could clear them there,
-    and they must not return if this node leads again.
+    Such alarms last for the leader's term. The next leader does not know them, so nobody could clear them
+    there, and they must not reappear if this node becomes the leader again.
     """
 
     def __init__(self) -> None:
@@ -223,7 +225,7 @@ class Alarms:
         return list(dict.fromkeys((*self._raised, *local_alarms(service))))
 
     def _clear(self, service: KVService, alarm: Alarm) -> list[Alarm]:
-        """Returns the alarm if this has ended it."""
+        """Clears the alarm. Returns it in a list if it was active and no longer is, or else an empty list."""
         was_raised = alarm in self._all(service)
         self._raised.pop(alarm, None)
         if alarm == Alarm(member_id(service, service.name), pb.NOSPACE):

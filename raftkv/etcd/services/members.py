@@ -97,8 +97,8 @@ async def _change(request: Request, change: Change, *, dry_run: bool = False) ->
 
 
 async def _change_when_idle(request: Request, change: Change, *, dry_run: bool) -> None:
-    """Makes the change once no other is in flight. The other may be the automatic promotion of a new voter.
-    etcd's clients don't expect that one, and would not retry after an error."""
+    """Makes the change once no other change is in flight. raftkv promotes a new voter automatically in a
+    second change, which etcd clients don't expect, so they would not retry after a ChangeInFlight error."""
     while True:
         try:
             await request.service.change_membership(change, dry_run=dry_run, deadline=request.deadline)

@@ -70,8 +70,8 @@ def is_empty(key: bytes, range_end: bytes) -> bool:
 
 def get_range(message: RangeRequest) -> GetRange:
     """Returns the operation for a request. It asks for one key more than the request's limit, which shows
-    whether more follow. In a request, a limit of 0 is no limit. In an operation, it asks only for the
-    count."""
+    whether more follow. A limit of 0 means no limit in etcd's request, but means "only count" in a
+    `GetRange`."""
     start, end = bounds(message.key, message.range_end)
     if message.sort_target not in ORDERS or not 0 <= message.sort_order <= RangeRequest.DESCEND:
         raise EtcdError(INVALID_SORT)
@@ -177,7 +177,8 @@ class _Part(NamedTuple):
         """Encodes the rows, and releases them if the selection is long. So it works only once."""
         keys = self.selection.keys[self.rows]
         records = self.selection.records[self.rows]
-        is_only_part = len(records) == len(self.selection.records)  # A long list's values are not cached.
+        # Fetched values are cached only for a list with a single part.
+        is_only_part = len(records) == len(self.selection.records)
         if len(self.selection.records) > scans.KEYS_PER_STEP:
             self.selection.release(self.rows)
         if self._has_references:
@@ -228,7 +229,8 @@ def range_response(header: ResponseHeader, message: RangeRequest, result: GotRan
         whole = RangeResponse(header=header, kvs=map(key_value, items), more=more, count=result.count)
         return [whole.SerializeToString()]
     pieces = [RangeResponse(header=header, more=more, count=result.count).SerializeToString()]
-    for at in range(0, len(items), scans.KEYS_PER_STEP):  # A thread lets the event loop run between steps.
+    # If this runs in a thread, short steps let the event loop take the GIL in between.
+    for at in range(0, len(items), scans.KEYS_PER_STEP):
         part = items[at : at + scans.KEYS_PER_STEP]
         pieces.append(b"".join(key_values(part.keys, part.records, keys_only=part.keys_only)))
     return pieces

@@ -175,7 +175,8 @@ async def _transact(request: Request, message: TxnRequest, command: RangeTransac
 
 
 async def _write(request: Request, message: TxnRequest, command: RangeTransaction) -> Result:
-    """`command` lacks the values and leases that puts keep, so with such puts each attempt builds its own."""
+    """Writes the transaction. If a put keeps a value or a lease, `command` is missing that value or lease, so
+    each attempt builds its own command from the current items."""
     size_bytes = message.ByteSize()
     if any(map(_keeps_value_or_lease, _operations_in(message))):
         return await write_keeping(
@@ -385,8 +386,9 @@ def _empty_unreadable(machine: Machine, message: TxnRequest, path: str = "") -> 
     is made by the state machine, which does not read earlier revisions. So the branch is emptied before the
     transaction runs, and its error is raised if the result shows that it was chosen.
 
-    A transaction that fails must have written nothing. So if a write stands beside a nested transaction, the
-    branch that contains both is emptied. Unlike in etcd, it then fails whatever the nested compares choose.
+    A transaction that fails must have written nothing. So if a branch has a write next to a nested
+    transaction with such a read, that whole outer branch is emptied. Unlike in etcd, the branch then fails
+    whatever the nested compares choose.
     """
     errors: _BranchErrors = {}
     for name, branch in (("success", message.success), ("failure", message.failure)):
@@ -433,8 +435,11 @@ def _response(header: bytes, message: TxnRequest, done: TransactionDone, past: _
 
 
 class _Encoder:
-    """Each operation's response has a header with the revision at that moment, which Kubernetes reads. It is
-    the previous revision until the first change, and the transaction's own from then on."""
+    """Encodes the responses to a transaction's operations.
+
+    Each has a header with the revision at that point in the transaction, which Kubernetes reads. That is the
+    previous revision until the first change, and the transaction's own revision from then on.
+    """
 
     __slots__ = ("_final_revision", "_past", "_plain_put", "_revision")
 

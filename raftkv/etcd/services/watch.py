@@ -77,16 +77,18 @@ LEADER_RETRY_S: Final = 0.05
 
 
 def wants_leader(hasleader: str | None) -> bool:
-    """Reads the value of the metadata. If it was sent several times, the first counts, as in etcd."""
+    """Whether etcd's `hasleader` metadata is "true". If it was sent several times, the first value counts, as
+    in etcd."""
     return hasleader is not None and hasleader.partition(",")[0] == "true"
 
 
 async def wait_until_current(service: KVService, *, wants_leader: bool, owner: str) -> None:
     """Waits up to `LEADER_WAIT_S` for this node to be up to date, before a stream creates its watches.
 
-    A client that sends the metadata `hasleader` gives up permanently when it is told "no leader", and every
-    client gives up on a watch that is cancelled. Watches are reopened exactly when a node stops or starts, so
-    they often arrive between two leaders, or at a node that has not applied its log yet.
+    The wait avoids errors that are final: a client that sends the metadata `hasleader` gives up permanently
+    when it is told "no leader", and every client gives up on a watch that is cancelled. Clients reopen their
+    watches when a node stops or starts, so watches often arrive during an election, or at a node that has not
+    applied its log yet.
 
     A node that is ready and has caught up since its start does not wait. As in etcd, its watches begin when
     their requests arrive, so they report the write that a client sends right after them. If the node first
@@ -115,7 +117,8 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
 
 
 def _has_history(service: KVService) -> bool:
-    """Whether the entry that begins the history is applied. A new cluster serves reads just before that."""
+    """Whether this node has applied the entry that enables the revision history. A new cluster can serve
+    reads shortly before that."""
     return service.machine.history.window is not None
 
 
@@ -145,7 +148,7 @@ class WatchStream:
         self._state = _State.NEW
         self._specs: dict[int, WatchSpec] = {}  # the watches that were accepted and have not ended, by id
         self.ranges = StreamPermissions(self._specs)
-        self._running: dict[int, Watch] = {}  # all of those while RESPONDING, and otherwise none
+        self._running: dict[int, Watch] = {}  # every watch in `_specs` while RESPONDING, and otherwise none
         self._next_id = 0  # the next ID for a watch whose client does not choose one
         self._paused: dict[Watch, None] = {}  # the watches that found the queue full, in that order
         self._woken = asyncio.Event()  # wakes `responses`
@@ -156,7 +159,8 @@ class WatchStream:
     def handle(self, message: WatchRequest, arrived_at: int | None = None) -> None:
         """Acts on one request of the client, and queues its response. A stream that is ending ignores it.
 
-        A request that has waited passes the revision at which it arrived, where its watch then begins."""
+        If the request had to wait, `arrived_at` is the revision at which it arrived, and its watch begins
+        there."""
         if self._error is not None or self._state is _State.CLOSED:
             return
         match message.WhichOneof("request_union"):
@@ -184,7 +188,9 @@ class WatchStream:
         service = self._service
         try:
             watched = self._admit(message)
-        except Superseded as error:  # cancelling the watch would be final
+        # The credentials are outdated. End the stream, so that the client signs in again: cancelling the
+        # watch would be final.
+        except Superseded as error:
             self.end(error)
             return
         except RaftkvError as error:
@@ -192,6 +198,7 @@ class WatchStream:
             return
         service.extend_history_retention()
         keys, machine, history = watched.keys, service.machine, service.machine.history
+        # `position_for` returns None if changes to these keys after that revision have been compacted.
         if arrived_at is None or message.start_revision or history.position_for(arrived_at, [keys]) is None:
             arrived_at = machine.revision
         spec = _spec_of(message, message.watch_id or self._allocate_id(), watched, machine, arrived_at)
@@ -288,7 +295,8 @@ class WatchStream:
                     self._report_progress()
                 await self._woken.wait()
         except Superseded as error:
-            # Losing the rights to a watch is final. After UNAVAILABLE, clients sign in again and resume.
+            # `permit` raises a final error if the client has lost the rights to a watch. Otherwise the stream
+            # ends with UNAVAILABLE, after which clients sign in again and resume.
             self.ranges.permit(error.successor)
             raise EtcdError(CREDENTIALS_CHANGED) from error
         finally:
@@ -391,7 +399,7 @@ class Watch:
 
 
 class _State(Enum):
-    NEW = auto()  # Its watches don't start yet, because only `responses` would end them.
+    NEW = auto()  # Watches don't start yet, because they would never be removed if `responses` did not run.
     RESPONDING = auto()  # `responses` runs, and so does each watch.
     CLOSED = auto()  # `responses` has ended, and with it all watches.
 
@@ -449,7 +457,7 @@ class WatchSpec(NamedTuple):
     format: EventFormat
     first_position: int  # Its events begin after this revision.
     start_revision: int  # as requested; 0 means from now on
-    progress_notify: bool  # It is told the revision while it has no events.
+    progress_notify: bool  # The client wants progress notifications while there are no events.
     fragment: bool  # A large response may be split into several messages.
 
 
@@ -478,7 +486,8 @@ def _watched_range(message: WatchCreateRequest) -> Range:
 def _first_position(message: WatchCreateRequest, machine: Machine, now: int) -> int:
     """Returns the revision after which the events begin. Without a start revision, that is `now`."""
     start, history = message.start_revision, machine.history
-    if any(start == gap.after for gap in history.gaps):  # A restore began here, and changed no key.
+    # A restore began at this revision, which has no events.
+    if any(start == gap.after for gap in history.gaps):
         return start
     position = start - 1 if start else now
     # If nothing was compacted, an earlier start has missed nothing.

@@ -71,7 +71,7 @@ LEVEL_KEY: Final = b"raftkvLevel"
 COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 
 CHUNK_BYTES: Final = 128 << 10
-_ANY_POSITION: Final = bytes(POSITION.size)  # All have the same size, and the layout needs no more.
+_ANY_POSITION: Final = bytes(POSITION.size)  # a stand-in key for the layout pass, which needs only its size
 # etcd expects these to exist, and `etcdutl snapshot restore` fills them.
 _EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
 
@@ -129,6 +129,8 @@ class SnapshotWriter:
         self._items.copy_from(machine.items)
         self._lease_view = machine.leases.leases.view()
         history = machine.history
+        # The changes of the newest revision, if the history still has them. `_tombstones` needs its
+        # deletions.
         self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
         # What `prepare` fills, and `chunks` sends.
         self._batches: deque[SortedItems] = deque()  # the keys that are yet to be sent, by revision
@@ -180,6 +182,7 @@ class SnapshotWriter:
         self._lease_view.close()
         unsent = list(self._batches)
         self._batches.clear()
+        # `release` frees the batches without blocking the event loop.
         release(unsent, sum(len(batch.keys) for batch in unsent))
 
     def _lay_out(self, batch: SortedItems) -> None:
@@ -240,8 +243,8 @@ def _level(database: bbolt.Reader) -> int | None:
 
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:
-    """Returns the pages of tokens. In a file from etcd its own users count, because any tokens that are left
-    over from raftkv may have been revoked long ago."""
+    """Returns the pages of tokens. For a file that etcd saved, etcd's own users are loaded, because any
+    tokens that are left over from raftkv may have been revoked long ago."""
     access = dict(database.items(ACCESS_BUCKET))
     if not access or _was_saved_by_etcd(database):
         access = dict(token_records(stored_auth.load(database)))
@@ -265,7 +268,8 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     # `ETCD_CLUSTER`, from which that leader sees that it was restored.
     machine.keep_history(Window(changes=0, bytes=0, age_ms=0), time_ms=0)
     machine.open_history.adopt(ETCD_CLUSTER, revision, point=0)
-    # At a lower level the keys of a lease are limited, while etcd's may have any number.
+    # Under an older protocol level, a lease may have only a limited number of keys. A lease from etcd may
+    # have any number.
     machine.open_history.set_level(WITH_LOGGED_LEASES, leases_since_ms=0)
     return machine
 

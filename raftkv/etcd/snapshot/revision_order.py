@@ -77,6 +77,7 @@ def partition_by_revision(items: Table) -> Generator[None, None, deque[Partition
 def sorted_batches(partition: Partition) -> Iterator[SortedItems]:
     keys, records = partition[::2], partition[1::2]
     heads = Heads(records)
+    # `Heads` reads the metadata of many records at once. If they `are_plain`, none is offloaded.
     has_references = not heads.are_plain and any(map(record.is_reference, records))
     revisions = heads.column("mod_revision").tolist()
     order = sorted(range(len(keys)), key=revisions.__getitem__)

@@ -55,9 +55,10 @@ def role_permissions(role: Role) -> list[pb.Permission]:
 def buckets(tokens: TokenTable, *, protected: bool) -> dict[bytes, list[bbolt.Pair]]:
     """Returns etcd's buckets. Tokens that are not users have no equivalent there.
 
-    `protected` means that this cluster requires authentication, so the file enables it too. That requires a
-    user root with the role root. If there is none, one without a password is written, in place of any other
-    user root. Only a client certificate for that name can act as it."""
+    `protected` means that this cluster requires authentication, so the file enables it too. etcd then
+    requires a user `root` with the role `root`. If there is no such user, one without a password is written,
+    and replaces any user `root` that is missing the role. Only a client certificate for that name can
+    authenticate as it."""
     users = {
         name: pb.StoredUser(
             name=name,

@@ -137,7 +137,7 @@ async def request_body(request: Request) -> bytes:
         return await request.body.read(ANONYMOUS_BODY_BYTES_MAX, _anonymous_body_too_large)
     body = await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
     if len(body) > LONG_BYTES:
-        await time_slices.take(request)  # 4 MiB of tiny parts take 100 ms
+        await time_slices.take(request)  # Decoding 4 MiB of very small fields takes 100 ms.
     return body
 
 
@@ -158,7 +158,8 @@ async def _read_json(request: Request, kind: type[Message], count_max: int = 1) 
     if parts > parts_max:
         raise BadRequest(f"body: too many parts; the limit is {parts_max} braces and commas")
     await time_slices.take(request)
-    # The thread competes with the event loop, so the scheduler delays other expensive requests.
+    # The thread competes with the event loop for the GIL, so `keep` delays other expensive requests
+    # meanwhile.
     request.pipeline.turns.keep(parts * SECONDS_PER_PART)
     return await asyncio.to_thread(decode)
 

@@ -56,7 +56,8 @@ class Server(BodyServer, Protocol):
 
     pipeline: Pipeline
     new_request_id: Callable[[], str]
-    last_client: str | None  # the sender of the last request on the fast path, for the scheduler
+    # The sender of the last request on the fast path. It shows `api/scheduler.py` that a client is active.
+    last_client: str | None
 
 
 class Call:
@@ -302,7 +303,8 @@ class _KeepAliveCall(Call):
             self.advance()
 
     def _end(self, status: Status) -> None:
-        """The call's start is counted only now, because a task would have counted it itself."""
+        """Ends the call. Its start is counted in the metrics only here, because a call that moves to a task
+        is counted by that task."""
         self._lazy.stop_listening()
         self.calls.metrics.start(self._endpoint.label, self.stream.headers)
         self.calls.end(self.stream, status)

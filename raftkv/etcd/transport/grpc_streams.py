@@ -150,7 +150,8 @@ class StreamingCalls:
         )
         # If the token's permissions change, the ranges of all watches are authorized again.
         request.permitted = watching.ranges
-        # The task starts an iteration of the loop later, when the client's next write may have been applied.
+        # The task that reads requests starts one loop iteration later, when the client's next write may
+        # already be applied. Note the current revision, so that the first watches still report that write.
         arrived_at = request.service.machine.revision if stream.has_unread else None
         listening = self._pipeline.spawn(_read_requests(watching, stream, arrived_at))
         try:
@@ -159,7 +160,8 @@ class StreamingCalls:
             listening.cancel()
 
     async def _observe(self, stream: Stream) -> None:
-        """Only its responses are a stream. They begin once the client has finished its one request."""
+        """Serves `Observe`, which takes one request and streams responses. They begin once the client has
+        ended its side of the stream."""
         payload = b""
         async for message in _messages(stream):
             payload = message

@@ -244,7 +244,8 @@ def _tidy_base64(text: str) -> bytes:
 
 def _untidy_base64(text: str) -> bytes:
     """Decodes base64 that has quotes, blanks or both alphabets. Plain text such as `some text` has that form
-    too, so this takes evidence of an encoder: exact padding, or a result that is itself text."""
+    too. So this requires evidence that an encoder wrote the text: exact padding, or a result that is itself
+    text."""
     tidy = _standard_alphabet("".join(text.split()).strip(_SURROUNDINGS))
     padded = _padded(tidy.rstrip("="))
     decoded = binascii.a2b_base64(padded, strict_mode=True)
