@@ -12,9 +12,9 @@ least memory. Each member says how much data it can hold (`data_bytes_max`). Unl
 that figure does not go stale during a burst of writes, or while the member is behind.
 
 Rejecting writes does not bring back memory that another program has taken. So while the other voters form a
-majority with free capacity, a node is *dispensable*, and it stops the data from growing only if it would be
-short of memory even without those programs (`resources.py`). It still raises the alarm and gives up the
-leadership. At worst it is killed, which the cluster survives.
+majority with free capacity, a node is *dispensable*: it rejects writes only if it would be short of memory
+even without those programs (`resources.py`). A dispensable node that is low on memory still raises the alarm
+and gives up the leadership. At worst the kernel kills it, which the cluster survives.
 
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
@@ -43,7 +43,7 @@ from raftkv.system.units import readable_size
 
 log = logging.getLogger("raftkv.service.capacity")
 
-CHECKED_MEMORY_BYTES = 1 << 30  # The data never grows by this much between two reports of a member.
+CHECKED_MEMORY_BYTES = 1 << 30  # The data never grows this much between two memory reports of a voter.
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
 
 # The data rarely reaches the quota, because a write that would exceed it is rejected. So the quota counts
@@ -52,16 +52,18 @@ FULL_MARGIN_BYTES = 2 << 20
 FULL_MARGIN_DIVISOR = 64
 
 KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
-# Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.
+# The largest share of the minimum free memory that may consist of memory freed by deletes (see `Memory`).
+# Large values cannot reuse the memory of small ones, so the rest must really be free.
 REUSABLE_SHARE_MAX = 0.75
 
 
 class Capacity:
     """Decides which writes there is space for, and explains why the others are rejected.
 
-    A quota or a minimum of 0 disables that check, except for the last `HEADROOM_BYTES_MIN` of the disk.
-    Without `full_near_quota`, the quota raises no alarm until the data has reached it. With
-    `quota_guards_memory`, the node has a memory limit that its quota was chosen for.
+    A quota or a minimum of 0 disables that check, although a small part of the disk (`HEADROOM_BYTES_MIN`) is
+    always kept free. Without `full_near_quota`, the quota raises no alarm until the data has reached it.
+    `quota_guards_memory` means that the quota was chosen to fit the node's memory limit, so it also says how
+    much data the node can hold.
     """
 
     def __init__(
@@ -117,9 +119,9 @@ class Capacity:
         """Returns how much data this node's memory can hold, or None if that is unknown or unchecked.
         `state_bytes` is the size of the data at the latest reading.
 
-        The figure counts half of `--memory-available-bytes-min` as usable. So it stops only a burst of writes
-        between two readings. With slower growth, a reading first finds the memory below that minimum, as it
-        would on a leader.
+        The result counts half of `--memory-available-bytes-min` as usable, so the leader reaches it only in a
+        burst of writes between two readings. If the data grows more slowly, a reading first finds the free
+        memory below the whole minimum, and the result becomes 0.
         """
         memory = self._limiting_memory
         if memory.is_low:
@@ -239,7 +241,8 @@ class Capacity:
             growth = command.growth(sizes)
             if only_deletes and _stores_bytes(command, sizes):
                 return number
-            # With `idempotency_ttl`, the stored response adds data even if no key grows.
+            # An idempotency key with `idempotency_ttl` is *long-lived*. Its stored response counts as added
+            # data, even if no key grows.
             if is_low and is_long_lived(command):
                 return number
             if growth > 0 and (is_low or self._exceeds_a_limit(used_bytes + growth)):
@@ -325,7 +328,8 @@ class Quota:
     """The limit on the size of all keys and values, `--quota-bytes`. A `limit_bytes` of 0 is no limit.
     Without `has_margin`, it is not full until the data has reached it.
 
-    Whether a write fits depends only on sizes. The state here serves the log and etcd's alarm NOSPACE."""
+    Whether a write fits depends only on sizes. The other fields exist only for log messages and for the
+    NOSPACE alarm of the etcd API."""
 
     def __init__(self, limit_bytes: int, *, has_margin: bool) -> None:
         self.limit_bytes = limit_bytes
@@ -355,7 +359,8 @@ class Quota:
 
     def reject(self, state_bytes: int) -> QuotaExceeded:
         """Records that a write did not fit, and returns its error."""
-        # Below half of the quota, the write was too large, and space is not short.
+        # If less than half of the quota is in use, the write itself was too large, which is no reason for an
+        # alarm.
         if self._has_margin and state_bytes >= self.limit_bytes // 2:
             self._rejected_at_bytes = state_bytes
         return self.error(state_bytes)
@@ -378,8 +383,8 @@ class Quota:
 
 
 class Memory:
-    """Decides whether memory is too low for writes that add data. Once it is, it stays so until it is clearly
-    above the minimum, or writes would be alternately accepted and rejected.
+    """Decides whether memory is too low for writes that add data. Low memory stays low until it is clearly
+    above the minimum (`clear_level`), so that writes are not alternately accepted and rejected.
 
     Python returns the memory of small objects to the system only in arenas of 1 MiB, and a single live object
     pins an arena. So deleting small keys hardly lowers the resident memory, although new keys reuse it. Such
@@ -429,17 +434,19 @@ def is_dispensable(name: str, records: Sequence[MemberRecord]) -> bool:
     A voter that is down counts as having capacity. Otherwise a restart that seems safe could stop writes.
     """
     voters = {record.name: record for record in records if record.is_voter}
+    # `unfit` lists a member's health problems. "no_room" means that it is out of capacity.
     with_capacity = sum(other != name and "no_room" not in voter.unfit for other, voter in voters.items())
     return name in voters and with_capacity >= majority(len(voters))
 
 
 def memory_of(machine: Machine) -> int:
-    """Estimates the memory that the keys, the values and the stored responses of long-lived idempotency keys
-    take, in bytes."""
+    """Estimates the bytes of memory taken by the keys, the values, and the responses that are stored for
+    idempotency keys with an `idempotency_ttl`."""
     outcome_bytes = machine.idempotency.long_lived.memory_bytes
     return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys + outcome_bytes
 
 
 def _stores_bytes(command: Command, sizes: Sizes) -> bool:
-    """Whether the command does more than delete. `sizes` is as the command's `growth` has left it."""
+    """Whether the command does more than delete. Call `command.growth(sizes)` first, which records in `sizes`
+    the new size of each affected key, or None for a deleted one."""
     return command.size_bytes > 0 and any(size is not None for size in sizes.values())

@@ -34,7 +34,7 @@ class Snapshots(Protocol):
 
     @property
     def publishes(self) -> bool:
-        """Whether snapshots go to a store that the cluster shares. If so, the leader makes them."""
+        """Whether snapshots are uploaded to a backup store. If so, the leader takes them."""
         ...
 
     def without_store(self) -> Snapshots: ...
@@ -123,8 +123,8 @@ class Consensus(Protocol):
 
     @property
     def leadership_moves(self) -> bool:
-        """Whether an election or a leadership transfer is in progress. Reads and forwarded writes wait for it
-        anyway."""
+        """Whether an election or a leadership transfer is in progress. Callers need not check this before a
+        read barrier or a forwarded write, since both wait for the new leader themselves."""
         ...
 
     async def wait_for_leader(self, *, deadline: Deadline) -> None:
@@ -139,8 +139,8 @@ class Consensus(Protocol):
     def status(self) -> NodeStatus: ...
     def keep_lease(self, lease: int) -> int | None:
         """Renews a lease in the leader's memory. This is used only while a member may run a release before
-        0.2.0, which does not log renewals. Returns its TTL in ms, or None if it has ended or its end was
-        proposed. The caller must confirm afterwards that this node still leads."""
+        0.2.0, which does not log renewals. Returns the TTL in ms, or None if the lease is gone or its expiry
+        or revocation has been proposed. The caller must confirm afterwards that this node still leads."""
         ...
 
     def lease_left_ms(self, lease: int) -> int | None:

@@ -43,7 +43,7 @@ from raftkv.values.offload import NO_MARKS, Marks
 from raftkv.values.resolver import Resolver, has_offloaded_value
 from raftkv.values.store import ValueStore
 
-LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
+LONG_BYTES = 64 << 10  # A larger value or transaction blocks the event loop for more than 0.1 ms.
 
 
 class KVService:
@@ -196,9 +196,11 @@ class KVService:
         )
 
     def extend_history_retention(self) -> None:
-        """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
+        """Proposes, in the background, that the cluster switch to its longer history retention. etcd clients
+        expect a revision to remain readable until they compact it themselves."""
         history = self.consensus.machine.open_history
-        # Skip this if the longer retention is in effect, is not supported yet, or has been proposed.
+        # Skip this if the longer retention is already in effect (`lasts`), is not supported by the cluster's
+        # protocol version (`rules_level`), or has been proposed.
         if history.lasts or history.rules_level < WITH_LASTING_HISTORY or self._extends_history:
             return
 
@@ -209,8 +211,8 @@ class KVService:
         self.writes.write_own(MakeHistoryLast(), ended)
 
     def has_long_value(self, key: Key) -> bool:
-        """Whether the value is so large that reading it must wait for its turn among the expensive
-        requests."""
+        """Whether the value is so large that a read of it counts as an expensive request, which has to wait
+        for its turn on the event loop."""
         stored = self.machine.lookup(key)
         return stored is not None and len(stored) + offloaded_bytes(stored) > LONG_BYTES
 
@@ -222,7 +224,8 @@ class KVService:
         (unknown)."""
         self.check_leads()
         if self.machine.applied_index < self.consensus.inherited_index:
-            # A new leader can't change the membership before its no-op is committed, which a read awaits.
+            # A new leader can't change the membership until the no-op entry of its term (`inherited_index`)
+            # is committed. A linearizable read waits for that.
             await self.read_barrier(LINEARIZABLE, deadline=deadline, owner=NODE_OWNER)
         plan = self.consensus.plan_membership(change)
         if not dry_run:

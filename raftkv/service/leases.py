@@ -29,14 +29,15 @@ from raftkv.system.clock import Deadline
 
 RENEWALS_PER_COMMAND: Final = 1_000  # applying them takes 4 ms
 DEADLINE_STEP_S: Final = 0.1  # Renewals share a command only if their deadlines are this close.
-LEADER_CHECK_S: Final = 0.1  # No event reports that a node has stopped expecting a leader.
+# The interval for polling `expects_leader`, since no event reports a change of it.
+LEADER_CHECK_S: Final = 0.1
 
 Renewed = Callable[[int | RaftkvError], None]  # gets the TTL in ms, or 0 if the lease does not exist
 
 
 @dataclass(slots=True)
 class _RenewalBatch:
-    """The renewals of one command. Coroutines wait for `done`, and other callers have `callbacks`."""
+    """The renewals that share one command. Coroutines wait for `done`; other callers add `callbacks`."""
 
     deadline: Deadline
     ids: dict[int, None] = field(default_factory=dict)  # an ordered set, so a lease is renewed once
@@ -100,8 +101,9 @@ class Leases:
         """Renews in the leader's memory, as releases before 0.2.0 do. Returns None if the cluster has begun
         to log renewals meanwhile, so that the caller must renew through the log.
 
-        It renews before the read barrier, so that no lease ends during it. It renews again afterwards,
-        because only then is it certain that this node still led when the request arrived.
+        The leases are renewed before the read barrier, so that none expires while the barrier waits. They are
+        renewed again afterwards, because only the barrier proves that this node was still the leader when the
+        request arrived.
         """
         consensus = self._consensus
         self._writes.check_leads()
@@ -117,9 +119,11 @@ class Leases:
         return [consensus.keep_lease(lease) or 0 for lease in ids]
 
     def left_ms(self, lease: int) -> int | None:
-        """Returns the lease's remaining time, or None if it does not exist or this node can't tell. Only the
-        leader knows which leases were renewed, but the implicit lease behind a key's TTL is rarely renewed,
-        so any node reports those."""
+        """Returns the lease's remaining time, or None if it does not exist or this node can't tell.
+
+        Only the leader knows which leases were renewed. A follower answers only for a lease that was created
+        implicitly for a key with a TTL (`entry.own`), because such a lease is rarely renewed.
+        """
         entry = self._consensus.machine.leases.get(lease)
         if entry is None or not (entry.own or self._consensus.leadership.role == "leader"):
             return None
@@ -156,7 +160,7 @@ class Leases:
 
 
 def _finish(batch: _RenewalBatch, outcome: Sequence[Applied] | RaftkvError) -> None:
-    """Passes the batch's first outcome to everyone who waits for it."""
+    """Passes the outcome to everyone who waits for the batch, unless the batch has already finished."""
     if batch.done.is_set():
         return
     if batch.leader_check is not None:

@@ -3,9 +3,9 @@
 Nothing registers a lock. It exists while it has a *claim*: a key `NAME/LEASE_ID`, which raftkv and etcd
 clients write for each holder and waiter. A key that merely has a time to live is not a claim.
 
-Locks may nest, so their claims don't come in the order of their names: `a/b/7` sorts before `a/c4`. Each page
-therefore searches the rest of its range. Blocks of the key table that contain no leased key are skipped, so
-other keys cost little.
+Lock names may nest, so claims don't sort in the order of their locks' names: `a/b/7`, a claim of the lock
+`a/b`, sorts before `a/c4`, a claim of the lock `a`. Each page of results therefore has to search the whole
+rest of the range. Blocks of the key table that contain no leased key are skipped, so other keys cost little.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Queue(NamedTuple):
 
 
 class LockSearch:
-    """Searches a copy of `items`, so all results are of one revision. It awaits `pause` now and then."""
+    """Searches a copy of `items`, so all results are from one revision. It awaits `pause` periodically."""
 
     def __init__(self, items: Table, prefix: bytes, pause: Callable[[], Awaitable[None]]) -> None:
         self._end = prefix_end(prefix)
@@ -49,7 +49,7 @@ class LockSearch:
         return sorted(found)[:limit]
 
     async def queue(self, prefix: bytes, limit: int) -> Queue:
-        """Returns the first `limit` claims of a lock, in the order of `lock_queue.claims`."""
+        """Returns the first `limit` claims of a lock, oldest first, and the number of all its claims."""
         first: list[tuple[Key, Record]] = []
         count = 0
         async for pairs in self._leased(prefix, prefix_end(prefix)):

@@ -6,10 +6,10 @@ and ours exclude each other:
     jobs/6d2f10000   created at revision 57     holds the lock, and 57 is its fencing token
     jobs/6d3010000   created at revision 61     is next
 
-Each of these keys is a *claim*. It belongs to a lease and is named after its id. Any other key below `jobs/`
-counts too if it has a lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The oldest
-key holds the lock. Each waiting client watches only its own key and the one before it, so the end of a holder
-wakes one client. An election is a lock whose holder announces the value of its key.
+Each of these keys is a *claim*. It is attached to a lease, and named after the lease ID. Any other key below
+`jobs/` counts too if it has a lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The
+oldest key holds the lock. Each waiting client watches only its own key and the one before it, so releasing
+the lock wakes one client. An election is a lock whose holder announces the value of its key.
 
 In this file, a `token` is always a fencing token. The revision history is stored in *segments* of consecutive
 changes. The history's `floor` is the oldest revision at which all keys can still be read. Its `gaps` are the
@@ -37,7 +37,8 @@ from raftkv.service.reads.past import STEPS_AT_ONCE
 
 CACHED_QUEUE_KEYS_MIN: Final = 8  # Shorter queues are not cached.
 CACHED_KEYS_MAX: Final = 3 * LOCK_KEYS_MAX  # the total number of keys in all cached queues
-HOLDERS_AT_ONCE: Final = 8  # Finding each takes a pass over the queue.
+# The limit for one call of `Holders.advance`; finding a holder takes a pass over the queue.
+HOLDERS_AT_ONCE: Final = 8
 
 
 class QueueEntry(NamedTuple):
@@ -52,8 +53,8 @@ def lock_prefix(name: bytes) -> bytes:
 
 
 def claims(machine: Machine, prefix: bytes) -> list[QueueEntry]:
-    """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if there are too many
-    keys to scan, since the holder's may be among the rest."""
+    """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if more than
+    `LOCK_KEYS_MAX` keys have the prefix, because a partial scan could miss the holder."""
     queue = [QueueEntry(token, record.item(key, data)) for token, key, data in claim_records(machine, prefix)]
     return sorted(queue, key=lambda claim: claim.token)
 
@@ -128,8 +129,9 @@ class LockQueue:
         return self._claims[at - 1][1] if at else None
 
     def catch_up(self, machine: Machine) -> bool:
-        """Applies the changes since its revision. Returns False if the queue must be read afresh: that is
-        cheaper than searching so many revisions, the history lacks some, or there are too many keys now."""
+        """Applies the changes since the queue's revision. Returns False if the queue must be rebuilt instead:
+        because that is cheaper than searching so many revisions, because the history is missing some of them,
+        or because the lock has too many keys."""
         history, behind = machine.history, machine.revision - self._revision
         if not 0 <= behind <= self.keys or history.gaps != self._gaps:
             return False
@@ -216,7 +218,8 @@ class Holders:
         else:
             self._claims[key] = new
         if key == self._holder or (is_new and key in self._claims and record.version(new) > 1):
-            self._holder = None  # The holder may have left, or an older key has got a lease.
+            # Search again: the holder may have left, or a lease was attached to an older key.
+            self._holder = None
 
     def _holder_updates(self) -> list[tuple[int, Item]]:
         if not self._claims:
@@ -231,12 +234,12 @@ class Holders:
 
 
 async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
-    """Returns whether the history shows that the claim was released, rather than ending with its lease."""
+    """Returns whether the history shows that the claim was deleted explicitly, and not with its lease."""
     history = machine.history
     if token <= history.floor:
         return False
-    # The token is the revision that created the claim. That change names the key, and the key's next removal
-    # has the cause.
+    # The token is the revision that created the claim, so the change at that revision gives the claim's key.
+    # The next removal of that key records the cause.
     claim_key: Key | None = None
     for number, segment in enumerate(history.after(token - 1), 1):
         if number % STEPS_AT_ONCE == 0:

@@ -91,7 +91,7 @@ DRAINING_RETRIES_MAX: Final = 20
 REMOVAL_RETRY_S: Final = 1.0  # the retry interval once no client waits for the removal
 
 _LONG_AGO: Final = -math.inf  # as the time of the last renewal, it makes the next one due immediately
-_FINAL: Final = (LockHeld, OverQuota, Unauthenticated, Forbidden)  # No client repeats these requests.
+_FINAL: Final = (LockHeld, OverQuota, Unauthenticated, Forbidden)  # Clients don't retry after these.
 _UNAVAILABLE: Final = (NoLeader, LeaderChanged, CommitTimeout, NotReady)
 
 
@@ -99,8 +99,8 @@ class ResumePolicy(Enum):
     """When a client resumes its position in the queue, after a request that did not get the lock."""
 
     NEVER = auto()
-    AFTER_ERRORS = auto()  # It repeats the request under its idempotency key, unless the error is final.
-    ALWAYS = auto()  # It has its own lease, and resumes even after LockHeld.
+    AFTER_ERRORS = auto()  # The client retries under its idempotency key, unless the error is in `_FINAL`.
+    ALWAYS = auto()  # The client chose the lease ID, and can resume with it even after LockHeld.
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +152,8 @@ async def acquire(service: KVService, request: LockRequest, client: WaitingClien
 
     Raises LockHeld when `wait_s` is over, NoSuchLease, Draining, and ConnectionResetError if the client is
     gone. Raises NotLeader if this node can neither write nor forward; the claim then stays, so that the
-    request can continue at the leader. After other errors it stays only if the client comes back for it.
+    request can continue at the leader. After other errors, `request.resume_policy` decides whether the claim
+    stays.
     """
     claim = claim_for(service, request)
     try:
@@ -178,7 +179,7 @@ def _will_resume(resume_policy: ResumePolicy, error: BaseException) -> bool:
 
 
 class _Waiter:
-    """Takes one request through the three steps above."""
+    """Takes one request through the three steps in the module docstring."""
 
     def __init__(self, service: KVService, request: LockRequest, client: WaitingClient, claim: Claim) -> None:
         self._service = service
@@ -186,9 +187,11 @@ class _Waiter:
         self._client = client
         self._claim = claim
         self._ttl_ms = request.ttl_ms  # the lease's TTL as of its last renewal
-        # Such a client keeps its position if the request fails, so it can be sent to another node.
+        # A client that can resume keeps its position in the queue if the request fails. So during an outage,
+        # the request may fail in order to make the client try another node.
         self._client_can_move = request.resume_policy is not ResumePolicy.NEVER
-        self._move_at = math.inf  # when to send it there; set by the first failure since the last renewal
+        # When the request fails for that reason. The first error since the last renewal sets it.
+        self._move_at = math.inf
 
         # The waiter sleeps until the earliest of these, on the monotonic clock. Infinity means never.
         self._wait_ends = monotonic() + request.wait_s  # then it raises LockHeld
@@ -199,7 +202,8 @@ class _Waiter:
         queues, prefix = self._service.lock_queues, self._request.prefix
         queues.of(prefix)  # raises if this cannot be a lock
         claimed = await self._join_queue()
-        # A write that has renewed the lease is a confirmation too, so a free lock costs only that write.
+        # A write that has renewed the lease has also brought this node up to date, which makes step 3
+        # unnecessary. So acquiring a free lock costs only that write.
         confirmed = self._claim.renews_lease
         predecessor: Key | None = None
         while True:
@@ -242,7 +246,7 @@ class _Waiter:
         return record.create_revision(stored) < self._claim.token
 
     async def _wait_for(self, predecessor: Key) -> None:
-        """Returns when that key or our own has changed, or when there is something else to do."""
+        """Returns when the predecessor's key or our own has changed, or when one of the timers is due."""
         service, began = self._service, monotonic()
         if began >= self._wait_ends:
             raise await self._lock_held()
@@ -267,7 +271,7 @@ class _Waiter:
             await watches.changed(keys, revision, deadline=deadline, outlasts_close=watches.closing)
         except Compacted:
             pass  # The caller reads the state, and needs no history.
-        except NoLeader:  # This node is cut off.
+        except NoLeader:  # This node has lost contact with the leader.
             if self._client_can_move:
                 raise
 
@@ -295,8 +299,9 @@ class _Waiter:
     def _gives_up(self) -> bool:
         """Whether the request fails now, because the cluster is unavailable.
 
-        This node may be the partitioned one, so a client that can move is sent to another node after a while.
-        Any other client would lose its position in the queue, so its request continues waiting.
+        This node may be the partitioned one. So after `UNAVAILABLE_GRACE_S`, the request fails if its client
+        can resume on another node. Any other client would lose its position in the queue, so its request
+        continues waiting.
         """
         now = monotonic()
         if now >= self._wait_ends:
@@ -349,7 +354,7 @@ def _why_held(prefix: bytes, holder: QueueEntry, others: int) -> str:
 
 
 def claim_for(service: KVService, request: LockRequest) -> Claim:
-    """Returns a claim that every member understands."""
+    """Returns a claim whose commands are supported by every member's release."""
     is_upgraded = (
         service.machine.rules_level >= WITH_LOCK_CLAIMS and service.leadership.level >= WITH_REPEATABLE_CLAIMS
     )
@@ -370,7 +375,8 @@ class Claim:
         self.token = 0  # The key's `create_revision`, which orders the queue. It is 0 until QUEUED.
         self._service = service
         self._request = request
-        self._waiter_id = secrets.token_bytes(8)  # It tells this request from others for the same key.
+        # The id distinguishes this request from others for the same key.
+        self._waiter_id = secrets.token_bytes(8)
 
     @property
     def renews_lease(self) -> bool:
@@ -434,7 +440,8 @@ class Claim:
 
     def _removal(self) -> Command:
         request = self._request
-        # Nobody else knows the lease of a client that won't come back, so it can end unconditionally.
+        # Only this request knows the lease if the node granted it and the client won't resume. The lease can
+        # then be revoked unconditionally, which deletes the claim.
         if request.manages_lease and request.resume_policy is ResumePolicy.NEVER:
             return EndLease(request.lease)
         return AbandonLock(request.key, request.lease, self._waiter_id, revokes=request.manages_lease)

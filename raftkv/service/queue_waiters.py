@@ -10,7 +10,8 @@ whenever more jobs than that are ready.
 
 The process of a waiting worker may be suspended. Giving it a job would then waste one of the job's limited
 attempts. So a worker can be *invited* instead: its request ends without a job, and it proves that it is
-running by sending another. Until then, or for at most `INVITATION_S`, it still counts as a claim in flight.
+running by sending another request. Until that arrives, or for at most `INVITATION_S`, the invitation counts
+as a claim in flight, so no other worker is woken for the job.
 """
 
 from __future__ import annotations
@@ -84,8 +85,10 @@ class Worker:
     def __init__(self, queue: _Queue, must_wake: Callable[[], bool]) -> None:
         self._queue = queue
         self.must_wake = must_wake
-        self.has_priority = bool(queue.invitations) or not queue.waiting  # It need not wait behind others.
-        self.is_invited = False  # The request sets this before it leaves.
+        # Whether it may claim without waiting behind other workers: it answers an invitation, or nobody
+        # waits.
+        self.has_priority = bool(queue.invitations) or not queue.waiting
+        self.is_invited = False  # The request sets this before it leaves `join`.
 
     @property
     def others_waiting(self) -> int:
@@ -109,7 +112,8 @@ class Worker:
         try:
             self._queue.add(self, woken)
             if (error := await woken) is not None:
-                raise copy(error)  # Workers share the error, and its traceback would keep their requests.
+                # Workers share the error, and a shared traceback would keep all their requests in memory.
+                raise copy(error)
         finally:
             timer.cancel()
             hangup.remove_done_callback(self._wake)
@@ -126,6 +130,7 @@ class _Queue:
         self.active = 0  # the workers that are not waiting
         self.waiting: OrderedDict[Worker, asyncio.Future[RaftkvError | None]] = OrderedDict()
         self.invitations: dict[object, asyncio.TimerHandle] = {}  # They count as `active`.
+        # `Watcher` requires this: the revision up to which changes have been seen.
         self.position = 0
         self._name = name
         self._machine = machine

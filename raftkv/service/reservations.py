@@ -33,8 +33,8 @@ class Reservation:
 
     def __init__(self, service: KVService) -> None:
         self.object = 0  # The object's id. It is 0 until the first `cover` has returned.
-        self.size = 0  # The bytes that the cluster has confirmed. It only grows.
-        self.received = 0  # Set by the uploader. No more than this can have been written.
+        self.size = 0  # The size that the cluster has reserved. It only grows.
+        self.received = 0  # The bytes received, set by the uploader. No more than this can have been written.
         self._service = service
         self._renew_at = 0.0  # From this time on the loop's clock, `cover` renews the reservation.
 
@@ -60,7 +60,8 @@ class Reservation:
         try:
             applied = await self._service.write(command, deadline=deadline, owner=NODE_OWNER, forward=True)
         except RaftkvError as error:
-            if error.outcome == "unknown":  # That concerns the reservation, not the client's write.
+            # Only the reservation is in doubt. The client's key is certainly unchanged.
+            if error.outcome == "unknown":
                 raise NoLeader("the cluster has not confirmed the upload; nothing was written") from error
             raise
         if not isinstance(applied.result, ObjectReserved):
@@ -77,6 +78,7 @@ async def reserve(service: KVService, size: int, *, deadline: Deadline) -> Async
         yield reservation
     finally:
         entry = service.machine.objects.get(reservation.object)
+        # `first_index` is the log index at which a key first referred to the object, or 0.
         was_used = entry is not None and entry.first_index > 0
         if not was_used:
             abandon: AbandonObject
@@ -89,8 +91,8 @@ async def reserve(service: KVService, size: int, *, deadline: Deadline) -> Async
 
 
 async def across_elections(attempt: Callable[[], Awaitable[T]], deadline: Deadline) -> T:
-    """Retries a write that was not applied for lack of a leader or of capacity. Otherwise a short election
-    would cost a client its whole upload."""
+    """Retries a write that was not applied because there was no leader or the node was overloaded. Otherwise
+    a short election would force a client to repeat its whole upload."""
     while True:
         try:
             return await attempt()

@@ -27,7 +27,8 @@ class Reading(DiskReading):
     memory_resident: int | None = None
     memory_bytes_max: int = 0  # the node's own limit, which `memory_available` respects; 0 means none
     memory_reserved: int = 0  # memory that must stay available in addition to the minimum
-    memory_crowded_out: int = 0  # The node's own memory is this much more than what is available.
+    # How much more would be free if other programs used at most half of the memory.
+    memory_crowded_out: int = 0
 
 
 def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -> Reading:

@@ -1,20 +1,22 @@
 """Shares a limit on requests in flight among tokens, so that one token's flood can't block another.
 
 One token may use all of a limit. Beyond the limit, **a token is rejected only if it would hold more than its
-equal share**, among the tokens that hold something. So the largest holders are rejected, however many they
-are, and a token that holds nothing always gets a small request in. That lets an administrator revoke the
-others. The node's own requests, such as probes, count as one more token.
+equal share**: the limit divided by the number of tokens with requests in flight. So only the largest holders
+are rejected, and a token with nothing in flight can always send a small request. An administrator can
+therefore still revoke the tokens that flood the node. The node's own requests, such as probes, count as one
+more token.
 
-A request in flight can't be evicted, as a connection can (`raftkv/budget.py`). So a newcomer's share comes on
-top of the limit, until the requests of the larger holders end. If none ends, the second token adds a half,
-the third a third, and so on. That sum grows only with the logarithm of the number of tokens. For bytes it
-would still be too much memory, so there the equal shares are taken of a quarter of the limit.
+Unlike a connection (`raftkv/budget.py`), a request in flight can't be aborted to make space. So a new token's
+share is admitted on top of the limit, until the requests of the larger holders end. If none ends, the second
+token adds half of the limit, the third a third, and so on. That sum grows only with the logarithm of the
+number of tokens. For a limit in bytes, it would still be too much memory, so only a quarter of such a limit
+is divided into shares (`BYTES_DIVISOR`).
 
 For example, with a limit of 100 requests, token A alone may hold all 100. Token B then arrives, and may still
 take 50. A is rejected until it holds fewer than 50, or until both together hold fewer than 100. This is not a
 rate limit, and nothing waits here: a request is admitted or rejected immediately.
 
-This is the hot path, and it is compiled.
+This is the hot path, and it is compiled with mypyc.
 """
 
 from __future__ import annotations

@@ -94,9 +94,8 @@ class StoredValues:
         return future
 
     async def turn_on(self, deadline: Deadline, *, initial: bool = False) -> None:
-        """Turns the mode on for the whole cluster. With `initial`, a mode that was ever set stays as it is.
-
-        Raises BadRequest, NotReady, StoreUnavailable, or the error of the proposal."""
+        """Enables tiered storage for the whole cluster. With `initial`, it does so only if the mode has never
+        been set. Raises BadRequest, NotReady, StoreUnavailable, or the error of the proposal."""
         if self._store is None:
             raise BadRequest("this node has no backup store to offload values to: start it with --snapshots")
         if not (self._store.ready and self._consensus.machine.rules_level >= WITH_STORED_VALUES):
@@ -117,11 +116,13 @@ class StoredValues:
     def _check_values_fit_in_memory(self) -> None:
         machine, capacity = self._consensus.machine, self._capacity
         objects = machine.objects
+        # Large values exceed `--value-bytes-max`, and can't be kept in memory.
         if objects.large_count:
             raise BadRequest(
                 f"large values require tiered storage, and the cluster has {objects.large_count}: delete "
                 "them first"
             )
+        # `live_bytes` is the size of the offloaded values that keys refer to.
         size = machine.bytes + objects.live_bytes
         if objects.live_bytes and capacity.quota.is_exceeded_by(size):
             raise QuotaExceeded(
@@ -192,12 +193,14 @@ class StoredValues:
         if offloader is None:
             return False
         should_move = self._is_responsible() and self._consensus.machine.objects.mode == "on"
+        # `is_exhausted` means that no value can be offloaded for now.
         can_move = not offloader.is_exhausted and not self._offloading.is_failing
         has_work = offloader.is_under_pressure or self._writes.bytes_in_flight > 0
         return should_move and can_move and has_work
 
     def _is_responsible(self) -> bool:
-        """Whether this node should move and collect values now. Only a leader with a usable store does."""
+        """Whether this node should offload values and collect garbage. Only a leader with a usable backup
+        store does."""
         consensus = self._consensus
         leads = consensus.leadership.role == "leader" and not self._writes.draining
         return leads and self._store is not None and self._store.ready
@@ -239,6 +242,8 @@ class _Announcements:
     async def announce_stores(self) -> float:
         """Announces `--snapshots`, `--mirror` and the retention. Returns the seconds until the next round."""
         store, machine = self._store, self._machine()
+        # `store.level` is the protocol version that all members support, and `since` the version that
+        # introduced a command.
         can_announce = store.level >= NominateStore.since and machine.rules_level >= WITH_STORED_VALUES
         # `store.recorded` identifies the backup store that the cluster uses, once that is known.
         if store.recorded is None or not can_announce:
@@ -248,6 +253,7 @@ class _Announcements:
         votes = Votes(self._name, stores.own.url, store.recorded, store.members, machine.objects)
         if not votes.is_announced(stores.own_id, uses_own_store=stores.of(store.recorded) is stores.own):
             await self._announce(NominateStore(self._name, stores.own.url, stores.own_id))
+        # A mirror is a second copy of the backup store.
         mirror = "" if store.stores.mirror is None else store.stores.mirror.url
         if machine.objects.mirror(self._name) != mirror:
             await self._announce(ReportMirror(self._name, mirror))
@@ -258,7 +264,8 @@ class _Announcements:
         return ANNOUNCE_S
 
     async def announce_marks(self, marks: Marks) -> None:
-        """Publishes the data sizes at which this member needs offloading to start, and writes to stall."""
+        """Publishes the data sizes at which this member needs offloading to start (`move`), and writes to be
+        throttled (`stall`)."""
         objects = self._machine().objects
         if objects.mode == "on" and objects.marks(self._name) != (marks.move, marks.stall):
             await self._announce(SetThresholds(self._name, marks.move, marks.stall))

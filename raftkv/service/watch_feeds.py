@@ -116,7 +116,8 @@ class Feed:
         self._backlog = backlog
         self._batches: dict[int, EventBatch] = {}  # cached for other watchers, by starting position
         self._unfinished: dict[int, _Unfinished] = {}  # keyed by starting position
-        self._read_ahead: Values = {}  # the values that were fetched last
+        # The offloaded values from the last fetch, which later batches may need too.
+        self._read_ahead: Values = {}
 
     def after(self, position: int) -> EventBatch:
         """Returns the next batch. Raises Compacted if the history no longer has it, or ValueNotInline.
@@ -131,8 +132,8 @@ class Feed:
         return batch
 
     def is_caught_up(self, position: int) -> bool:
-        """Whether no change follows that position. Check after taking a batch, which may have been encoded
-        for another watcher some revisions ago."""
+        """Whether no change follows that position. Check this after taking a batch, because a cached batch
+        may end before the current revision."""
         return position >= self._machine().revision
 
     def has(self, key: Key) -> bool:
@@ -191,8 +192,9 @@ class Feed:
     def _build(self, position: int) -> Steps:
         """Builds the batch after `position`, which always ends between two revisions.
 
-        It ends once it has `PIECE_BYTES`, or has used up the work of one step. Further steps only serve to
-        complete a segment of the history or a revision that spans several, or to wait for offloaded values.
+        The batch ends once it has `PIECE_BYTES`, or has used up the work of one step. It takes further steps
+        only to complete a history segment, to complete a revision that spans several segments, or to wait for
+        offloaded values.
         """
         machine = self._machine()
         position = (
@@ -250,9 +252,9 @@ class Feed:
     def _with_offloaded_values(
         self, changes: list[Change], segment: Segment, batch_bytes: int
     ) -> Generator[Sequence[Reference], Values, list[Change]]:
-        """Returns these changes of one revision with their offloaded values. Unless the last fetch has read
-        those ahead, the step ends here. Raises ValueNotInline if they would take the batch from `batch_bytes`
-        to more than `REVISION_BYTES_MAX`."""
+        """Returns these changes of one revision with their offloaded values. If the last fetch did not
+        include those values, the step ends here, and the next step receives them. Raises ValueNotInline if
+        they would take the batch from `batch_bytes` to more than `REVISION_BYTES_MAX`."""
         offloaded, revision = self._offloaded(changes), changes[0].revision
         if not offloaded:
             return changes
@@ -266,8 +268,8 @@ class Feed:
         return offloaded_references([data for change in changes for data in self.format.records(change)])
 
     def _offloaded_after(self, segment: Segment, revision: int) -> list[Reference]:
-        """Returns what the next batches need, so that a watcher does not wait for the backup store at each
-        change."""
+        """Returns the offloaded values that the segment's later revisions need. Fetching them early keeps a
+        watcher from waiting for the backup store at each change."""
         later: Iterable[Change] = (change for change in self._search(segment) if change.revision > revision)
         if self.glob is not None:
             later = [each for each in islice(later, MATCHED_AHEAD_MAX) if self._matches(self.glob, each)]
@@ -304,9 +306,9 @@ class Backlog:
     """Lets feeds that catch up from the same revision share their reading of the history. It pins the memory
     of those changes, so call `clear` regularly.
 
-    The history indexes the keys of its full segments. But a reader's first and last segment are usually
-    copies of a part, which have no index. After a failover thousands of watches resume at once, and each
-    would copy and scan up to two thousand changes of other keys.
+    The history indexes the keys of its full segments. But a reader usually starts and ends in the middle of a
+    segment, and gets unindexed copies of those two parts. After a failover, thousands of watches resume at
+    once, and each would copy and scan up to two thousand changes to other keys.
     """
 
     def __init__(self) -> None:

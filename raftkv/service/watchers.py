@@ -27,7 +27,8 @@ from raftkv.errors import RaftkvError
 
 class WatcherState(Enum):
     DUE = auto()  # It may have changes to send, and is in the run queue.
-    WAITING = auto()  # It has caught up. Its position is not kept current, or every write would move it.
+    # The watcher has caught up. Its position moves only when it wakes, so writes to other keys cost nothing.
+    WAITING = auto()
     BLOCKED = auto()  # Its next message needs offloaded values, which are being fetched.
     PAUSED = auto()  # It does not run until it calls `resume`, usually because its client is slow.
 
@@ -96,7 +97,8 @@ class WatcherSet:
         states = self.states
         if states.get(watcher) is not WatcherState.DUE:
             return False
-        states[watcher] = WatcherState.PAUSED  # stays if it is not reading, and lets it call `resume`
+        # The watcher stays PAUSED if its client is not reading. This state also lets `take` call `resume`.
+        states[watcher] = WatcherState.PAUSED
         taken = watcher.take(last=last)
         if states.get(watcher) is not WatcherState.PAUSED:
             return False  # It has called `leave` or `resume` from within `take`.

@@ -11,9 +11,9 @@ delays no heartbeat.
 
 **Progress.** While there are watchers, the node runs a read barrier (the check behind a linearizable read)
 every second. Each barrier that succeeds proves that the node is up to date, and some of the watchers then
-report their progress. If none succeeds for `STALE_S`, the node may be missing changes, and its waiting
-watchers fail so that clients move to another node. This covers partitions, deposed leaders and followers
-whose disk hangs alike.
+report their progress. If no barrier succeeds for `STALE_S`, the node may be missing changes, and its waiting
+watchers fail so that clients move to another node. This one check detects a network partition, a deposed
+leader, and a follower whose disk hangs.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ TURN_WORK: Final = 125  # the limit on work in one iteration of the event loop, 
 FIRST_WORK: Final = 32  # the work that is done before responding to the writes that were just applied
 LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, each feed searches for its keys instead
 TICK_S: Final = 1.0
-PROGRESS_S: Final = 9  # the interval between two progress messages to one watcher; 10 s are promised
+PROGRESS_S: Final = 9  # the interval between progress messages to a watcher; the API promises at most 10 s
 STALE_S: Final = 5  # This is longer than an election, even with generous timeouts.
 WAIT_S_MIN: Final = 0.001  # a shorter timer may fire before the clock has moved, and its caller would spin
 OVERFLOW_S: Final = 10  # how long changes that exceed the history's limits are buffered for watchers
@@ -152,9 +152,12 @@ class Watches:
         outlasts_close: bool = False,
         glob: Glob | None = None,
     ) -> bool:
-        """Returns True as soon as a key in the ranges has changed after that revision, and False when the
-        time is up or, unless it `outlasts_close`, the node is about to stop. Raises Compacted, and NoLeader
-        if the node is cut off. With a `glob`, only the keys that match it count."""
+        """Returns True as soon as a key in the ranges has changed after the revision `after`. With a `glob`,
+        only matching keys count.
+
+        Returns False at the deadline, and also when the node begins to shut down, unless `outlasts_close` is
+        set. Raises Compacted, and NoLeader if the node has lost contact with the leader.
+        """
         follow = partial(self.follow, ranges=ranges, format=AnyChange(), glob=glob)
         waiter = _FirstChange(after, follow, outlasts_close=outlasts_close)
         try:
@@ -204,7 +207,8 @@ class Watches:
     def _wake_by_search(self, segments: Sequence[Segment], before: int) -> None:
         """Searches the changed keys once for each feed, which is faster if there are many keys."""
         keys = sorted(chain.from_iterable(each.keys for each in segments if not isinstance(each, RunSegment)))
-        # Deleted ranges may have millions of keys, so only their ends count. A needless wake is harmless.
+        # A `RunSegment` holds a deleted range, which may have millions of keys, so only its bounds are
+        # compared. Waking a feed needlessly is harmless.
         runs = [each.run for each in segments if isinstance(each, RunSegment)]
         start, ends = min((run.start for run in runs), default=b""), [run.end for run in runs]
         end = None if None in ends else max(filter(None, ends), default=b"")
@@ -242,8 +246,8 @@ class Watches:
             self._unconfirmed_ticks = 0
 
     def _expire_overflow(self, history: History) -> None:
-        """The *overflow* holds changes that left the history's window before any watcher could take them. It
-        takes memory beyond the history's limits, so it is dropped after `OVERFLOW_S`."""
+        """Drops the history's *overflow* after `OVERFLOW_S`. The overflow holds changes that were compacted
+        before any watcher could take them, and takes memory beyond the history's limits."""
         self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
         if self._overflow_ticks * self._tick_s >= OVERFLOW_S:
             history.drop_overflow()
@@ -251,7 +255,7 @@ class Watches:
     def check_freshness(self) -> None:
         """Starts the read barrier that is due at every tick."""
         if self._machine().awaits_swap:
-            return  # A thread is applying a slow entry. Every node has to apply it, so none is further ahead.
+            return  # A thread is applying a slow entry. All nodes must apply it, so this one is not behind.
         self._unconfirmed_ticks += 1
         try:
             self._read_barrier(self._barrier_ended, STALE_S)
@@ -280,7 +284,8 @@ class Watches:
             if revision is not None:
                 watcher.progress(revision)
             elif self._is_current and feed.watchers.is_catching_up(watcher):
-                # Its filter may drop every change for long, and its client would take that for a dead node.
+                # The watch's filter may drop every change for a long time. Without a progress message, the
+                # client would conclude that the node is dead.
                 watcher.progress(watcher.position)
         if self._progress.due:
             self._next_round.request()

@@ -43,11 +43,12 @@ class Reads:
     """Runs the read barriers of one node.
 
     `in_flight` counts the reads that are waiting for this node's state to be fresh enough. Its limit is
-    shared by `owner`: the id of the caller's token, empty without one, or the node's `NODE_OWNER`.
+    shared fairly among owners. An `owner` is the id of the caller's token, empty without one, or `NODE_OWNER`
+    for the node's own reads.
 
-    Reads without an owner that wait for a revision are exempt from the limit. They may wait long, even after
-    their client has left, and would otherwise cause all other reads to be rejected. Their connections bound
-    them.
+    A read without an owner is exempt from the limit while it waits for `min_revision`. Such reads may wait
+    for a long time, even after their client has left, and would otherwise cause all other reads to be
+    rejected. The connection limit bounds their number.
     """
 
     def __init__(self, consensus: Consensus, *, in_flight_max: int) -> None:

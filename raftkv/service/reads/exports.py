@@ -67,8 +67,8 @@ class Exports:
     def view(
         self, start: bytes, end: bytes | None, caller: str, holder: Holder, *, is_long: bool
     ) -> Iterator[TableView]:
-        """Yields a point-in-time view of `start <= key < end`. Only a long view takes a slot, since others
-        end immediately. Raises Overloaded."""
+        """Yields a point-in-time view of `start <= key < end`. It takes a slot only if `is_long`, because a
+        short view is closed immediately. Raises Overloaded."""
         reading = self.slot(caller, holder) if is_long else self._holds.reading()
         with reading, closing(self._machine().view(start, end)) as view:
             yield view

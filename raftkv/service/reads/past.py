@@ -54,10 +54,10 @@ def check_after(machine: Machine, revision: int, start: Key, end: Key | None, *,
     """Checks that the changes in [start, end) after `revision` are available, and returns where they begin.
     Raises Compacted, and NotReady if no history is kept.
 
-    A client that wants every change begins with 0, but the first revision of a store is 1.
+    A client that wants every change passes revision 0, although a new cluster begins at revision 1.
 
-    After a linearizable read this node has every revision that any client can have. A higher one belongs to
-    another history, such as the one before a restore.
+    After a linearizable read, this node has every revision that a client can have seen. A higher revision
+    must come from another history, such as the one before a restore, so it is reported as Compacted.
     """
     check_has_history(machine)
     history = machine.history
@@ -86,8 +86,8 @@ async def table_at(
     *,
     descending: bool = False,
 ) -> Table:
-    """Returns the first `rows` rows of a range at `revision`, or with `descending` the last. Of the keys that
-    `fold` maps to the same prefix, it has only one. Raises like `record_at`."""
+    """Returns the first `rows` rows of a range at `revision`, or with `descending` the last. If `fold` maps
+    several keys to the same prefix, the result has only one of them. Raises like `record_at`."""
     original = machine()
     revision = check_revision(original, revision, start, end)
     past = Past(original, revision, start, end, rows, fold, descending=descending)
@@ -101,8 +101,8 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
     """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
     original = machine()
     revision = check_revision(original, revision, start, end)
-    # It is the current count, less the growth since. Writes continue meanwhile, so this repeats until it has
-    # caught up with them.
+    # The result is the current count, minus the growth since `revision`. Writes continue meanwhile, so the
+    # loop repeats until it has caught up with them.
     counted_to, growth = revision, 0
     while segments := list(original.history.after(counted_to)):
         for number, segment in enumerate(segments, 1):
@@ -138,8 +138,8 @@ async def latest_changes(
     after: int | None = None,
 ) -> list[ChangeAt]:
     """Returns the latest changes to `start <= key < end`, newest first. Stops after `limit` changes, or after
-    the change whose records bring the total to `bytes_max`. With `before`, only changes of lower revisions
-    count. With `after`, which the history must have, only those of higher ones do."""
+    the change whose records bring the total to `bytes_max`. `before` and `after` are exclusive bounds on the
+    revisions. `after` must not have been compacted."""
     history = machine.history
     changes: list[ChangeAt] = []
     size = 0

@@ -1,8 +1,8 @@
 """Reads a range of any size at one revision, in steps that keep the event loop responsive.
 
-`scan` serves the lists of both APIs, now and at an earlier revision. Its `Selection` shares keys and records
-with the store. That costs two pointers a key, so a protocol can encode even a very large one part by part
-without holding a copy of the data.
+`scan` serves the lists of both APIs, at the current or an earlier revision. Its `Selection` only points to
+the keys and records of the state machine. That costs two pointers per key, so a protocol can encode even a
+very large selection part by part without holding a copy of the data.
 
 A *record* is the stored form of a key's value and metadata. The record of an offloaded value holds only a
 *reference* to its location in the backup store. A table's `extra_bytes` is None if it has no such records.
@@ -72,7 +72,7 @@ class Selection:
 
     @property
     def memory_bytes(self) -> int:
-        """The memory that the selection takes in addition to the store's."""
+        """The memory that the selection takes in addition to the keys and records that it points to."""
         return 2 * POINTER_BYTES * len(self.keys)
 
     def sizes(self, part: slice = slice(None), *, keys_only: bool = False) -> Iterator[int]:
@@ -86,7 +86,8 @@ class Selection:
         return map(add, sizes, map(len, records))
 
     async def resolved(self, resolver: Resolver, deadline: Deadline) -> Selection:
-        """Returns the selection with its offloaded values, which the caller must know to fit into memory."""
+        """Returns the selection with its offloaded values fetched. The caller must ensure that they fit into
+        memory."""
         if not self.has_references:
             return self
         return replace(self, records=await resolver.records(self.records, deadline))
@@ -147,7 +148,7 @@ async def scan(
     with closing(view):
         following = end if descending else start
         while len(keys) < limit and (bytes_max is None or bytes_max > 0):
-            if keys:  # Python's garbage collector must not walk through a long selection.
+            if keys:  # `untracked` keeps Python's garbage collector from walking through a long selection.
                 keys, records = untracked(keys), untracked(records)
                 if isinstance(view, _BackwardView):
                     view.isolate()
@@ -171,15 +172,15 @@ async def scan(
 
 
 def _beyond(key: Key, prefix: Key | None, *, descending: bool) -> Key | None:
-    """Returns the `following` of a scan that has passed the key, and all keys of its folded `prefix`."""
+    """Returns `Selection.following` for a scan that has read `key`, and all keys folded into `prefix`."""
     if descending:
         return key if prefix is None else prefix
     return key + b"\0" if prefix is None else prefix_end(prefix)
 
 
 class _BackwardView:
-    """Like a `TableView`, from the highest key down. Call `isolate` before the table can change. Most lists
-    take one step, and so need no copy."""
+    """Like a `TableView`, but reads from the highest key down. Before the table can change, call `isolate`,
+    which copies it. Most lists take one step, and so need no copy."""
 
     def __init__(self, table: Table, start: Key, end: Key | None) -> None:
         self.is_over = False
@@ -269,8 +270,8 @@ async def select(
 
 
 async def read_transaction(machine: Machine, command: Command) -> Applied:
-    """Runs a transaction that only reads, but too many keys to do so on the loop. It runs on a copy of the
-    keys as they are now, in an executor thread."""
+    """Runs a read-only transaction that visits too many keys for the event loop. It runs in an executor
+    thread, on a copy of the current keys."""
     index, copy = machine.applied_index, copy_of_items(machine)
     return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
 
@@ -305,7 +306,8 @@ async def _filter_and_sort(query: GetRange, items: Table, rank: Rank) -> tuple[l
     may_order_offloaded = query.order == "value" and table.extra_bytes is not None
     if not (may_order_offloaded and await run(has_offloaded_match)):
         return await run(partial(query.sorting.first, matching))
-    # Only the backup store can order offloaded values, so all matches are ranked before the limit is applied.
+    # `rank` has to read offloaded values from the backup store to order them. So all matches are collected
+    # and ranked first, and the limit is applied afterwards.
     by_key = msgspec.structs.replace(query, order="key", descending=False, limit=ALL_KEYS)
     keys, records = await run(partial(by_key.sorting.first, matching))
     return await run(partial(query.sorting.ranked, keys, records, await rank(records)))

@@ -1,12 +1,13 @@
 """Chooses where a linearizable watch begins if its client names no revision.
 
-It must not report a write that was acknowledged before its request, so it first waits until this node has
-applied all such writes (the *read barrier*). But it should report the write that its client sends next,
-without waiting for the watch's response. That write can be applied before the barrier ends. So the watch
-begins between the two:
+The watch must not report a write that was acknowledged before its request, so it first waits until this node
+has applied all such writes (the *read barrier*). But it should report a write that its client sends right
+after the request, without waiting for the response. That write can be applied before the barrier ends. So the
+starting point depends on the node's role:
 
-    leader     at the revision that it had when the request arrived, once the barrier has confirmed that
-    follower   at the end of the barrier, but before the first write that it has forwarded since
+    leader     its revision when the request arrived, provided that the barrier confirms its leadership
+    follower   its revision after the barrier, or just before the first write that it has forwarded since
+               the request arrived, if that write is already applied
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ class WatchStart:
         # A new leader is up to date once it has applied the first entry of its term, `inherited_index`.
         has_all_writes = service.leads and service.machine.applied_index >= service.consensus.inherited_index
         self._led_in_term = service.leadership.term if has_all_writes else None
+        # Its `revision` is set once the next write that this node forwards has been applied.
         self._next_write = service.writes.next_forwarded()
 
     def position(self, start: bytes, end: bytes | None) -> int:

@@ -11,14 +11,15 @@ writes bound the node's memory when clients send faster than the cluster commits
     the stored outcomes of idempotency keys                 Overloaded
     the outcomes of long-lived keys (`long_lived.py`)       OutOfSpace
 
-A follower that forwards a write applies only the first check. Of several commands, only the leading ones are
-ever admitted, which keeps them in order. The limits on what is in flight are shared by token (`shares.py`).
+A follower that forwards a write applies only the first check. If only some of several commands fit, the
+leading ones are admitted, which keeps them in order. The limits on what is in flight are shared fairly among
+tokens (`shares.py`).
 
 There are two exceptions. Renewals of leases are always admitted, because a lease that is renewed in time must
 survive an overload. And while nothing else is in flight, a write may exceed the limits on bytes in flight, or
 it would be told to retry forever.
 
-This is the hot path, and it is compiled.
+This is the hot path, and it is compiled with mypyc.
 
 A stored *outcome* is the result that is kept for a retry under the same idempotency key. Such a key is
 *long-lived* if the request sets `idempotency_ttl`. `machine.rules_level` is the protocol version under whose
@@ -104,13 +105,14 @@ class Admission:
                 count = self._count_with_space(commands[:count], size_bytes)
         response_bytes = 0
         is_plain_put = count == 1 and type(first) is Put and not first.return_previous
-        if not is_plain_put:  # That is the common case, and its response holds no item.
+        if not is_plain_put:  # A plain put is the common case, and its response holds no item.
             count, response_bytes = self._responses_that_fit(commands[:count], owner)
         if keys and type(first) is not RenewLeases:
             with_capacity = self.keys.count_with_capacity(commands[:count], owner, response_bytes)
             if with_capacity < count:
                 count, response_bytes = self._responses_that_fit(commands[:with_capacity], owner)
         for idempotency in keys:
+            # A key with a TTL of its own is long-lived.
             if terms_of(idempotency.fingerprint).ttl_ms:
                 count = self.keys.reserve_long_lived(commands[:count], owner)
                 break
@@ -214,12 +216,15 @@ class Admission:
                     f"the responses to uncommitted writes already use {self.response_bytes_in_flight} bytes "
                     f"(--write-bytes-in-flight-max {self.bytes_in_flight_max}); try again shortly"
                 )
-            return 1, size  # A transaction from the etcd API may be this large, but it goes alone.
+            return 1, size  # An etcd transaction may exceed `response_bytes_max`, but is then admitted alone.
         return len(commands), total
 
     def check_response_size(self, command: Command, size_bytes: int) -> None:
-        """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so once
-        all members allow it, its transactions are bounded only by the memory for writes in flight."""
+        """Raises BadRequest if the command's result may not be that large.
+
+        etcd has no such limit. So once the cluster's protocol version allows it, transactions from the etcd
+        API get the higher limit `etcd_response_bytes_max`.
+        """
         is_from_etcd = (
             type(command) is RangeTransaction and self._consensus.machine.rules_level >= WITH_UNLIMITED_KEYS
         )
@@ -254,7 +259,7 @@ class Admitted:
         self.keys = keys
 
     def ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
-        """Reports the outcome, and then resumes the writes that have waited for the same keys."""
+        """Reports the outcome, and then resumes the writes that have waited for the same idempotency keys."""
         self._admission.release(self)
         if not self.keys:
             self._done(outcome)

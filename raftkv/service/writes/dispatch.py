@@ -10,8 +10,8 @@ Every write enters through `Writes.write_soon`, and takes one of three paths:
     _replay     Its idempotency key has an outcome already, which is the response.
     _propose    The leader admits it and hands it to consensus, with as many of the next ones as fit.
 
-This is the hot path, and it is compiled. It uses callbacks and plain arguments, so that a write costs no task
-and few objects.
+This is the hot path, and it is compiled with mypyc. It uses callbacks and plain arguments, so that a write
+costs no task and few objects.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ class Origin:
 
 
 class NextWrite:
-    """The next write that a follower forwards. `revision` is None unless it was applied and has one."""
+    """The next write that a follower forwards, which tells a new watch where to begin. `revision` is None
+    until the write has been applied, and stays None if its result is a replay or has no revision."""
 
     __slots__ = ("revision",)
 
@@ -162,8 +163,8 @@ class Writes:
         - `owner` is the id of the caller's token, empty without one, or `NODE_OWNER`.
         - With `forward`, a follower sends the first command to the leader instead of raising NotLeader.
         - `origin` is set on the leader, for commands that a follower has forwarded.
-        - A `pipelined` command must not be overtaken, so it is not proposed again if it needs offloaded
-          values.
+        - A `pipelined` command must not be overtaken by later ones. So if it turns out to need offloaded
+          values, it is not proposed again with them.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied). On a
@@ -172,7 +173,8 @@ class Writes:
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
         Draining, OutOfSpace, BadRequest (not applied), or InFlight (unknown).
         """
-        # Offloaded values are handled by the node that has the client, so not again after forwarding.
+        # The node that the client is connected to fetches offloaded values and throttles writes, so the
+        # leader skips both for a forwarded write. `objects.mode` is the mode of tiered storage.
         if origin is None and self._consensus.machine.objects.mode != "off":
             if not pipelined and any(map(may_need_values, commands)):
                 return self._write_offloaded(commands, done, deadline, owner=owner, forward=forward)
@@ -242,15 +244,17 @@ class Writes:
                 )
             except RaftkvError as error:
                 group.ended(error.bare())
-            except Exception:  # one bad command must not take the others down, or the engine
+            # A bug in one command must not fail the other commands, or stop the Raft engine.
+            except Exception:
                 log.exception("internal_error command=%s", type(commands[start]).__name__)
                 group.ended(
                     InternalErrorOnWrite(
                         "the write failed with an internal error; see the node's log for details"
                     )
                 )
-            # A leader examines all that it is offered, even if it takes or rejects only the first command.
-            # Offering it the whole rest each time would take quadratic time, without any heartbeat.
+            # `write_soon` examines every command that it is offered, even if it takes or rejects only the
+            # first. Offering it all remaining commands each time would take quadratic time, during which no
+            # heartbeat is sent.
             offered_max = 2 * group.count
             start += group.count
             if origin is not None and start < len(commands):
@@ -265,7 +269,9 @@ class Writes:
             return False
         if origin is None:
             done((outcome,))
-        else:  # The follower reads results from the log, where the outcome is replayed.
+        # The follower reads results from the log, so propose the command. Applying it only replays the
+        # outcome.
+        else:
             self._consensus.propose_soon(origin.mark((command,)), done, deadline=deadline)
         return True
 
@@ -369,7 +375,8 @@ class ForwardedIntake:
         first = batch.first + start
 
         def done(offset: int, count: int, outcome: Outcome) -> None:
-            """Commands that may be in the log are not rejected: the follower learns their fate from there."""
+            """Sends a rejection to the follower, unless the commands may be in the log. In that case the
+            follower learns their outcome from the log."""
             if not isinstance(outcome, RaftkvError) or isinstance(outcome, CommitTimeout | LeaderChanged):
                 return
             if count == 1 and isinstance(outcome, InFlight) and self._defer_retry(batch, start + offset):
@@ -386,10 +393,11 @@ class ForwardedIntake:
         )
 
     def _defer_retry(self, batch: ForwardedWrites, at: int) -> bool:
-        """Defers the retry of a command that needed offloaded values, while its idempotency key is in flight.
-        Returns whether it did.
+        """Defers a `WithValues` command while its idempotency key is in flight, and returns whether it did.
 
-        A follower can apply the first attempt before the leader does, so its retry is not a duplicate.
+        Such a command is the second attempt at a write that needed offloaded values. The follower can apply
+        the first attempt, and send the second, before the leader has applied the first. The second attempt
+        must not be rejected as a duplicate then.
         """
         command, term = batch.commands[at], self._consensus.leadership.term
 

@@ -64,6 +64,7 @@ DELETES_CEILING: Final = 1.5  # At this multiple of the limits, deletes are reje
 # Expiring fewer bytes is not worth the writes and backup uploads in an otherwise idle cluster.
 IGNORED_BYTES_MAX: Final = 256 << 10
 OVERDUE_MS: Final = 1_000  # If expiry is this late, no ordinary writes are being applied.
+# The number of no-op commands that `OutcomeExpiry` proposes in one round.
 COMMANDS_AT_ONCE: Final = 64
 
 
@@ -89,6 +90,8 @@ def keyed(
     lease.
     """
     digest = hashlib.blake2b(meaning(requested or command) + extra, digest_size=16).digest()
+    # Use the oldest form of the fingerprint that can express the options. `Qualified` adds either a bare TTL,
+    # or `Terms` with both the TTL and `is_fenced`.
     terms = Terms(ttl_ms, is_fenced) if is_fenced and (ttl_ms or not is_sequence(key)) else ttl_ms
     plain = acknowledging(digest, acknowledged) if acknowledged else digest
     fingerprint = Qualified(digest, terms) if terms else plain
@@ -118,7 +121,8 @@ class IdempotencyKeys:
         self._limited_by = ""  # the follower whose limit is `outcome_bytes_max`, or empty for this node
         self._pending_bytes = 0  # the size of the values that the outcomes of the writes in flight will hold
         self._pending_by_owner: dict[str, int] = {}
-        self._last_rejected = ("", 0)  # an owner, and the space that its write needed
+        # The owner of the last rejected write, and the bytes that the write needed.
+        self._last_rejected = ("", 0)
         self.long_lived = LongLivedCapacity(consensus)
         self._deletes = RecentUsage(lambda: consensus.machine.log_time_ms)  # see `_admit_delete`
         self._in_flight: dict[bytes, Fingerprint] = {}  # keyed by key
@@ -131,7 +135,7 @@ class IdempotencyKeys:
         """Records the limits of the other members. Only a leader passes any."""
         limits = [(self._own_bytes_max, "")]
         for each in followers:
-            # Only the limits of voters that are storing the log count.
+            # Only voters that are acknowledging log entries count (`limits_memory`).
             if each.limits_memory and each.idempotency_bytes_max is not None:
                 limits.append((each.idempotency_bytes_max, each.name))
         self.outcome_bytes_max, self._limited_by = min(limits)
@@ -239,14 +243,17 @@ class IdempotencyKeys:
     def _reject_later(
         self, error: RaftkvError, idempotency: Idempotency, done: Done, deadline: Deadline
     ) -> bool:
-        """Holds a rejection on a new leader until it has applied the entries of earlier terms, and returns
-        whether it did. Before that any key may be in the log, so the outcome would have to be unknown."""
+        """On a new leader, delays a rejection until the entries of earlier terms are applied, and returns
+        whether it did. Until then, those entries may contain a write under any key, so the outcome would have
+        to be reported as unknown."""
         consensus = self._consensus
         rejection = error.bare()
         if consensus.machine.applied_index >= consensus.inherited_index:
             return False
         if isinstance(error, NoLeader | Draining):
-            return False  # A follower resends such a write, and later ones may have overtaken it by then.
+            # A follower resends a write after these errors. If they were delayed, later writes could overtake
+            # it.
+            return False
 
         def report(failure: RaftkvError | None) -> None:
             is_used = idempotency.key in self._in_flight or consensus.machine.outcome(idempotency) is not None
@@ -304,8 +311,8 @@ class IdempotencyKeys:
     def _available_bytes(self, owner: str) -> int:
         """Returns how much the owner may add to its stored outcomes, which is negative beyond a limit.
 
-        An owner may hold as much as remains free. So one can use half of the memory, two a third each, and
-        the largest is always rejected first."""
+        An owner may hold only as much as remains free afterwards. So a single owner can use half of the
+        limit, two can use a third each, and the largest holder is always rejected first."""
         stored = self._consensus.machine.idempotency
         if stored.records > self.outcomes_max:
             return -1
@@ -317,7 +324,8 @@ class IdempotencyKeys:
 
     @staticmethod
     def _needed(owner: str, size_bytes: int) -> int:
-        """Without tokens there is nobody to leave space for, so writes pass until the limit is exceeded."""
+        """Returns how much space a write must find free. Without an owner that is 0, because there are no
+        other tokens to leave space for. Such writes are admitted until the limit is exceeded."""
         return size_bytes if owner else 0
 
     def _admit_delete(self, command: Command, owner: str) -> bool:
@@ -343,7 +351,7 @@ class IdempotencyKeys:
 
     @property
     def is_full(self) -> bool:
-        """Whether new keys are rejected, at least those of the owner with the largest share."""
+        """Whether new keys are rejected, at least for the owner that holds the most."""
         held = self._consensus.machine.idempotency.held_bytes
         largest = max(held, key=held.__getitem__, default="")
         rejected, needed = self._last_rejected
@@ -368,10 +376,11 @@ class IdempotencyKeys:
 
 
 class OutcomeExpiry:
-    """Expires the outcomes of keyed writes while no other writes do. `write` is `Writes.write_own`.
+    """Makes stored outcomes expire when no other writes are applied. `write` is `Writes.write_own`.
 
     Outcomes expire only as commands are applied, so that all nodes agree (`kv/idempotency.py`). But if they
-    fill the disk or their share of memory, the leader rejects the very writes that would expire them.
+    fill the disk or their share of memory, the leader rejects the very writes that would expire them. So the
+    leader proposes no-op commands when expiry is overdue.
     """
 
     def __init__(

@@ -2,12 +2,13 @@
 enforces both, and `kv/long_lived.py` stores the keys.
 
 Their outcomes, the stored responses, stay for days, and none may be dropped early. So they don't compete with
-other outcomes, but have a separate allowance of the same size, `--idempotency-bytes-max`. A token may hold as
-much as remains free. So the largest holder is always the first to be rejected, and whoever holds little still
-finds space.
+other outcomes, but have a separate limit of the same size, `--idempotency-bytes-max`. A token may hold only
+as much as remains free afterwards, so a single token gets at most half. The largest holder is therefore
+always the first to be rejected, and a token that holds little still finds space.
 
-That amount is not set aside, and nobody can delete an outcome. If they made a node's memory low, all writes
-would stop for days. So they also stay within the memory that the voters can really spare, by the same rule.
+The memory for that limit is not reserved in advance, and outcomes can't be deleted. If they made a node low
+on memory, all writes would stop for days. So they are also limited to the memory that the voters can actually
+spare, which is divided among tokens by the same rule.
 
 An `owner` is the id of the caller's token, and is empty if there is none. *Log time* is the replicated clock,
 which advances with the timestamps of applied entries.
@@ -82,7 +83,8 @@ class LongLivedCapacity:
         stored = self._consensus.machine.idempotency.long_lived
         used = stored.memory_bytes + self._reserved_bytes.total()
         held = stored.holdings.get(owner, Holding()).bytes + self._reserved_bytes[owner]
-        # Without tokens, there is nobody to share the setting with. The memory is shared with the data.
+        # Without tokens, one owner may use all of `bytes_max`. It still gets only half of the spare memory,
+        # because keys and values need that too.
         in_setting = (bytes_max - used - held) // 2 if owner else bytes_max - used
         in_memory = in_setting if self._memory_bytes is None else (self._memory_bytes - used - held) // 2
         return in_setting, in_memory
@@ -128,9 +130,9 @@ def _steps(operation: object) -> int:
 
 
 class LongLivedExpiry:
-    """Proposes one small `ExpireOutcomes` after another while outcomes are due. So a client's write waits for
-    at most one of them, however many outcomes end together. `write` proposes a command on the node's own
-    behalf."""
+    """Proposes one small `ExpireOutcomes` after another while outcomes are due to expire. A client's write
+    then waits for at most one such command, however many outcomes expire together. `write` proposes a command
+    on the node's own behalf."""
 
     def __init__(self, consensus: Consensus, write: Callable[[Command, Done], None]) -> None:
         self._consensus = consensus

@@ -39,8 +39,9 @@ Outcome = Sequence[Applied] | RaftkvError
 def may_be_overtaken(command: Command, machine: Machine) -> bool:
     """Whether the command may have to be proposed twice, so that the caller's next write must wait for it.
 
-    That includes a value that is still in memory, but old enough to be offloaded before the command is
-    applied. If the guess is wrong, the command fails as not applied."""
+    That includes a command on a value that is still in memory, but old enough to be offloaded before the
+    command is applied. If this returns False and the value is offloaded after all, the command fails without
+    being applied."""
     if machine.objects.mode == "off" or not may_need_values(command):
         return False
     if not isinstance(command, KeyWrite):
@@ -69,7 +70,7 @@ class OffloadedWrites:
     """Fetches the offloaded values that commands need, and proposes those commands again.
 
     At most `bytes_max` of commands and their values wait for the backup store at a time. That limit is shared
-    by token.
+    fairly among tokens.
     """
 
     def __init__(
@@ -145,14 +146,16 @@ class Throttle:
 
     def __init__(self, machine: Callable[[], Machine], stall_bytes: int) -> None:
         self._machine = machine
-        self.stall_bytes = stall_bytes  # Responses that are held see a new value after the next change.
+        # If this changes, delayed responses are checked against it at the next `applied`.
+        self.stall_bytes = stall_bytes
         # The responses that are held back, each with the timer that sends it at the latest.
         self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
 
     def delaying(self, command: Command, done: Done, deadline: Deadline) -> Done:
         """Returns the callback to use for the command. It holds the response back if memory is short, and
         the command is large enough for the offloader to free space for it."""
-        is_retry = type(command) is WithValues  # Its callback is that of the first attempt.
+        # A retry with fetched values reuses the first attempt's callback, so it is not wrapped again.
+        is_retry = type(command) is WithValues
         if self._is_stalled() and not is_retry and command.size_bytes >= offload.VALUE_BYTES_MIN:
             return partial(self.hold, done, deadline)
         return done
