@@ -1,8 +1,8 @@
 """The HTTP server: builds the pipeline, and owns the listeners, the connections and what they share.
 
-This is where the API is put together: the handlers of `rest/`, admission, and the pipeline of `api/`. No
-request passes through this module. Connections call the pipeline themselves, and see the server only as a
-`connection.Server`. What is left here concerns all connections at once: the periodic check of their
+This is where the API is put together: the handlers of `rest/`, access control (`admission`), and the pipeline
+of `api/`. No request passes through this module. Connections call the pipeline themselves, and see the server
+only as a `connection.Server`. What is left here concerns all connections at once: the periodic check of their
 timeouts, dropping them after the process was paused, and stopping.
 
 The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. The *fast
@@ -69,7 +69,8 @@ log = logging.getLogger("raftkv.http")
 
 OPS_CONNECTIONS_MAX = 16  # the connections reserved for probes and metrics, beyond --connections-max
 TIMEOUT_CHECK_S = 1.0  # the interval between checks of all connections; 10,000 of them take 2 ms
-SILENCE_S = 0.1  # after this, a client probably has no request on its way; longer than most round trips
+# A client that is silent this long probably has no request in transit, since most round trips are shorter.
+SILENCE_S = 0.1
 DRAIN_POLL_S = 0.01  # the interval between checks for in-flight requests during shutdown
 TOKEN_REFRESH_S = 1.0  # the timeout for asking the leader about a token that this node doesn't know
 
@@ -192,7 +193,9 @@ class ApiServer:
 
         # Connections update these directly, since a method would cost each request a call.
         self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
-        self.last_client: str | None = None  # the sender of the latest fast-path request, for the scheduler
+        # The sender of the latest fast-path request. `Scheduler` throttles expensive requests only while
+        # other clients are active.
+        self.last_client: str | None = None
 
         self.hasher = Hasher()
         needs_tokens = self.security.auth == "tokens"
@@ -280,8 +283,9 @@ class ApiServer:
     def announce_stop(self) -> None:
         """Reports that the node is not ready, and ends each HTTP/1.1 connection with its next response.
 
-        Streams, waiters and HTTP/2 connections stay. Until a load balancer has noticed, it would only send
-        them back here, and gRPC fails a call that is turned away twice."""
+        Streams, waiting requests and HTTP/2 connections stay open. Until a load balancer has noticed the
+        failing readiness check, it would only send their clients back here, and gRPC fails a call that is
+        turned away twice."""
         self.service.retiring = True
         self.phase = max(self.phase, STOP_ANNOUNCED)
 
@@ -375,8 +379,9 @@ class ApiServer:
         return task
 
     def _forget_task(self, task: asyncio.Task[None]) -> None:
-        """A cancelled task keeps its error, whose frames refer back to both through any `asyncio.timeout` or
-        task group. That cycle would keep the request and its connection in memory."""
+        """Forgets a finished task, and drops the traceback of a cancelled one. Through an `asyncio.timeout`
+        or a task group, the traceback's frames refer back to the task and its error. That cycle would keep
+        the request and its connection in memory."""
         self._tasks.discard(task)
         if task.cancelled():
             try:
@@ -395,7 +400,8 @@ class ApiServer:
         if self._timeout_check is not None:
             self._timeout_check.cancel()
         now = time.monotonic()
-        self.pauses.period()  # Without this, an idle time would look like a pause.
+        # The detector treats a long gap between two calls as a pause, so call it even when idle.
+        self.pauses.period()
         self._timeout_check = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self.check_timeouts)
         for connection in list(self.connections):
             connection.check_timeouts(now)

@@ -32,7 +32,8 @@ log = logging.getLogger("raftkv.http")
 # How long an evicted connection may take to close. TLS needs both ends to close, and a client that doesn't
 # would otherwise hold its socket for a minute.
 EVICTION_S: Final = 0.1
-# The time to read the rest of a rejected body, since a reset could destroy the response.
+# How long the rest of a rejected body is read and discarded. Closing with unread data would send a TCP reset,
+# which could destroy the response.
 LINGER_S: Final = 5.0
 
 
@@ -77,12 +78,15 @@ class Server(BodyServer, Protocol):
     connections: MutableSet[AnyConnection]
     ops_slots: Budget  # reserved for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
-    last_client: str | None  # the sender of the last request on the fast path, for the scheduler
+    # The sender of the last request on the fast path. It shows `api/scheduler.py` that a client is active.
+    last_client: str | None
     bytes_received: int
     bytes_sent: int
     phase: Phase
     flusher: Flusher
+    # Detects that the process was suspended, after which all connections are reset.
     pauses: PauseDetector
+    # A cache of parsed request headers.
     heads: Heads
     planned: dict[tuple[bytes, bytes | None], Endpoint]  # the endpoints that need no task, by method and path
     new_request_id: Callable[[], str]
@@ -106,9 +110,12 @@ class Flusher:
         self._flushes[connection] = None
 
     def flush_immediate_response(self, connection: AnyConnection) -> None:
-        """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
-        pending requests are read first, which saves a quarter of the time per request. A lone client gets its
-        response immediately."""
+        """Flushes a response that needed no waiting, such as a stale read.
+
+        If the previous such response went to the same connection, there is probably only one client, and the
+        flush is immediate. Otherwise it is delayed until all pending requests have been read, which saves a
+        quarter of the time per request.
+        """
         before, self._last_immediate = self._last_immediate, id(connection)
         if before == id(connection):
             connection.flush()

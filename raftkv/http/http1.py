@@ -63,17 +63,20 @@ from raftkv.wire.request_head import (
 )
 from raftkv.wire.responses import Response, fields_of, streamed_fields_of
 
-# Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
+# The limit on pipelined requests in progress. It lets one client fill a batch of writes, but not crowd out
+# other clients.
 PENDING_MAX: Final = 64
 # The largest request that is served without a task. For larger ones the cost of a task hardly matters.
 PLAIN_BYTES_MAX: Final = 48 << 10
-# How long the rest of such a request may take to arrive. Then a task reads it, with a deadline of its own.
+# How long the rest of such a small request may take to arrive. After that, a task reads it, with a deadline
+# of its own.
 UNFINISHED_S = 1.0
 # How long the server does not read from a throttled client, whatever Retry-After says. It is short, because
 # others may share the connection.
 THROTTLE_S = 0.1
 JOINED_BYTES_MAX: Final = 64 << 10  # the total size of responses that are joined into one write
-# This many bytes may stay unparsed without starting a charge: enough for a typical request's head.
+# This many bytes may stay unparsed without being charged to the memory budget: enough for a typical request's
+# head.
 FREE_BYTES: Final = 4 << 10
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -216,16 +219,19 @@ class Http1Connection:
 
         # Output.
         self._stalled: Stall | None = None  # set while the write buffer is full, and after `_close`
-        # Held to produce the rest of a streamed response. It is charged only while the client is slow.
+        # The memory that the handler holds to produce the rest of a streamed response. It is charged only
+        # while the client is slow to read.
         self._stream_bytes = 0
         self._unsent_bytes = 0  # the bytes that the client has not read, including `_stream_bytes`
         self._drained: asyncio.Future[None] | None = None  # wakes `_drain`
-        # TLS hides a slow client behind a second buffer, so the periodic check has to look for one.
+        # With TLS, a second buffer absorbs writes, so `pause_writing` does not reveal a slow client. The
+        # periodic check has to look for one.
         self._delivered = 0  # how many bytes the client had acknowledged at the last check
         # The size of a response that may still be in that buffer, or 0 if none is.
         self._long_response_bytes = 0
 
-        # If the detector's period differs from this one, the process was paused: see `pause_detector.py`.
+        # `pauses.period()` changes whenever the process has been suspended for a long time. The connection is
+        # then reset, because its client may have retried elsewhere (`wire/pause_detector.py`).
         self._period = server.pauses.period()
 
     def _enter(self, state: State) -> None:
@@ -308,7 +314,8 @@ class Http1Connection:
         if self._state is not WAITING or self._stalled is not None:
             return
         if len(self._pending) > PENDING_MAX // 2:
-            return  # Starting many at once lets them share a batch.
+            # Wait until half have finished, so that the next requests start together and share a batch.
+            return
         unparsed, self._unparsed = self._unparsed, b""
         self._parse(unparsed)
         self._unparsed_since = now
@@ -361,7 +368,8 @@ class Http1Connection:
         headers_end = data.find(b"\r\n\r\n", headers_at - 2)  # Without headers, the line's own CRLF counts.
         if headers_end < 0:
             return self._parse_unfinished(data, at)
-        # Parsed heads are cached by their lines. These begin with the version's last digit and its CRLF.
+        # Parsed heads are cached under their raw bytes, from the last digit of the HTTP version to the last
+        # header's CRLF.
         lines, body_at = data[headers_at - 3 : headers_end + 2], headers_end + 4
         try:
             if body_at - at > self._head_bytes_max:
@@ -373,6 +381,7 @@ class Http1Connection:
         method, target, key, query = line.group(1, 2, 3, 4)
         # The key is not part of a route, so the single-key routes are found by their method alone.
         endpoint = self._planned.get((method, None if key else target.partition(b"?")[0]))
+        # `head.plain` means that no header rules out the fast path.
         if endpoint is not None and head.plain:
             end = body_at + head.length  # type: ignore[operator]  # a plain one has a length
             is_small, is_complete = end - at <= PLAIN_BYTES_MAX, end <= len(data)
@@ -423,7 +432,8 @@ class Http1Connection:
         requests.append(request)
         server.requests_in_flight += 1
         if pipeline.start(request):
-            server.last_client = self.who  # Only now does a new connection belong to its token.
+            # This follows `start`, which may change `who` from the address to the token's id.
+            server.last_client = self.who
             return True
         requests.pop()
         server.requests_in_flight -= 1
@@ -512,8 +522,8 @@ class Http1Connection:
         self._pipeline.fail(request, error)
 
     def restart_in_task(self, request: Request) -> None:
-        """Only a task can stream a large value. The reads that are pipelined behind this one keep their
-        places, and are looked up when their responses are next."""
+        """Serves a fast-path read again in a task, because only a task can stream a large value. The reads
+        that are pipelined behind it keep their places, and are looked up when their responses are next."""
         if self.is_next(request):  # Otherwise the connection is closed.
             request.extra_headers = ""
             self._task = self._pipeline.spawn(self._respond(request, None, request.body, chunked=True))
@@ -551,6 +561,7 @@ class Http1Connection:
                 if part is not None:
                     part.move(self.who)
         elif self._slot is not None:
+            # The connection keeps its owner, which is no longer just a guess from its address.
             self._slot.is_provisional = False
 
     @property
@@ -626,7 +637,8 @@ class Http1Connection:
             self._loop.call_soon(self._resume)
 
     def _after_write(self, body_bytes: int, *, closes: bool) -> None:
-        """Continues after the last response, after that of a task, or after a write that was full."""
+        """Continues after a write that ended the connection's last response or a task's response, or that
+        reached `JOINED_BYTES_MAX`."""
         if body_bytes >= JOINED_BYTES_MAX:
             self._note_long_response(body_bytes)
         if closes:
@@ -675,7 +687,7 @@ class Http1Connection:
         fields = streamed_fields_of(response.head, chunked=chunked)
         heads = self.server.response_heads
         self._write(heads.http1(request, response.head, fields, request.ending, monotonic()))
-        await self._drain()  # the next protocol would not learn that writing is paused
+        await self._drain()  # A protocol that takes over would not learn that writing is already paused.
         if request.method == "HEAD":
             return
         async for chunk in response.chunks:
@@ -697,7 +709,9 @@ class Http1Connection:
         elif self._state is TASK:
             self._end_task()
             self._loop.call_soon(self._resume)
-        else:  # See `restart_in_task`. The transfer does not count against the reads that have waited for it.
+        # This request came from `restart_in_task`. The reads behind it get a new timeout, since they had to
+        # wait for its transfer.
+        else:
             self._active_at = monotonic()
             for later in self._pending:
                 later.restart_deadline(later.timeout_s)
@@ -774,7 +788,8 @@ class Http1Connection:
             self._memory = None
 
     def _note_long_response(self, size: int) -> None:
-        """With TLS, a long response waits in the layer below. Only the next one causes `pause_writing`."""
+        """Remembers a long response on a TLS connection. It waits in a buffer below the TLS layer, and only
+        the next write would cause `pause_writing`, so its memory has to be charged separately."""
         if secured(self._transport):
             self._long_response_bytes = size
 
@@ -873,7 +888,8 @@ class Http1Connection:
         self._transport.abort()
 
     def drop(self) -> None:
-        """Resets the connection. Its requests may be too old to execute: see `pause_detector.py`."""
+        """Resets the connection, whose requests may be too old to execute safely
+        (`wire/pause_detector.py`)."""
         self._end()
         if self._task is not None:
             self._task.cancel()

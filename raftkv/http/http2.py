@@ -72,11 +72,14 @@ log = logging.getLogger("raftkv.http")
 _rejection_log: Final = ThrottledLog(log)
 
 FRAMES_PER_ITERATION: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
-HEADER_BYTES_PER_FRAME: Final = 128  # this many header bytes cost as much as one frame
+# This many header bytes count as one more frame toward `FRAMES_PER_ITERATION`.
+HEADER_BYTES_PER_FRAME: Final = 128
 
-# A client is told to keep this many short calls open at most. The connection's own slot covers unary ones.
+# The number of concurrent streams that a client is allowed, in addition to its long-lived ones. Up to this
+# many unary calls need no slots of their own.
 FREE_CALLS_MAX: Final = 1000
-LONG_LIVED_STEP: Final = 100  # The announced number changes in such steps, to save SETTINGS frames.
+# The announced stream limit changes in steps of this size, to save SETTINGS frames.
+LONG_LIVED_STEP: Final = 100
 LONG_LIVED_S: Final = 1.0  # A request that is not gRPC counts as long-lived from this age on.
 ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive late
 
@@ -194,14 +197,15 @@ class Http2Connection(StreamConnection):
         self._ops = ops
         self._transport: asyncio.Transport  # asyncio provides it only after it has created the connection
         self._state = OPENING  # Only `_enter` changes it.
-        # If the detector's period differs from this one, the process was paused: see `drop`.
+        # `pauses.period()` changes whenever the process has been suspended for a long time. The connection is
+        # then reset, because its client may have retried elsewhere (`wire/pause_detector.py`).
         self._period = server.pauses.period()
         self.active_at = monotonic()  # when bytes were last received or sent
 
         # The client, and its shares of the server's limits.
         self.who = ""  # its address
-        # The id of the one token that all authenticated streams have had. It is "" before the first of them,
-        # and None once they have differed.
+        # The id of the token that all authenticated streams have presented. It is "" before the first such
+        # stream, and None once two streams have presented different tokens.
         self._token: str | None = ""
         self.certificate: Certificate | None = None
         self.memory = server.memory
@@ -596,6 +600,7 @@ class Http2Connection(StreamConnection):
             stream.client_ended = ends
             self._start_call(stream)
         else:
+            # A `LazyStream` is served by callbacks, and gets a task only if its handler asks for one.
             self._streams[number] = lazy = LazyStream(self, number, request, self._start_call)
             if self._take_slot(lazy) is not None:  # Take it now, so that its task can't be rejected later.
                 handler(lazy)
@@ -613,7 +618,9 @@ class Http2Connection(StreamConnection):
         owner = self.who
         if slots.taken >= slots.capacity:
             owner = self._likely_owner(stream)
-            if self._token:  # If the stream is another's, it must not evict its own connection.
+            # If the stream has another token, charge the connection to its address first, so that taking the
+            # slot can't evict this very connection.
+            if self._token:
                 self.identified(owner)
         slot = stream.slot = slots.take(owner, stream, use=STREAM)
         if slot is None:
@@ -629,16 +636,16 @@ class Http2Connection(StreamConnection):
         return self._server.pipeline.admission.known_token(as_bearer(token)) or self.who
 
     def identified(self, token_id: str) -> None:
-        """Charges the connection to the token of its streams. One that carries several tokens, as a proxy's
-        does, is charged to its address, so that it is not evicted because of one of them."""
+        """Charges the connection to the token of its streams. A connection that carries several tokens, as a
+        proxy's does, is charged to its address, so that one token's usage does not get it evicted."""
         if self._token is not None and self._token != token_id:
             self._token = None if self._token else token_id
             if self._slot is not None:
                 self._slot.move(self._token or self.who)
 
     def _reject(self, number: int, request: RequestHeaders, owner: str) -> None:
-        """Rejects a stream for lack of slots. That costs no credit: the client could not know the limit, and
-        must not lose its other streams."""
+        """Rejects a stream because no slot is free. The client is not charged control-frame credit for this:
+        it could not know the limit, and must not lose its other streams."""
         capacity, flag = self._slots.capacity, self._server.limits.flag("connections_max")
         _rejection_log.note(owner, "stream_refused client=%s limit=%d flag=%s", owner, capacity, flag)
         self._control_credit += CREDIT_PER_RESPONSE
@@ -652,7 +659,8 @@ class Http2Connection(StreamConnection):
         self.reset(number, NO_ERROR if request.grpc else REFUSED_STREAM)
 
     def _start(self, stream: Stream, work: Coroutine[Any, Any, None]) -> None:
-        """Runs `work` as the stream's task, if it gets a slot. Over HTTP/1.1 it would need one too."""
+        """Runs `work` as the stream's task, if the stream gets a slot. Over HTTP/1.1, the request would need
+        a connection slot too."""
         slot = stream.slot or self._take_slot(stream)
         if slot is None:
             work.close()
@@ -688,7 +696,8 @@ class Http2Connection(StreamConnection):
             return now - stream.began >= LONG_LIVED_S
         if stream.path in self._server.grpc.blocking:
             return True
-        # Many clients open a stream for each keepalive. Until its response, that is a call like any other.
+        # Many clients open a stream for each lease keepalive. Until its first response, such a stream counts
+        # as a short call.
         return not isinstance(stream, UnaryStream) and not stream.awaits_first_response
 
     def _set_long_lived(self, count: int) -> None:
@@ -796,7 +805,7 @@ class Http2Connection(StreamConnection):
         else:
             self._check_silence(now)
         if self._server.phase is RETIRED:
-            self.leave()  # It can't wait for the last response, since some streams never end.
+            self.leave()  # Send GOAWAY without waiting for the last response, since some streams never end.
         self._check_streams(now)
 
     def _check_silence(self, now: float) -> None:
@@ -875,7 +884,8 @@ class Http2Connection(StreamConnection):
         self._transport.abort()
 
     def drop(self) -> None:
-        """Resets the connection. Its requests may be too old to execute: see `pause_detector.py`."""
+        """Resets the connection, whose requests may be too old to execute safely
+        (`wire/pause_detector.py`)."""
         for stream in self._streams.values():
             if stream.task is not None:
                 stream.task.cancel()

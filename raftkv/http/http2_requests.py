@@ -83,7 +83,8 @@ class RequestStream(Stream):
             self.reset(INTERNAL_ERROR)
         finally:
             body.release()
-            # This breaks a reference cycle through the error's traceback.
+            # The error's traceback refers to the request, so a request that kept the error would form a
+            # reference cycle.
             request.body_reader = request.head.rejection = None
 
     def responded(self, request: Request) -> None:
@@ -223,7 +224,8 @@ def _read_head(received: RequestHeaders, server: Server, *, ends: bool) -> tuple
     if line is None or may_be_too_long:
         check_unfinished(first + headers, limits)
     assert line is not None
-    read = b"1\r\n" + headers  # `Heads` expects the end of the request line first.
+    # The cache of parsed heads expects the last digit of the HTTP version and its CRLF first.
+    read = b"1\r\n" + headers
     return line, server.heads.find(read) or server.heads.read(read)
 
 

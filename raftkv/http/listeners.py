@@ -25,7 +25,7 @@ log = logging.getLogger("raftkv.http")
 BACKLOG = 4096  # connections that the kernel holds while the loop is busy; capped at somaxconn
 # File descriptors for the journal, snapshots, peers, relayed requests, probes and spare TLS connections.
 FILES_RESERVED = 320
-# Connections beyond --connections-max, so that a new connection can evict an idle one.
+# TLS connections accepted beyond --connections-max, so that a new connection can replace an idle one.
 TLS_CONNECTIONS_SPARE = 64
 OPEN_FILES_MAX = 1 << 20  # used if there is no hard limit
 # How much of a response the kernel buffers unsent. By default that is megabytes, even for a client that never

@@ -40,8 +40,8 @@ class ResponseHeads:
         return self._common
 
     def own(self, request: Request, response: Response) -> str:
-        """Returns the per-request lines. A revision in the response's headers overrides the store's: it
-        belongs to a list, or comes from a leader that is ahead of this node."""
+        """Returns the per-request lines. If the response already has a revision header, this node's revision
+        is left out: the response's comes from a list, or from a leader that is ahead of this node."""
         if response.headers and any(name == REVISION for name, _ in response.headers):
             return f"Request-Id: {request.request_id}\r\n"
         revision = self._consensus.machine.revision if request.revision is None else request.revision
