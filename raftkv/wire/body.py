@@ -7,8 +7,8 @@ Three limits keep a client from tying up the node:
 
 - **Size.** Backpressure stops a client that is `BUFFERED_BYTES_MAX` ahead of the handler.
 - **Time.** A body must arrive at a minimum rate.
-- **Memory.** Bodies are charged to a budget that all clients share (`raftkv/budget.py`). To free memory, the
-  budget may evict a request, until its handler has taken the whole body.
+- **Memory.** Bodies are charged to a *budget*, a limit that all clients share (`raftkv/budget.py`). To free
+  memory, the budget may reject (*evict*) a request whose handler has not taken the whole body yet.
 
 HTTP/2 marks the end of a body in its frames. In HTTP/1.1, `_FixedLength` or `Chunks` finds it.
 """
@@ -50,13 +50,14 @@ class BodyServer(Protocol):
     slots: Budget  # the budget for connections, streams and watches
     memory: Budget  # the budget for incomplete requests and unread responses
     transfer_memory: Budget  # the share of `memory` that large values may use
-    download_memory: Budget  # the share of that for downloads, so that stalled ones leave space for uploads
+    # The share of `transfer_memory` for downloads, so that stalled ones leave space for uploads.
+    download_memory: Budget
 
 
 class BodyConnection(Protocol):
     """What a body needs of its connection."""
 
-    who: str  # whom the budgets charge
+    who: str  # the client that the budgets charge: a token's id, or an address
 
     @property
     def server(self) -> BodyServer: ...
@@ -119,7 +120,7 @@ class Body:
         self._connection = connection
         self._framing: Chunks | _FixedLength = Chunks() if length is None else _FixedLength(length)
         self._arrival = _AWAITS_CONTINUE if awaits_continue else _ONGOING
-        self._got_eof = False  # It may come long after a complete body.
+        self._got_eof = False  # EOF may arrive long after the body is complete.
         self._hangup: asyncio.Future[None] | None = None
         self._buffer = _Buffer()
         self._kept_bytes = 0  # what the handler has taken from the buffer, and still has in memory
@@ -197,8 +198,8 @@ class Body:
     async def _wait_for_client(self, began: float, stall_s: float) -> None:
         """Waits until the connection reports something, or fails the body if the client is too slow.
 
-        From `began` on, the client has as long as for its headers. Each byte extends that by the time that it
-        takes at the minimum rate.
+        The client has `header_seconds_max` from `began`. Each byte that arrives extends that deadline by the
+        time that one byte takes at the minimum rate.
         """
         loop, limits = asyncio.get_running_loop(), self._connection.server.limits
         received, rate_min = self._buffer.added_bytes, limits.body_bytes_per_second_min
@@ -252,8 +253,8 @@ class Body:
         return self._got_eof or self._connection.gone
 
     def hangup(self) -> asyncio.Future[None]:
-        """Returns a future that completes when the connection next reports EOF or an error. A waiter then
-        checks `abandoned` immediately, and frees what it holds of its client's quotas."""
+        """Returns a future that completes when the connection next reports EOF or an error. It lets a waiting
+        request check `abandoned` immediately, and stop counting against its client's quotas."""
         if self._hangup is None:
             self._hangup = asyncio.get_running_loop().create_future()
         return self._hangup
@@ -303,8 +304,9 @@ class Body:
         self._wake_handler()
 
     def reject(self, error: RaftkvError) -> bool:
-        """Drops the buffered bytes, and gives the handler `error` instead. Returns False if that is too late,
-        because the handler has the whole body, or needs no more of it, or gets another error."""
+        """Drops the buffered bytes, and gives the handler `error` instead. Returns False if it is too late
+        for that: the handler has taken the whole body, the rest is being discarded, or the body has already
+        failed."""
         is_all_taken = self.ended and not self._buffer.pieces
         if is_all_taken or self._buffer.is_closed or self._failure is not None:
             return False

@@ -68,7 +68,7 @@ def _reject_partial(content_range: str | None, length: int | None) -> None:
     if content_range is None:
         return
     if found := _FROM_START.fullmatch(content_range):
-        is_size_unknown = found["size"] == "*"  # Then the range's last byte is taken for the value's.
+        is_size_unknown = found["size"] == "*"  # With `*`, assume that the range ends where the value does.
         size = int(found["last"]) + 1 if is_size_unknown else int(found["size"])
         if length in (None, size):
             return

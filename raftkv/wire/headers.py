@@ -58,7 +58,8 @@ HEADERS = {
         "Tracestate",
     )
 }
-# An invalid trace or range header is ignored, and fails no request. So their repeats are joined too.
+# An invalid trace or range header is ignored instead of failing the request. So repeating one must not fail
+# the request either, and they are among the `LIST_HEADERS`, whose values are joined.
 TRACE_HEADERS = {"Traceparent", "Tracestate"}
 RANGE_HEADERS = {"Range", "If-Range"}
 DIGEST_HEADERS = ("Content-Digest", "Repr-Digest", "Digest")

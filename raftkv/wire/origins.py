@@ -85,8 +85,9 @@ class AllowedSites:
                 f"browsers may not reach this node as {_name_in(host)!r}; add the name with --allow-host"
             )
         origin, site = headers.get("Origin"), headers.get("Sec-Fetch-Site")
-        # The browser's own verdict comes first. A page on another port has this node's host name too, and
-        # its requests carry the user's cookies and client certificate.
+        # Sec-Fetch-Site, the browser's own classification, takes precedence over comparing names. A page on
+        # another port has this node's host name too, and its requests carry the user's cookies and client
+        # certificate.
         is_cross_origin = site in ("cross-site", "same-site")
         if origin is None:
             foreign = is_cross_origin and method not in ("GET", "HEAD")

@@ -29,7 +29,7 @@ from raftkv.kv.operations.parameter import Parameter
 LimitError = TypeVar("LimitError", bound=LimitExceeded)
 
 QUOTED_MAX = 80  # characters of a rejected value that an error message quotes
-# The field names that `model.key_fields` uses for keys that are not UTF-8.
+# Parameters that carry binary keys in base64, each mapped to the name of its plain form.
 IN_BASE64 = {f"{name}_base64": name for name in ("key", "prefix", "start", "end", "queue")}
 
 
@@ -232,9 +232,10 @@ def check_key(key: bytes, what: str, limits: Limits) -> bytes:
 
 
 def check_value(value: bytes, what: str, limits: Limits) -> bytes:
-    """Returns the value if it is not too large for the etcd API. Transactions and batches have that limit
-    too, so that whatever a cluster has stored can be imported or reverted."""
-    # The second limit is the one that counts. It is never lower than the first, but slower to look up.
+    """Returns the value if it is within the value limit of the etcd API. Transactions and batches use that
+    limit too, so that any value that a cluster has stored can be imported or written back."""
+    # Only `etcd_value_bytes_max` decides. It is never lower than `value_bytes_max`, which is compared first
+    # because it is faster to look up.
     if len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max:
         raise value_too_large(replace(limits, value_bytes_max=limits.etcd_value_bytes_max), len(value), what)
     return value

@@ -6,7 +6,7 @@ since retried on another node. If the outcome stored under an idempotency key ha
 applied twice. So the server resets every connection opened before the pause ended, including those not yet
 accepted. A reset is not a response: the client doesn't know whether its write happened.
 
-After a pause, either a timer or a socket event may run first, so both check here.
+After a pause, either a timer or a socket event may run first, so both must call `PauseDetector.period`.
 
 Peer connections stay open. Old messages are harmless there, because each carries its term and read
 confirmations are numbered.
@@ -22,7 +22,8 @@ from collections.abc import Callable
 
 from raftkv.system.clock import now_s
 
-# Well below the 120 s for which outcomes are kept, and well above scheduling delays on a busy machine.
+# Well below the 120 s for which the outcomes of idempotency keys are kept, and well above scheduling delays
+# on a busy machine.
 PAUSE_THRESHOLD_S = 20.0
 
 KERNEL_STEP_S = 0.01  # the kernel counts in ticks, so a new connection may appear one tick old

@@ -321,8 +321,8 @@ def rejection(result: Result) -> RaftkvError | None:
     """Returns the error for a result, or None if the command succeeded.
 
     The error is *settled* if every attempt with the same idempotency key has this outcome. A result that is
-    not `final` is not stored under the key, so a retry may get a different one. A mismatch is not settled
-    either, because the stored outcome belongs to another request.
+    not `final` is not stored under the key, so a retry may get a different one. IdempotencyKeyMismatch is not
+    settled either, because the stored outcome belongs to another request.
     """
     error = _rejection(result)
     if error is not None:
@@ -359,11 +359,13 @@ def _rejection(result: Result) -> RaftkvError | None:
                 f"nothing was applied: the transaction would return more than {limit:,} bytes of values; "
                 "read less in one transaction"
             )
+        # The command needed a value that is offloaded, and was proposed without it.
         case Cold():
             return errors.NotReady(
                 "nothing was written: the value has just been offloaded to the backup store; send the write "
                 "again"
             )
+        # The space that an upload had reserved in the backup store is no longer reserved.
         case ReservationLost():
             return errors.ReservationEnded()
         case IdempotencyMismatch():

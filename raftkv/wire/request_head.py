@@ -115,10 +115,11 @@ class Head:
         self.rejection = rejection
         self.request_id = usable_request_id(headers)  # None if the server is to generate one
         self.routing: Routing | None = _if_valid(lambda: route_of(headers))  # None for the endpoint's default
-        # Clusters that the client has seen replaced by a restore, which must not serve it.
+        # The IDs of the clusters that the client knows to have been replaced by a restore or a recovery.
+        # Those clusters must reject the request.
         self.predecessors = headers.get("Raftkv-Predecessors", "")
         self.expects_continue = length != 0 and "Expect" in headers
-        self.caller: Caller | None = None  # the owner of its token, set by `api/authentication.py`
+        self.caller: Caller | None = None  # the permissions of its token, cached by `api/authentication.py`
         self.idempotency_key = _if_valid(lambda: parse_idempotency_key(headers))  # None if absent or invalid
         # These cache the results of the `parse_…` methods, so that most requests need no call. They are
         # parsed on demand, because an invalid header is an error only on the routes that use it.

@@ -47,7 +47,8 @@ class RequestHeaders:
         self.fields = fields  # as received, without pseudo-headers
         self.headers = headers  # the same as text, with repeats joined
         self.grpc = grpc  # The content type is gRPC's.
-        self.timeout = timeout  # grpc-timeout, which the fields lack, since it differs from call to call
+        # grpc-timeout. It is left out of `fields`, since it differs from call to call.
+        self.timeout = timeout
 
     def with_timeout(self, timeout: str) -> RequestHeaders:
         return RequestHeaders(

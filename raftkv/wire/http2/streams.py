@@ -164,7 +164,8 @@ class Stream:
 
         # The response.
         self.state: ResponseState = PENDING
-        self.ended = False  # `state` is final. Each request tests this often, and a property would be a call.
+        # Whether `state` is final. This is a field because it is read too often for a property.
+        self.ended = False
         self.send_window = link.initial_send_window  # A new setting can make it negative (§6.9.2).
         # What waits for flow control. It is a view, so a window that opens byte by byte causes no copies.
         self._unsent = _NOTHING
@@ -179,7 +180,8 @@ class Stream:
         self._memory: Allocation | None = None
         self._held_bytes = 0  # the part of the response that the handler has in memory, and has yet to write
 
-        # The connection gives these to a stream that needs them. A unary gRPC call usually needs neither.
+        # The connection sets these only for a stream that needs them. A unary gRPC call usually needs
+        # neither.
         self.task: asyncio.Task[None] | None = None  # the handler's, while it runs
         self.slot: Allocation | None = None  # its allocation in the budget of connections
 
@@ -411,9 +413,11 @@ class Stream:
             raise StreamEnded("the stream was reset, or the client is gone")
 
     def check_timeouts(self, now: float, limits: Limits) -> None:
-        """Call this once a second. Resets the stream if the client has stopped reading for too long. While
-        the whole connection is paused, only the connection's own check can tell a slow client from a stalled
-        one."""
+        """Resets the stream if the client has stopped reading it for too long. Call this once a second.
+
+        The check is skipped while the whole connection is paused, because only the connection can tell then
+        whether the client reads slowly or not at all.
+        """
         if self._unsent and not self.link.paused and now - self.moved_at > limits.write_stall_seconds_max:
             self.reset_and_notify(CANCEL)
 
@@ -423,7 +427,8 @@ class Stream:
         self._held_bytes = size
 
     def charge_to(self, token_id: str) -> None:
-        """Charges the stream to this token from now on. Each stream of a connection may have another."""
+        """Charges the stream to this token from now on. The streams of one connection may have different
+        tokens."""
         if token_id:
             self.who = token_id
             if self.slot is not None:
@@ -448,8 +453,9 @@ class Stream:
     def evict(self) -> bool:
         """A budget calls this to free space for another client. A stream can always be evicted.
 
-        gRPC clients turn ENHANCE_YOUR_CALM into RESOURCE_EXHAUSTED, and etcd's then give up their watches.
-        So a stream that is between two messages sends that status itself, with the reason.
+        gRPC clients report a reset with ENHANCE_YOUR_CALM as RESOURCE_EXHAUSTED, after which etcd clients
+        give up their watches. A reset can't say why. So a gRPC stream that is between two messages sends that
+        status explicitly, together with the reason.
         """
         if self.received.grpc and self.state is OPEN and not self._unsent:
             reason = (
