@@ -8,8 +8,8 @@
 is a token's id, a member's name or a snapshot's id.
 
 The node that serves or denies a request records it, so a request that a follower relays (proxies) to the
-leader is recorded by the leader. The first node to receive it can't be responsible, because a client can
-claim that another node sent its request.
+leader is recorded by the leader. Leaving that to the follower would be unsafe: a client could then avoid the
+audit by claiming that its request was relayed.
 
 Every action is logged. Anyone can cause denials and fill the disk, so they are limited to
 `DENIALS_PER_SECOND` per token, and for all anonymous callers together. One caller therefore can't crowd out
@@ -42,7 +42,8 @@ DENIALS_PER_SECOND = 10
 NOBODY = "-"
 
 WAITING_MAX: Final = 10_000  # queued lines; if auditing is required, further requests are rejected
-QUEUED_MAX: Final = 2 * WAITING_MAX  # further lines are dropped; requests that were admitted already fit
+# Further lines are dropped. The margin is for requests that were already admitted.
+QUEUED_MAX: Final = 2 * WAITING_MAX
 BATCH_LINES_MAX: Final = 1_000  # lines in one write
 BATCH_S: Final = 0.02  # how long lines are collected before a write
 RETRY_S: Final = 1.0
@@ -176,7 +177,7 @@ class AccessedKeys:
         return True
 
     def may_all(self, role: KeyRole, prefix: bytes) -> bool:
-        """Always False. After True, an operation would skip a check, whose keys would not be recorded."""
+        """Always False. True would let an operation skip a check, whose keys would then go unrecorded."""
         return False
 
     def check_key(self, role: KeyRole, key: bytes) -> None:

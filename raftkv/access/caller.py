@@ -49,14 +49,14 @@ QUOTED_BYTES_MAX = 80  # the longest prefix that an error message quotes, in cha
 
 @dataclass(slots=True)
 class Validity:
-    """When a caller was last known to be current. The token cache owns it, and advances it for as long as the
-    caller's token and permissions are unchanged. A caller shares it with its copies."""
+    """When a `Caller` was last known to be up to date. `token_cache.py` advances it for as long as the
+    caller's token and permissions are unchanged. A caller shares this object with its copies."""
 
     # The caller is current while this is the cache's epoch, which changes whenever any token does.
     epoch: object
     switches: int  # how often authentication had been enabled or disabled when the caller was made
-    # An identity that is preserved when the caller is rebuilt, provided that its clients remain
-    # authenticated. They do after a change of roles, but not after a change of the password.
+    # A marker that is passed on to the token's next `Caller` if clients need not authenticate again. That is
+    # so after a change of roles, but not after a change of the password.
     credentials: object = field(default_factory=object)
 
 
@@ -110,7 +110,7 @@ class Caller:
         self.writes = _prefixes(self.grants, ("write", "admin"))
 
         self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
-        self.is_sign_in = False  # If so, its expiry ends no request that has already begun.
+        self.is_sign_in = False  # If True, requests that have already begun continue after the expiry.
         self.bucket: TokenBucket | None = None  # the rate limit, if there is one
         if creator is not None:
             self.expires_s = min(self.expires_s, creator.expires_s)
@@ -238,8 +238,9 @@ class Caller:
             )
 
     def administers(self, token: Token) -> bool:
-        """Whether this caller's admin grants cover everything that `token` permits. Roles without a prefix
-        need a cluster-wide administrator, since they can change."""
+        """Whether this caller's admin grants cover everything that `token` permits. Users, and grants of a
+        role without a prefix, need a cluster-wide administrator, because a role's permissions can change
+        later."""
         if isinstance(token, User):
             return EVERY_KEY in self.admins
         return bool(self.admins) and all(map(self.may_grant, token.grants))
@@ -356,8 +357,11 @@ def _expanded_grants(token: Token, roles: Mapping[str, Role], creator: Caller | 
 def _permitted_ranges(
     token: Token, roles: Mapping[str, Role], grants: tuple[Grant, ...], creator: Caller | None
 ) -> tuple[Permission, ...]:
-    """The key ranges of the token's roles. If there are any, `grants` is added in the same form, so that a
-    request may span both. Only a cluster-wide administrator can give a role."""
+    """Returns the key ranges of the token's roles. If there are any, `grants` are added as ranges too, so
+    that one request may span both kinds.
+
+    Only a cluster-wide administrator can give a role, so the result is empty if `creator` is not one.
+    """
     if creator is not None and EVERY_KEY not in creator.admins:
         return ()
     permissions = [permission for role in roles_of(token, roles) for permission in role.permissions]

@@ -12,11 +12,13 @@ Each kind of token is verified in its own way:
     a certificate's attestation    by the cluster secret
     a provider's (`issuers.py`)    by the provider's public keys
 
-The last two prove only an identity. They get the permissions of the cluster's token for that identity.
+The last two prove only an identity, such as a name. The client gets the permissions of the token that an
+administrator has created in the cluster for that identity.
 
 This node may not have applied a new token yet, so it catches up with the leader (a *read barrier*) before it
-rejects one as unknown. Ids are not secret, so an unknown one is rejected without scrypt. A token with a known
-id waits in the queue of `hasher.py`, where each pair of client address and id has its own share.
+rejects a token as unknown. Token ids are not secret, so an unknown id is rejected without running scrypt to
+hide the timing. A token with a known id waits in the queue of `hasher.py`, which is shared fairly among pairs
+of client address and token id.
 
 A node rejects a revoked token as soon as it has applied the revocation. A request that has waited, such as a
 watch or a linearizable read, asks for its token's `current_rights`. While no token has changed, that is one
@@ -170,7 +172,7 @@ class Guard:
             if successor is None:
                 raise self._outdated(caller)
             caller = successor
-        if not caller.is_sign_in:  # The expiry of a sign-in ends no request that has already begun.
+        if not caller.is_sign_in:  # A request that has already begun continues after its sign-in has expired.
             self.check_time(caller)
         return caller
 
@@ -190,8 +192,9 @@ class Guard:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _outdated(self, caller: Caller) -> Unauthenticated:
-        """Returns the error for a caller whose credentials have ended. It has no successor if its token is
-        gone, or if authentication has been switched off or on since."""
+        """Returns the error for a request whose credentials are no longer valid. That is Superseded if the
+        client can authenticate again as the same token or user. It is the error for an unknown token if the
+        token is gone, or if authentication has been switched off or on meanwhile."""
         successor = self._cache.by_id(caller.id)
         if successor is None or successor.validity.switches != caller.validity.switches:
             return unknown_token()
@@ -246,7 +249,7 @@ class Guard:
             await self._verify_sign_in(digest, token_id, secret)
             return
         is_valid = await self.hasher.verify(secret, caller.token, f"{address} {token_id}")
-        # If the token has changed meanwhile, the cache notices that the result is about an old record.
+        # If the token has changed meanwhile, the cache detects that this result is outdated.
         if is_valid:
             self._cache.accept(digest, caller)
         else:
@@ -272,8 +275,8 @@ class Guard:
         return None if expires_s is None else user.signed_in_until(expires_s)
 
     async def _verify_signed(self, digest: bytes, text: str, address: str) -> None:
-        """Verifies a certificate attestation or a provider's token. Raises Unauthenticated with the reason,
-        which the holder of such a token may know."""
+        """Verifies a certificate attestation or a provider's token. Raises Unauthenticated with the specific
+        reason, which is safe to reveal to the holder of such a token."""
         certificate = None if self._attestations is None else self._attestations.read(text)
         if certificate is not None:
             names = certificate.identities

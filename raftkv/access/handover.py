@@ -2,11 +2,12 @@
 
 Revoking an administrator normally revokes the tokens that it created: their `ends_with` has its id. The
 exception is a *permanent administrator* (`is_root`), a token that administers all keys, never expires and
-depends on no other. A handover lets the tokens outlive their creator. It changes no token's effective
-permissions or expiry. Losing any would be the outage that it is meant to avoid, and gaining any would undo a
-restriction. A token is limited by its creator as well as by its own record, so the plan writes the old
-creator's limits into the record. It then compares each token's permissions before and after, and rejects the
-handover if they still differ.
+depends on no other. A handover lets the tokens outlive their creator.
+
+A handover changes no token's effective permissions or expiry. Losing permissions would cause the outage that
+the handover is meant to avoid, and gaining permissions would undo a restriction. A token is limited by its
+creator as well as by its own record, so the plan writes the old creator's limits into the record. It then
+compares each token's permissions before and after, and rejects the handover if they still differ.
 
 Unless the caller is a permanent administrator, the successor must be the caller or a token that depends on
 it. Otherwise an administrator could keep access after being revoked, by handing a token to a colleague.
@@ -36,8 +37,11 @@ class Move:
 
 
 def may_take_over(tokens: TokenTable, caller: Caller, creator: Token) -> bool:
-    """Whether the caller may take over from `creator`. Unlike `Caller.administers`, this expands roles: a
-    later change of the creator's role no longer affects the tokens that have left it."""
+    """Whether the caller may hand over the tokens that `creator` has created.
+
+    Unlike `Caller.administers`, this is satisfied if the caller covers what the creator's roles permit at
+    present. A later change of those roles no longer affects the tokens that were handed over.
+    """
     if caller.administers(creator):
         return True
     current = TokenCache(lambda: tokens).by_id(creator.id)
@@ -114,6 +118,7 @@ def _transfer(before: Caller, creator: Caller, successor: Token, roles: Mapping[
     expires_ms = 0 if before.expires_s is NEVER else round(before.expires_s * 1000)
     transfer = Transfer(token.id, successor.as_creator, expires_ms, withdrawn)
     if transfer.applied_to(token).is_root:  # Only an explicit `token create` makes a permanent administrator.
+        # The suffix keeps the token dependent on the successor.
         return replace(transfer, created_by=successor.id + REVOKED_WITH_CREATOR)
     return transfer
 

@@ -1,16 +1,17 @@
 """Runs slow hashes in one thread, in a bounded queue with a share for each client.
 
 After each wrong secret, all clients whose last secret was wrong wait for nine times as long as that check
-took. Their guesses thus cost about a tenth of a core. A client's first guess is not throttled.
+took. All guessing together therefore uses about a tenth of a core. A client's first guess is not throttled.
 
 Nobody is authenticated yet, so a `client` is any string that tells clients apart, such as an address together
-with a token's id. Behind a proxy, that may be hundreds of programs that start at once. Two rules keep them
-out of each other's way:
+with a token's id. Behind a proxy, one such client may be hundreds of programs that start at once. Two rules
+keep those programs from blocking each other:
 
 - A secret that a node has generated can't be guessed, and its hash takes microseconds. It skips the queue.
 - A client's concurrent checks of the same password are one job. So programs that retry an old password hold
-  one place in the queue, and those with the new one need only one more. Results are not kept, because a fast
-  response to the right password would let a guesser ignore the queue.
+  one place in the queue, and those with the new password need only one more. Results are not cached: if the
+  right password got a fast response, an attacker could treat every slow response as a wrong guess without
+  waiting for it.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class _Job:
     """An entry in the queue for the scrypt thread. Until it starts, it can be evicted from a full queue in
     favor of a client with fewer jobs."""
 
+    # `Budget` evicts idle holders first. A job is never idle.
     is_idle = False
 
     def __init__(self) -> None:
@@ -53,8 +55,9 @@ class _Job:
 
 
 class Hasher:
-    """Runs scrypt in one executor thread. Clients share its queue slots (`raftkv/budget.py`), and the one
-    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown."""
+    """Runs scrypt in one executor thread. Clients share its queue slots fairly (`raftkv/budget.py`), and the
+    client with the fewest jobs goes next, so one that guesses secrets can't lock others out. Call `close` on
+    shutdown."""
 
     def __init__(self) -> None:
         self._executor = DaemonExecutor(1, "raftkv-token")
@@ -133,7 +136,8 @@ class Hasher:
         asyncio.get_running_loop().call_later(seconds, self._end_penalty)
 
     def _end_penalty(self) -> None:
-        """This must not compare times: uvloop rounds to milliseconds, so its timers can fire early."""
+        """Ends one penalty. Penalties are counted and not compared with the clock, because uvloop rounds to
+        milliseconds, so its timers can fire early."""
         self._penalties -= 1
         self._start_next()
 

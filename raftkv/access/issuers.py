@@ -186,7 +186,8 @@ class IssuerKeys:
             await self._wait_for_fetch(READ_SECONDS_MAX * DOCUMENTS)
         elif self._monotonic() - self._cached_at > KEYS_SECONDS_MAX:
             self._fetch_if_allowed()
-            # An old key may have been withdrawn, which is worth a wait only while the issuer responds.
+            # The issuer may have withdrawn a cached key. Wait for the new keys, unless the issuer is
+            # unreachable.
             if not self._is_unreachable:
                 await self._wait_for_fetch(READ_SECONDS_MAX)
         if not self._cached:

@@ -12,9 +12,9 @@ The first token can be given to the nodes as its hash, so that no machine of the
 
     hashed token = "scrypt:" id ":" salt ":" hash      with salt and hash in hexadecimal digits
 
-A user's secret is the slow scrypt of the password, in hexadecimal digits, and the cluster keeps only a fast
-hash of that, as SCRAM does (RFC 5802). So signing in needs no write, and the token is valid on every node
-until the password changes. A backup reveals no token, and each guess of a password costs a slow hash.
+A user's secret is the slow scrypt hash of the password, in hexadecimal digits. The cluster stores only a fast
+hash of that secret, as SCRAM does (RFC 5802). So signing in needs no write, and the token is valid on every
+node until the password changes. A backup reveals no token, and each guess of a password costs a slow hash.
 
 The cluster also keeps the password's bcrypt hash, so that users can move to and from etcd in snapshot files.
 A user from etcd has only that hash, and gets a secret at the first sign-in.
@@ -38,7 +38,8 @@ SIGNED: Final = re.compile(r"[0-9A-Za-z_-]+\.[0-9A-Za-z_-]+\.[0-9A-Za-z_-]*", re
 FORM: Final = "rkv_ID_SECRET, an id of 8 to 32 of 0-9 a-z and a secret of 32 to 256 of 0-9 A-Z a-z _ -"
 Cost = tuple[int, int, int]  # n, r, p
 COST: Final = (1 << 14, 8, 1)  # 16 MiB and about 40 ms, once on each node
-HASHED_TOKEN_COST: Final = (1 << 14, 8, 1)  # part of that format, so it can't follow COST
+# Hashed tokens don't state their cost, so this stays fixed even if COST changes.
+HASHED_TOKEN_COST: Final = (1 << 14, 8, 1)
 RANDOM_SECRET_COST: Final = (2, 1, 1)  # a few microseconds
 SALT_BYTES: Final = 16
 MEMORY_BYTES_MAX: Final = 128 << 20  # the limit for one verification, whatever cost the token's record has
@@ -104,7 +105,8 @@ def with_bcrypt(user: User, digest: bytes) -> User:
 
 
 def completed(user: User, password: str) -> User | None:
-    """Gives a user from `with_bcrypt` a secret. Returns None if the password is wrong. It is slow."""
+    """Returns the user with a secret derived from the password, or None if the password does not match the
+    bcrypt hash. This is for a user that has only that hash (`with_bcrypt`). It is slow."""
     import bcrypt
 
     matches = bcrypt.checkpw(password.encode()[:_BCRYPT_BYTES_MAX], user.bcrypt)

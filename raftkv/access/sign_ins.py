@@ -1,8 +1,8 @@
 """Tokens that a user gets by signing in, and that expire (`--sign-in-ttl`).
 
-A user also has a permanent token, which is derived from the password (`secret.py`). That must not be part of
-an expiring token, or its holder could keep using it after the expiry. Instead, a node signs the token with
-the cluster secret. So it needs no write, and every node can verify it.
+A user also has a permanent token, which is derived from the password (`secret.py`). An expiring token must
+not contain the permanent one, or its holder could keep using that after the expiry. Instead, a node signs the
+expiring token with the cluster secret. So issuing it needs no write, and every node can verify it.
 
     token = "rkv_" user "_" expires "-" nonce "-" mac+
 
@@ -12,8 +12,8 @@ the cluster secret. So it needs no write, and every node can verify it.
     mac        the first 32 hex digits of an HMAC-SHA256. There is one for each secret that the node has,
                since members don't all rotate at the same time
 
-The HMAC also covers the stored hash of the password, so a new password ends the token. Neither a backup,
-which has that hash, nor the cluster secret alone is enough to forge one.
+The HMAC also covers the stored hash of the password, so changing the password invalidates the token. Forging
+one takes both that hash, which is in backups, and the cluster secret.
 """
 
 from __future__ import annotations

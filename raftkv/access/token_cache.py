@@ -1,9 +1,10 @@
 """Caches the permissions (`Caller`) of each token in use, and the result (*verdict*) of verifying it.
 
-Both are derived from the replicated token table. Each change of the table begins a new *epoch*, and does
-nothing else. A caller or a verdict of an earlier epoch is compared with its own record when it is next
-needed, and moves to the new epoch if that is unchanged. So a change costs the same however many tokens there
-are, and a request that holds a caller can usually check it with one comparison.
+Both are derived from the replicated token table. A change of the table only begins a new *epoch*, and
+invalidates nothing directly. When a caller or a verdict from an earlier epoch is next needed, it is compared
+with its token's current record, and moves to the new epoch if the record is unchanged. So a change costs the
+same however many tokens there are, and a request that holds a caller can usually check it with one
+comparison.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from raftkv.kv.tokens import CERTIFICATE, TOKENS_MAX, IdentityToken, Token, Toke
 T = TypeVar("T")
 
 REMEMBERED_MAX = 4_096  # valid verdicts, and as many invalid ones; an evicted token is verified again
-# At this size, the callers of revoked tokens are dropped, which are at least half.
+# At this size, the callers of revoked tokens are dropped. That frees at least half of the entries.
 CALLERS_MAX = 2 * TOKENS_MAX
 
 
@@ -45,7 +46,8 @@ class TokenCache:
 
         # The two kinds of verdicts are bounded separately, so that guessing can't evict a valid one.
         self._valid: dict[bytes, Caller] = {}
-        self._invalid: dict[bytes, object] = {}  # the record that it failed against, or else the epoch
+        # The token record that the secret did not match, or the epoch if the id was unknown.
+        self._invalid: dict[bytes, object] = {}
         self._digest_key = secrets.token_bytes(32)
 
     def catch_up(self) -> object:
@@ -101,6 +103,7 @@ class TokenCache:
         table = self._table
         names = (*(grant.role for grant in token.grants), *(token.roles if isinstance(token, User) else ()))
         roles = {role.name: role for role in map(table.role, names) if role is not None}
+        # `switches` counts how often authentication has been enabled or disabled.
         validity = Validity(self._epoch, table.state.switches)
         caller, old = Caller(token, roles, creator=creator, validity=validity), self._callers.get(token.id)
         # A stream may have begun a watch while authentication was off, so no caller is reused after
@@ -127,7 +130,7 @@ class TokenCache:
         self._epoch = object()
 
     def _drop_callers(self, ids: Collection[str]) -> None:
-        """From the next epoch on, these callers have no `successor`."""
+        """Forgets these callers. From the next epoch on, their clients have to authenticate again."""
         for token_id in ids:
             del self._callers[token_id]
         self._signed_in.difference_update(ids)
