@@ -54,8 +54,9 @@ class HistoryTrim:
             self._drop_half(machine)
 
     def _drop_half(self, machine: Machine) -> None:
-        # Unlike `Compact`, `TrimHistory` does not count as a client's compaction. `rules_level` is the
-        # protocol version under which entries are applied, and older versions use `Compact` here.
+        # `Compact` would be recorded as a client's request, after which a read of an earlier revision fails
+        # even if its keys have not changed. It is used only while the cluster's protocol version
+        # (`rules_level`) is too old for `TrimHistory`.
         command = TrimHistory if machine.rules_level >= WITH_LASTING_HISTORY else Compact
         self._state = _State.WRITING
         self._write(command(machine.history.middle_revision()), self._written)

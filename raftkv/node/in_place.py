@@ -28,7 +28,13 @@ from raftkv.system.sync import replace_file, sync_directory
 
 _PREFIX: Final = "before-recovery-"
 _LOCK: Final = "recovery.lock"
-_FILES: Final = (identity.FILE, copies.FILE, rollback_detection.FILE, succession.FILE)
+# These describe the old member, and must not carry over to the new one.
+_FILES: Final = (
+    identity.FILE,  # its name, and the IDs of its disk and its cluster
+    copies.FILE,  # if its cluster was a test copy, the addresses of the original
+    rollback_detection.FILE,  # how far each member's log had reached
+    succession.FILE,  # whether another cluster has replaced its own
+)
 
 
 def old_data_in(directory: Path) -> Path:

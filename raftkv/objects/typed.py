@@ -4,8 +4,8 @@ PySyncObj has no annotations. pyright infers from its source that a replicated m
 rejects `await counter.inc()`. At run time, the names here are PySyncObj's own objects.
 
 A replicated call has the type `Any`, because its result depends on where it is made. It is a future in the
-application and in a `@hook` callback. It is the method's own result inside another replicated method, or with
-`sync=True`.
+application, including its callbacks that a replicated method invokes (`@hook`). It is the method's own result
+inside another replicated method, or with `sync=True`.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class Maintenance:
         settings: MaintenanceSettings,
         values: ValueStore,
         member: Member,
-        run: Run,
+        run: Run,  # runs a blocking job on a thread
         *,
         name: str,
     ) -> None:

@@ -13,7 +13,8 @@ record of the object is gone by then, but every snapshot contains the table as i
 
     pinned snapshot        base     floor
           |                  |        |==========  every restore point
-          needs the objects in its table     needs those in the base's table, and all that were reserved later
+          |                  needs the objects in the base's table, and all that were reserved later
+          needs the objects in its own table
 
 The *floor* is the oldest log index that must stay restorable, and the *base* is the last snapshot up to it.
 
@@ -102,8 +103,8 @@ class BackupReferences:
             yield from ((index, each) for each in (() if table is None else table.objects.values()))
 
     def last_use(self, number: int, states: Extent, catalogue: Catalogue) -> int:
-        """Narrows down the last of these `states` in which a key refers to the object. No key ever starts to
-        refer to an older object, so a binary search finds the first snapshot in which none does."""
+        """Returns a log index in the range `states` after which no key refers to the object. An object that
+        has become unused stays unused, so a binary search finds the first snapshot that doesn't need it."""
 
         def is_unused(upload: Upload) -> bool:
             table = self._known(upload)

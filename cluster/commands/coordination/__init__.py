@@ -1,6 +1,7 @@
 """The commands with which scripts coordinate.
 
 lock.py           `raftkv lock` and `raftkv elect`
+locks.py          `raftkv locks`
 lease.py          `raftkv lease`
 queue.py          `raftkv queue`
 user_command.py   the options and signal handling of the commands that run a COMMAND

@@ -11,5 +11,5 @@ export.py       `kv export`
 import_.py      the options of `kv import`; `import_file.py`, `import_prune.py` and `import_etcd.py` do the
                 work. `import_dry_run.py` shows what would change, and `import_capacity.py` whether it fits
 
-`key_completion.py` completes their arguments in the shell.
+`selection.py` and `retry_options.py` have shared options, and `key_completion.py` completes keys.
 """

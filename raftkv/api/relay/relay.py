@@ -61,7 +61,8 @@ SILENCE_S: Final = 1.0  # how long the leader may be silent during a batch, beyo
 class Relay:
     """Sends requests to the leader on behalf of their clients.
 
-    Call `close` on shutdown. `credentials` verify an older leader's https URL.
+    Call `close` on shutdown. Requests normally travel over the Raft connection. A leader that runs an earlier
+    release is called at its client URL instead, and `credentials` verify its certificate.
     """
 
     def __init__(self, service: KVService, limits: Limits, credentials: Credentials | None = None) -> None:
@@ -191,7 +192,7 @@ class Relay:
 class _Attempt:
     """One attempt at a request, and the holder of its slot."""
 
-    is_idle = False  # A full budget evicts requests that wait for their client first. This one never does.
+    is_idle = False  # It never waits for its client, so it is not among the first to be evicted.
 
     def __init__(self, request: Request, leader: Leader) -> None:
         self.request = request
