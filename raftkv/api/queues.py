@@ -19,7 +19,7 @@ from raftkv.api.authorization import permit, permit_another
 from raftkv.api.reader import Reader
 from raftkv.api.request import Request
 from raftkv.api.writes import prepare, result_of, write
-from raftkv.errors import OutOfSpace, RaftkvError, StoreUnavailable
+from raftkv.errors import Forbidden, OutOfSpace, RaftkvError, StoreUnavailable
 from raftkv.kv.operations import Get
 from raftkv.kv.operations.queues import (
     ClaimJob,
@@ -243,13 +243,15 @@ class JobRequest:
     async def _make_dead_letter(self, claimed: JobClaimed) -> None:
         error = claimed.previous_error or _ABANDONED
         command = replace(self._undoing(claimed), error=error, attempts_max=self._attempts_max)
-        applied = await _despite_shortage(self._propose, command)
+        try:
+            applied = await _despite_shortage(self._propose, command)
+        except Forbidden:  # Leave the job to a worker that may write the dead letters.
+            await _despite_shortage(self._propose, self._undoing(claimed))
+            raise
         if not applied.result.failed:
             self.dead_letters.append(claimed)
-        elif not isinstance(
-            applied.result, ClaimLost
-        ):  # The dead letters are full. Later jobs must go ahead.
-            # Delay this job, so that it does not block the queue.
+        elif not isinstance(applied.result, ClaimLost):
+            # The dead letters are full. Delay this job, so that it does not block the queue.
             delay_ms = DEAD_LETTER_RETRY_MS
             delay = FailJob(command.queue, command.token, error, 0, delay_ms, delay_ms, lease=command.lease)
             await _despite_shortage(self._propose, delay)

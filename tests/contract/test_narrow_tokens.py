@@ -50,6 +50,19 @@ async def test_a_worker_needs_no_access_to_the_counter_or_the_dead_letters(node:
             assert job.attempt == 2
 
 
+async def test_a_worker_that_may_not_make_a_dead_letter_leaves_the_job_as_it_was(node: Node) -> None:
+    admin = with_new_token(node)
+    await admin("POST", "/v1/queues/add?queue=q", b"job")
+    await admin("PUT", "/v1/kv/q/attempts/000000000001", b"2")
+    folders = (b"q/jobs/", b"q/taken/", b"q/attempts/", b"q/errors/", b"q/fence/")
+    grants = [(role, each) for role in ("read", "write") for each in folders]
+    async with client_with(node, *grants) as client:
+        with pytest.raises(BadRequest, match="forbidden"):
+            await client.queue("q", ttl_s=600, attempts_max=2).take(timeout_s=0).__aenter__()
+        async with client.queue("q", ttl_s=600, attempts_max=3).take(timeout_s=0) as job:
+            assert job.attempt == 3
+
+
 async def test_a_lock_keeps_its_name_when_a_proxy_normalizes_the_path(node: Node) -> None:
     http = with_new_token(node)
     async with client_with(node, ("read", b"-/"), ("write", b"-/")) as client:
