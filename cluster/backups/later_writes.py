@@ -18,8 +18,9 @@ from typing import NamedTuple
 
 from cluster.backups.restore import open_store
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.timeline import Timeline
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, StoreUnavailable
 from raftkv.node.salvage import LogEnd, Salvaged
 
 
@@ -41,20 +42,29 @@ class LaterWrites:
 def on_members(disk: Salvaged, positions: Mapping[str, Position]) -> Iterator[LaterWrites]:
     for name, (revision, end) in sorted(positions.items()):
         is_later = revision > disk.recovered.machine.revision if end is None else end > disk.last
-        if is_later:
-            log = (
-                "" if end is None else f" or later, with a log up to index {end.log_index} of term {end.term}"
+        if not is_later:
+            continue
+        description = f"member {name} has revision {revision}"
+        if end is not None:
+            description += (
+                f", and a log up to index {end.log_index} of term {end.term} that may contain acknowledged "
+                "writes beyond that revision"
             )
-            yield LaterWrites(revision, f"member {name} has revision {revision}{log}: recover from {name}")
+        yield LaterWrites(revision, f"{description}: recover from {name}")
 
 
 def in_backups(
-    disk: Salvaged, urls: Iterable[str], keys: Sequence[bytes], warn: Callable[[str], None]
+    disk: Salvaged,
+    urls: Iterable[str],
+    keys: Sequence[bytes],
+    warn: Callable[[str], None],
+    on_missing_key: Callable[[str], None],
 ) -> list[LaterWrites]:
     """Searches the stores at `urls`, and the directories that the disk records as the cluster's stores.
 
     Other recorded stores are only named, because the record has neither their endpoints nor credentials. An
-    unreadable store only causes a warning, because it may have been lost with the other members.
+    unreadable store only causes a warning, because it may have been lost with the other members. A store that
+    needs another backup key is clearly not lost, and is reported to `on_missing_key`.
     """
     by_location = {url.partition("?")[0].rstrip("/"): url for url in urls if url}
     for recorded in () if disk.stores is None else (disk.stores.primary, *disk.stores.copies):
@@ -70,9 +80,11 @@ def in_backups(
                 if disk.recovered.cluster not in store.clusters():
                     warn(f"{store.url} has no backup of this cluster to compare the disk with")
                 elif _has_later_writes(backup := Timeline(store, disk.recovered.cluster), disk, warn):
-                    found.append(_describe("the backup", backup, url))
+                    found.append(_describe(backup, url))
         except RaftkvError as error:
-            warn(f"the backup may have later writes than this disk, but can't be read: {error}")
+            is_key_missing = isinstance(error, StoreUnavailable) and error.reason in ("no_key", "other_key")
+            report = on_missing_key if is_key_missing else warn
+            report(f"the backup may have later writes than this disk, but can't be read: {error}")
     return found
 
 
@@ -82,7 +94,7 @@ def _in_successors(disk: Salvaged, store: BackupStore, url: str) -> Iterator[Lat
         with suppress(RaftkvError):  # Damage to another cluster's backups must not stop a recovery.
             backup = Timeline(store, cluster)
             if disk.recovered.cluster in backup.predecessors():
-                yield _describe("the backup of a cluster that was created from this one", backup, url)
+                yield _describe_branch("was created from this one", backup, url)
             # Both clusters were restored from a common ancestor. A restore skips ahead to a revision that is
             # derived from the wall clock, so an earlier, abandoned restore has lower revisions than this
             # cluster, and is ignored.
@@ -90,7 +102,7 @@ def _in_successors(disk: Salvaged, store: BackupStore, url: str) -> Iterator[Lat
                 ancestors.intersection(backup.predecessors())
                 and backup.last_revision > disk.recovered.machine.revision
             ):
-                yield _describe("the backup of another replacement of the same cluster", backup, url)
+                yield _describe_branch("is another replacement of the same cluster", backup, url)
 
 
 def _has_later_writes(backup: Timeline, disk: Salvaged, warn: Callable[[str], None]) -> bool:
@@ -125,7 +137,22 @@ def _contains(backup: Timeline, disk: Salvaged) -> bool:
     return following is not None and following.head.first <= index + 1 and following.term_at(index) == term
 
 
-def _describe(source: str, backup: Timeline, url: str) -> LaterWrites:
-    options = f"--from {shlex.quote(url)} --cluster {backup.cluster}"
+def _describe(backup: Timeline, url: str) -> LaterWrites:
     revision = backup.last_revision
-    return LaterWrites(revision, f"{source} has revision {revision}: restore it ({options})")
+    return LaterWrites(revision, f"the backup has revision {revision}: restore it ({_options(backup, url)})")
+
+
+def _describe_branch(relation: str, backup: Timeline, url: str) -> LaterWrites:
+    """Describes another cluster with a common history. Each of the two may have writes that the other is
+    missing, and a restore skips revisions, so only the operator knows which one the clients have used."""
+    return LaterWrites(
+        backup.last_revision,
+        f"cluster {backup.cluster} {relation}, and its backup ends at {text_of(backup.last_time_ms)} with "
+        f"revision {backup.last_revision}. If your clients have moved to that cluster, restore it "
+        f"({_options(backup, url)}). If it was abandoned or was only a test, do NOT restore it, because it "
+        "has none of this cluster's writes since the two diverged. Discard its writes instead",
+    )
+
+
+def _options(backup: Timeline, url: str) -> str:
+    return f"--from {shlex.quote(url)} --cluster {backup.cluster}"

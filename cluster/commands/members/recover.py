@@ -91,7 +91,8 @@ To test recovery on a stopped learner's machine, using different ports:
     "--assume-lost",
     is_flag=True,
     help="Continue even if a process is listening at an old member's address and its status cannot be "
-    "determined, if a majority is running but cannot elect a leader, or if the cluster was already replaced.",
+    "determined, if a majority is running but cannot elect a leader, if the cluster was already replaced, or "
+    "if the key of its backup is missing.",
 )
 @click.option(
     "--strict",
@@ -103,7 +104,8 @@ To test recovery on a stopped learner's machine, using different ports:
     "--accept-loss",
     type=Number(min=0),
     metavar="REVISION",
-    help="Discard the later writes that --strict reported, up to this revision. Implies --strict.",
+    help="Discard all later writes that --strict reported, unless a source reports a higher revision than "
+    "this. Implies --strict.",
 )
 @click.option(
     "--wait",
@@ -215,11 +217,17 @@ def recover(
         values = Destination(snapshots and new_store_url(snapshots), skip_lost)
         if not copy:
             click.echo("comparing the disk with the running members and the backup", err=True)
+            stores, unchecked = (values.url, values_from, mirror), list[str]()
             later = [
                 *later_writes.on_members(best, answers.positions),
-                *later_writes.in_backups(best, (values.url, values_from, mirror), keys.keys, _warn),
+                *later_writes.in_backups(best, stores, keys.keys, _warn, unchecked.append),
             ]
-            objections = [] if assume_lost else [*_safer_alternatives(best, answers, stopped)]
+            objections = [
+                *(f"{each}. If that key is lost, add --assume-lost" for each in unchecked),
+                *_safer_alternatives(best, answers, stopped),
+            ]
+            if assume_lost:
+                objections.clear()
             _confirm([*objections, *_unaccepted_loss(best, later, accept_loss)], strict=strict)
         cluster = generate_recovered_id()
         if has_values(machine):
@@ -250,8 +258,8 @@ def recover(
             f"; known there to be committed: index {best.committed}",
         )
     )
-    if machine.history.clock:
-        click.echo(f"last write on that disk: {text_of(machine.history.unix_ms(machine.log_time_ms))}")
+    if written_at := _last_write_time(best):
+        click.echo(f"last write on that disk: {written_at}")
     click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
     print_serve_commands(directories, machine, values)
     if copy:
@@ -361,13 +369,22 @@ def _unaccepted_loss(
     best_first = sorted(later, key=lambda each: each.revision, reverse=True)
     latest = best_first[0].revision
     if accepted is not None and latest <= accepted:
-        click.echo(f"accepted: the loss of later writes, up to revision {latest}")
+        click.echo(f"accepted: the loss of all later writes. The highest reported revision is {latest}")
         return
+    written_at = _last_write_time(disk)
     yield (
-        f"this disk ends at revision {disk.recovered.machine.revision}, and is missing later writes:\n"
+        f"this disk ends at revision {disk.recovered.machine.revision}, "
+        + (f"written at {written_at}, " if written_at else "")
+        + "and is missing later writes:\n"
         + "".join(f"  {each.description}\n" for each in best_first)
-        + f"Use one of these sources instead. To discard those writes, add --accept-loss {latest}"
+        + f"To discard the writes that only these sources have, add --accept-loss {latest}"
     )
+
+
+def _last_write_time(disk: Salvaged) -> str:
+    """Returns "" for a disk whose release recorded no times."""
+    machine = disk.recovered.machine
+    return text_of(machine.history.unix_ms(machine.log_time_ms)) if machine.history.clock else ""
 
 
 def _confirm(objections: Sequence[str], *, strict: bool) -> None:

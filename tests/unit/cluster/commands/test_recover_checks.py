@@ -9,9 +9,10 @@ from cluster.backups.later_writes import Position, in_backups
 from cluster.commands.members import reconcile, recover
 from cluster.diagnosis.old_members import Answers
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.encryption import NOT_ENCRYPTED
-from raftkv.errors import Fatal
+from raftkv.errors import Fatal, StoreUnavailable
 from raftkv.levels import WITH_PREDECESSORS
 from raftkv.model import Member, Predecessor
 from raftkv.node.data_directory import DataDirectory
@@ -77,6 +78,22 @@ def test_a_lost_store_does_not_stop_it(survivor, tmp_path):
     assert not (tmp_path / "store").exists()
 
 
+def test_a_backup_whose_key_is_missing_stops_it(survivor, monkeypatch):
+    error = StoreUnavailable("it is encrypted with another backup key", reason="other_key")
+    monkeypatch.setattr(BackupStore, "clusters", Mock(side_effect=error))
+    assert "another backup key" in survivor.recover("--strict", rejected=True)
+    survivor.recover("--strict", "--assume-lost")
+
+
+def test_a_successor_is_recommended_only_if_it_is_the_cluster_in_use(survivor, tmp_path, monkeypatch):
+    Source(tmp_path, bucket=survivor.source.bucket, cluster="d" * 32).archive(9)
+    monkeypatch.setattr(Timeline, "predecessors", lambda _: [CLUSTER])
+    message = survivor.recover("--strict", rejected=True)
+    assert "If your clients have moved to that cluster, restore it" in message
+    assert "If it was abandoned or was only a test, do NOT restore it" in message
+    survivor.recover(f"--accept-loss={message.partition('--accept-loss ')[2].split()[0]}")
+
+
 def test_the_mirror_is_compared_if_the_store_is_lost(survivor, tmp_path):
     survivor.source.add(survivor.newest, 9)
     mirror = (tmp_path / "store").rename(tmp_path / "mirror")
@@ -85,7 +102,7 @@ def test_the_mirror_is_compared_if_the_store_is_lost(survivor, tmp_path):
 
 def test_uncommitted_entries_do_not_hide_the_writes_of_a_later_leader(survivor):
     deposed = replace(read_salvaged(survivor.disk), last=LogEnd(TERM - 1, 4), committed=3)
-    assert in_backups(deposed, [survivor.source.store.url], (), print)
+    assert in_backups(deposed, [survivor.source.store.url], (), print, print)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +161,7 @@ def test_the_backup_of_a_later_replacement_is_reported(survivor, tmp_path, monke
     Source(tmp_path, bucket=survivor.source.bucket, cluster="d" * 32).archive(last)
     monkeypatch.setattr(Timeline, "predecessors", lambda _: ["e" * 32])
     disk = replace(read_salvaged(survivor.disk), predecessors=(Predecessor("e" * 32, True),))
-    assert bool(in_backups(disk, [survivor.source.store.url], (), print)) == is_later
+    assert bool(in_backups(disk, [survivor.source.store.url], (), print, print)) == is_later
 
 
 def test_it_waits_for_members_that_are_restarting(survivor):
