@@ -36,7 +36,8 @@ from raftkv.client.transport.sessions import Link, Purpose
 CALLS_MAX: Final = 32
 CALL_BYTES_MAX: Final = 4 << 10  # On a slow link, a larger target and body would delay the other calls.
 PROBE_TIMEOUT_S: Final = 10.0
-PROBE_WAIT_SHARE: Final = 0.1  # A batch waits this part of its attempt timeout for the probe.
+PROBE_WAIT_SHARE: Final = 0.1  # A batch waits at least this part of its attempt timeout for the probe.
+PROBE_ROUND_TRIPS: Final = 4  # The probe may have to open a TLS connection first.
 # After a batch or a probe has failed, calls are sent individually for a while.
 PAUSE_S_FIRST: Final = 1.0
 PAUSE_S_MAX: Final = 600.0
@@ -123,13 +124,15 @@ class _Route:
         self._probe: asyncio.Task[None] | None = None
         self._paused_until = -math.inf
         self._pause_s = PAUSE_S_FIRST
+        self._latency_s = 0.0  # how long the latest individual request took
 
     @property
     def is_usable(self) -> bool:
         return self._is_offered and (self.is_verified or self._clock() >= self._paused_until)
 
-    def note_individual_response(self, response: Response) -> None:
+    def note_individual_response(self, response: Response, sent_at: float) -> None:
         self._is_offered = "raftkv-multiplex" in response.headers
+        self._latency_s = self._clock() - sent_at
 
     def note_success(self) -> None:
         self._pause_s = PAUSE_S_FIRST
@@ -140,8 +143,14 @@ class _Route:
             self._paused_until = self._clock() + self._pause_s
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
 
-    async def verify(self, wait_s: float) -> bool:
-        """Returns whether the probe has succeeded soon enough. A slow one continues, for later batches."""
+    async def verify(self, attempt_timeout_s: float) -> bool:
+        """Returns whether the probe has succeeded soon enough. A slow one continues, for later batches.
+
+        Giving up is expensive, because each call of a burst then opens its own connection. So the wait is
+        longer if ordinary requests are slow too, which shows that the link is the cause, and not a proxy.
+        """
+        expected_s = min(PROBE_ROUND_TRIPS * self._latency_s, attempt_timeout_s / 2)
+        wait_s = max(expected_s, PROBE_WAIT_SHARE * attempt_timeout_s)
         if self._probe is None or self._probe.done():
             self._probe = asyncio.Task(self._send_probe())
         await asyncio.wait([self._probe], timeout=wait_s)
@@ -225,10 +234,9 @@ class _Batch:
 
     async def _run(self) -> None:
         self._batcher.seal(self, self._kind)
-        if len(self._calls) > 1 and not self._route.is_verified:
-            wait_s = (self._due_at - self._link.started_at) * PROBE_WAIT_SHARE
-            if not await self._route.verify(wait_s):
-                self._move_all()
+        needs_probe = len(self._calls) > 1 and not self._route.is_verified
+        if needs_probe and not await self._route.verify(self._due_at - self._link.started_at):
+            self._move_all()
         self._link.start()
         for attempt in list(self._calls):
             if attempt.waiter.cancelled():
@@ -256,7 +264,7 @@ class _Batch:
         response = await self._batcher.connections.request(
             call.method, url, call.body, call.headers, fresh=False, purpose=self._purpose, link=self._link
         )
-        self._route.note_individual_response(response)
+        self._route.note_individual_response(response, self._link.started_at)
         self._calls.clear()
         attempt.end(response)
 
