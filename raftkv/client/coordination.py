@@ -407,7 +407,7 @@ class Lock:
         self.name = name
         self.token = 0  # 0 until the lock is granted
         self.lease = ""  # Each block gets a new lease.
-        self.lost = False  # the lease could not be renewed, so the block has been cancelled
+        self.lost = False  # the lease could not be renewed, or was already gone when the block ended
         self._state = _State.IDLE
         self._keepalive = Keepalive(
             lambda timeout_s: client.keep_lease(self.lease, timeout_s=timeout_s), self._ttl_s
@@ -548,6 +548,7 @@ class Lock:
         block.keepalive_task.cancel()
         if was_held:
             if await self._release():
+                self.lost = True
                 self._log_loss(LEASE_GONE)
             return
         self._state = _State.IDLE

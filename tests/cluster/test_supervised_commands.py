@@ -56,9 +56,18 @@ class Holder:
         self.keyboard, self.terminal = os.openpty()
         (directory / "child.sh").write_text(CHILD)
 
-    def start(self, command: str, script: str, *, terminal: bool = False, grace_s: float = HANG_S) -> None:
+    def start(
+        self,
+        command: str,
+        script: str,
+        *,
+        terminal: bool = False,
+        grace_s: float = HANG_S,
+        renews: bool = True,
+    ) -> None:
         self.client.queue("name").put(b"x" * 200_000)  # This exceeds the capacity of a pipe.
-        words = [sys.executable, "-c", RAFTKV, str(grace_s), *command.split(), "name", "--ttl=300"]
+        program = RAFTKV if renews else RAFTKV.replace("= 3000", "= 1")
+        words = [sys.executable, "-c", program, str(grace_s), *command.split(), "name", "--ttl=300"]
         words += ["--timeout=100", "--", "sh", "-c", f"echo $PPID > raftkv.pid; {script}"]
         if terminal:
             words = [sys.executable, "-c", ON_TERMINAL, str(self.terminal), *words]
@@ -198,6 +207,17 @@ def test_retry_forever_restarts_the_command_only_after_a_loss(holder: Holder) ->
     holder.start("elect --retry-forever", "[ -e child ] && exit 42; sh child.sh", grace_s=0)
     holder.revoke()
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (42, False)
+
+
+@pytest.mark.parametrize(("option", "code"), [("--retry-forever", 42), ("", 1)])
+def test_a_command_may_notice_the_loss_before_the_next_renewal(
+    holder: Holder, option: str, code: int
+) -> None:
+    script = "[ -e child ] && exit 42; echo $$ > child; until [ -e finish ]; do sleep 0.05; done; exit 1"
+    holder.start(f"elect {option}", script, renews=False)
+    holder.revoke()
+    (holder.directory / "finish").touch()
+    assert holder.process.wait(HANG_S) == code
 
 
 def test_retry_forever_does_not_restart_a_command_that_is_shutting_down(holder: Holder) -> None:

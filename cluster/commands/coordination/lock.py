@@ -24,6 +24,8 @@ from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND, EXIT_UN
 from cluster.commands.output import escaped, print_text
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import Lock, LockLost, SyncClient
+from raftkv.client.coordination import LEASE_GONE
+from raftkv.client.responses import transient
 
 _wait_option = click.option(
     "--wait",
@@ -131,6 +133,12 @@ def _hold(
 ) -> int:
     """Runs the command under the lock and returns its exit code, or EXIT_UNKNOWN if the lock was lost."""
     supervisor = Supervisor(command, stop_children=stop_children)
+
+    def should_restart(code: int | None) -> bool:
+        """Whether to run the command again after the lock was lost. A failure may only mean that the cluster
+        rejected the command's fencing token before this process noticed the loss."""
+        return retries.forever and code != 0 and STOP_SIGNALS.isdisjoint(supervisor.signals)
+
     with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP):
         while True:
             with retries.attempt():
@@ -139,13 +147,12 @@ def _hold(
                     with block as acquired:
                         code = _run(supervisor, acquired) if command else _wait_for_interrupt(acquired)
                 except LockLost as error:
-                    # The command may have failed because the cluster rejected its fencing token, before this
-                    # process noticed that the lock was lost. So --retry-forever runs a failed command again,
-                    # unless a signal has asked it to stop.
-                    if retries.forever and code != 0 and STOP_SIGNALS.isdisjoint(supervisor.signals):
+                    if should_restart(code):
                         raise
                     click.echo(escaped(f"raftkv: {error.problem.detail}"), err=True)
                     return EXIT_UNKNOWN
+                if acquired.lost and should_restart(code):  # Only the release has revealed the loss.
+                    raise LockLost(transient("lock_lost", f"the lock {acquired.name} was lost: {LEASE_GONE}"))
                 return EXIT_UNKNOWN if code is None else code
 
 
