@@ -20,8 +20,6 @@ import click
 
 from cluster.local.data_directory import has_members, has_offloaded_values, own_store
 from cluster.private_files import replace_private
-from raftkv.config.secrets import read_backup_keys
-from raftkv.errors import ConfigError
 
 _TRIAL_STORE = "rados://raftkv/dev"  # `scripts/up --ceph` runs this store.
 _PATH_VARIABLES = {
@@ -84,24 +82,6 @@ def warn_of_missing_key(data_dir: Path, chosen: BackupSettings) -> None:
             f"{chosen.url} will {result}. Pass --backup-key-file, or set RAFTKV_BACKUP_KEY.",
             err=True,
         )
-    elif saved and saved.url == chosen.url and _is_unrelated(chosen.key_file, saved.key_file):
-        click.echo(
-            f"raftkv: warning: {chosen.key_file} has none of the keys in {saved.key_file}, so the existing "
-            f"backups in {chosen.url} can't be read, and new ones will fail. If this is a mistake, restart "
-            f"with --backup-key-file {saved.key_file}.",
-            err=True,
-        )
-
-
-def _is_unrelated(key_file: str | None, earlier_file: str | None) -> bool:
-    """Whether two key files are known to share no key. During a rotation, they share at least one."""
-    if key_file is None or earlier_file is None:
-        return False
-    try:
-        keys, earlier = (read_backup_keys(Path(each), {})[0] for each in (key_file, earlier_file))
-    except ConfigError:  # The earlier file may be gone, and the nodes report a problem with the new one.
-        return False
-    return set(keys).isdisjoint(earlier)
 
 
 def save_backups(data_dir: Path, settings: BackupSettings | None) -> None:

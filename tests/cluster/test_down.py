@@ -225,3 +225,13 @@ def test_a_failed_start_does_not_replace_the_saved_backup_settings(port: int) ->
     down()
     detach("--no-snapshots")
     assert "already running" in detach("--no-snapshots")
+
+
+def test_a_wrong_backup_key_is_reported_and_not_saved(port: int) -> None:
+    for name, keys in {"right": "a", "wrong": "b", "rotated": "ba"}.items():
+        Path(name).write_text("".join(f"{digit * 64}\n" for digit in keys))
+    detach("--snapshots", "store", "--backup-key-file", "right")
+    for options in (("--backup-key-file", "wrong"), (), ("--backup-key-file", "rotated")):
+        down()
+        result = subprocess.run([*UP, "--detach", *options], capture_output=True, text=True, timeout=HANG_S)
+        assert (result.returncode, "backups will fail" in result.stderr) == (0, "wrong" in options)

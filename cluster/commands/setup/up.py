@@ -20,7 +20,7 @@ import click
 from cluster.commands.arguments import Number
 from cluster.local import LocalCluster
 from cluster.local.background import continue_in_background
-from cluster.local.backup_settings import choose_backups, save_backups, warn_of_missing_key
+from cluster.local.backup_settings import BackupSettings, choose_backups, save_backups, warn_of_missing_key
 from cluster.local.data_directory import (
     DEFAULT_DATA_DIR,
     NODES_MAX,
@@ -48,7 +48,7 @@ from cluster.local.supervisor import (
     report,
 )
 from raftkv.config.settings import SETTING_BY_NAME
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable
 from raftkv.system.etcd_directory import reject_etcd_directory
 
 
@@ -208,6 +208,7 @@ def up(
         # A mistyped option must not replace settings that work, so they are saved once the nodes are ready.
         # A new cluster has none to lose, and may be interrupted before that.
         save = partial(save_backups, data_dir, None if "--snapshots" in passed_on else backups)
+        is_key_wrong = backups is not None and has_members(data_dir) and _warn_of_wrong_key(backups)
         if not has_members(data_dir):
             save()
         if restore_from is not None:
@@ -235,11 +236,29 @@ def up(
             brief = detach or sys.stdout.isatty()
             notices = BackupNotices(data_dir)
             supervisor = Supervisor(local, values_in_store=values_in_store, brief=brief, caller=caller)
-            code = supervisor.run(on_ready=save)
+            code = supervisor.run(on_ready=(lambda: None) if is_key_wrong else save)
             notices.show("backup_incomplete")
         if after_stop:
             subprocess.run(after_stop, shell=True, check=False)
         sys.exit(code)
+
+
+def _warn_of_wrong_key(backups: BackupSettings) -> bool:
+    """Returns whether the store's backups need another key. The nodes would become ready even so. Only a
+    directory is checked, because an unreachable store would delay the start."""
+    if not (backups.key_file and backups.url.startswith("file:")):
+        return False
+    from cluster.backups.restore import open_store  # slow to import
+    from raftkv.config.secrets import read_backup_keys
+
+    try:
+        with open_store(backups.url, read_backup_keys(Path(backups.key_file), {})[0]) as store:
+            store.clusters()
+    except (RaftkvError, ConfigError) as error:  # The nodes report any other problem.
+        if isinstance(error, StoreUnavailable) and error.reason == "other_key":
+            click.echo(f"raftkv: warning: backups will fail with {backups.key_file}: {error}", err=True)
+            return True
+    return False
 
 
 def _store_options(url: str | None, key_file: Path | None, values_in_store: bool) -> list[tuple[str, ...]]:

@@ -48,14 +48,6 @@ def test_a_missing_key_is_reported_at_every_start(data, capsys):
     assert capsys.readouterr().err.count("will fail") == 2
 
 
-@pytest.mark.parametrize(("keys", "is_reported"), [("b", True), ("ba", False), ("a", False)])
-def test_a_key_file_without_the_earlier_key_is_reported(data, tmp_path, capsys, keys, is_reported):
-    for name, digits in {"first": "a", "second": keys}.items():
-        (tmp_path / name).write_text("".join(f"{digit * 64}\n" for digit in digits))
-        start(data, "file:///store", key_file=tmp_path / name)
-    assert (f"restart with --backup-key-file {tmp_path}/first" in capsys.readouterr().err) == is_reported
-
-
 def test_a_store_keeps_its_key_while_it_is_not_in_use(data, tmp_path):
     first = start(data, "file:///store", key_file=tmp_path / "keys")
     assert not start(data, "file:///mistyped").has_key
