@@ -33,10 +33,15 @@ class Position(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LaterWrites:
-    """`description` names the source and explains how to use it. `revision` is the source's latest."""
+    """A member or a backup with writes that the disk is missing."""
 
-    revision: int
-    description: str
+    source: str
+    revision: int  # the source's latest
+    advice: str  # what the source has, and how to use it
+    is_other_cluster: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.source} {self.advice}"
 
 
 def on_members(disk: Salvaged, positions: Mapping[str, Position]) -> Iterator[LaterWrites]:
@@ -44,13 +49,13 @@ def on_members(disk: Salvaged, positions: Mapping[str, Position]) -> Iterator[La
         is_later = revision > disk.recovered.machine.revision if end is None else end > disk.last
         if not is_later:
             continue
-        description = f"member {name} has revision {revision}"
+        advice = f"has revision {revision}"
         if end is not None:
-            description += (
+            advice += (
                 f", and a log up to index {end.log_index} of term {end.term} that may contain acknowledged "
                 "writes beyond that revision"
             )
-        yield LaterWrites(revision, f"{description}: recover from {name}")
+        yield LaterWrites(f"member {name}", revision, f"{advice}: recover from {name}")
 
 
 def in_backups(
@@ -139,18 +144,22 @@ def _contains(backup: Timeline, disk: Salvaged) -> bool:
 
 def _describe(backup: Timeline, url: str) -> LaterWrites:
     revision = backup.last_revision
-    return LaterWrites(revision, f"the backup has revision {revision}: restore it ({_options(backup, url)})")
+    return LaterWrites(
+        "the backup", revision, f"has revision {revision}: restore it ({_options(backup, url)})"
+    )
 
 
 def _describe_branch(relation: str, backup: Timeline, url: str) -> LaterWrites:
     """Describes another cluster with a common history. Each of the two may have writes that the other is
     missing, and a restore skips revisions, so only the operator knows which one the clients have used."""
     return LaterWrites(
+        f"cluster {backup.cluster}",
         backup.last_revision,
-        f"cluster {backup.cluster} {relation}, and its backup ends at {text_of(backup.last_time_ms)} with "
+        f"{relation}, and its backup ends at {text_of(backup.last_time_ms)} with "
         f"revision {backup.last_revision}. If your clients have moved to that cluster, restore it "
         f"({_options(backup, url)}). If it was abandoned or was only a test, do NOT restore it, because it "
-        "has none of this cluster's writes since the two diverged. Discard its writes instead",
+        "has none of this cluster's writes since the two diverged",
+        is_other_cluster=True,
     )
 
 

@@ -228,6 +228,8 @@ def recover(
             ]
             if assume_lost:
                 objections.clear()
+                for each in unchecked:
+                    _warn(each)
             _confirm([*objections, *_unaccepted_loss(best, later, accept_loss)], strict=strict)
         cluster = generate_recovered_id()
         if has_values(machine):
@@ -347,7 +349,8 @@ def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[st
         yield (
             "this node is already recovered and is the only voter, so start it (with install.sh, omit "
             "--recover). Recovering it again would stop any cluster that was recovered from another member "
-            "since. To do so anyway, add --assume-lost"
+            "since. To do so anyway, add --assume-lost. But if you abandoned that recovery and the old "
+            "cluster continued, do neither: this disk has none of its later writes, so use one of its members"
         )
     try:
         # This raises ClusterReplaced if the node has recorded that another cluster replaced its own.
@@ -364,20 +367,22 @@ def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[st
 def _unaccepted_loss(
     disk: Salvaged, later: Sequence[later_writes.LaterWrites], accepted: int | None
 ) -> Iterator[str]:
-    if not later:
+    """Another cluster's revisions are far higher than this one's, so accepting its loss would accept every
+    other loss too. That option is therefore offered only after this cluster's own loss has been accepted."""
+    remaining = [each for each in later if accepted is None or each.revision > accepted]
+    if not remaining:
+        for each in later:
+            click.echo(f"accepted: the loss of the later writes of {each.source}")
         return
-    best_first = sorted(later, key=lambda each: each.revision, reverse=True)
-    latest = best_first[0].revision
-    if accepted is not None and latest <= accepted:
-        click.echo(f"accepted: the loss of all later writes. The highest reported revision is {latest}")
-        return
+    remaining.sort(key=lambda each: (each.is_other_cluster, -each.revision))
+    whose = "the other cluster's" if remaining[0].is_other_cluster else "this cluster's later"
     written_at = _last_write_time(disk)
     yield (
         f"this disk ends at revision {disk.recovered.machine.revision}, "
         + (f"written at {written_at}, " if written_at else "")
         + "and is missing later writes:\n"
-        + "".join(f"  {each.description}\n" for each in best_first)
-        + f"To discard the writes that only these sources have, add --accept-loss {latest}"
+        + "".join(f"  {each}\n" for each in remaining)
+        + f"To discard {whose} writes, add --accept-loss {remaining[0].revision}"
     )
 
 

@@ -192,6 +192,13 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter) -> No
                 report(f"note: reading cluster {cluster}. For its copy, pass --cluster {other}")
     for other in successors_of(store, cluster):
         report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
+        with suppress(RaftkvError):
+            own_ms, other_ms = (Timeline(store, each).last_time_ms for each in (cluster, other))
+            if other_ms < own_ms:
+                report(
+                    f"note: that successor's backup ends at {text_of(other_ms)}, and this one's only at "
+                    f"{text_of(own_ms)}. If the successor was abandoned or was only a test, ignore it"
+                )
 
 
 def successors_of(store: BackupStore, cluster: str) -> list[str]:

@@ -94,6 +94,19 @@ def test_a_successor_is_recommended_only_if_it_is_the_cluster_in_use(survivor, t
     survivor.recover(f"--accept-loss={message.partition('--accept-loss ')[2].split()[0]}")
 
 
+def test_the_loss_of_this_clusters_writes_is_accepted_separately(survivor, tmp_path, monkeypatch):
+    survivor.source.add(survivor.newest, 9)
+    Source(tmp_path, bucket=survivor.source.bucket, cluster="d" * 32).archive(19)
+    monkeypatch.setattr(Timeline, "predecessors", lambda _: [CLUSTER])
+    own, other = (survivor.source.machine(index).revision for index in (9, 19))
+    assert f"this cluster's later writes, add --accept-loss {own}\n" in survivor.recover(
+        "--strict", rejected=True
+    )
+    message = survivor.recover(f"--accept-loss={own}", rejected=True)
+    assert f"the other cluster's writes, add --accept-loss {other}\n" in message
+    survivor.recover(f"--accept-loss={other}")
+
+
 def test_the_mirror_is_compared_if_the_store_is_lost(survivor, tmp_path):
     survivor.source.add(survivor.newest, 9)
     mirror = (tmp_path / "store").rename(tmp_path / "mirror")
