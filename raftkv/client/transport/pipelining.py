@@ -149,7 +149,7 @@ class _Route:
         Giving up is expensive, because each call of a burst then opens its own connection. So the wait is
         longer if ordinary requests are slow too, which shows that the link is the cause, and not a proxy.
         """
-        expected_s = min(PROBE_ROUND_TRIPS * self._latency_s, attempt_timeout_s / 2)
+        expected_s = min(PROBE_ROUND_TRIPS * self._latency_s, attempt_timeout_s)
         wait_s = max(expected_s, PROBE_WAIT_SHARE * attempt_timeout_s)
         if self._probe is None or self._probe.done():
             self._probe = asyncio.Task(self._send_probe())

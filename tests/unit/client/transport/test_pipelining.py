@@ -126,7 +126,7 @@ async def test_no_call_is_entrusted_to_a_proxy_that_does_not_forward_batches(pro
     assert now_s() <= 0.25
 
 
-@pytest.mark.parametrize(("round_trip_s", "timeout_s"), [(0.08, 1), (0.2, 2), (0.3, 15)])
+@pytest.mark.parametrize(("round_trip_s", "timeout_s"), [(0.08, 1), (0.2, 0.9), (0.2, 2), (0.3, 15)])
 @in_virtual_time
 async def test_the_first_burst_on_a_slow_link_is_pipelined(round_trip_s: float, timeout_s: float) -> None:
     nodes = Multiplexing(batch_s=round_trip_s)
