@@ -315,6 +315,8 @@ class PodOperator(Operator):
     def disconnect(self, *ordinals):
         """The kubelet restarts each container, but its volume stays unusable."""
         for ordinal in ordinals:
+            state = "jsonpath={.status.containerStatuses[?(@.name=='raftkv')].state}"
+            self.until(f'kubectl get pod kv-raftkv-{ordinal} -o "{state}" | grep -q running')
             self.kubernetes.task("kill", f"kv-raftkv-{ordinal}", "raftkv", "--all", "--signal", "SIGSTOP")
         for ordinal in ordinals:
             self.volume(ordinal).chmod(0o700)
