@@ -15,7 +15,7 @@ The parts of the state:
     record.py        what is stored for one key
     history/         recent changes, for watches and reads at past revisions
     leases.py        keys that expire together, and the holders of locks
-    idempotency.py   stored outcomes, so that a retried write is applied once; `long_lived.py` keeps some for days
+    idempotency.py   outcomes that make a retried write apply once; `long_lived.py` keeps some for days
     tokens.py        tokens, users and roles
     quotas.py        limits for a prefix or a token; `usage.py` measures what a prefix holds
     queues.py        finds the ready jobs of work queues; `queue_allowance.py` lets full ones drain
