@@ -196,8 +196,8 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter) -> No
             own_ms, other_ms = (Timeline(store, each).last_time_ms for each in (cluster, other))
             if other_ms < own_ms:
                 report(
-                    f"note: that successor's backup ends at {text_of(other_ms)}, and this one's only at "
-                    f"{text_of(own_ms)}. If the successor was abandoned or was only a test, ignore it"
+                    f"note: the successor's backup ends at {text_of(other_ms)}, but this cluster's continues "
+                    f"until {text_of(own_ms)}. Do not use the successor if it was abandoned or only a test"
                 )
 
 

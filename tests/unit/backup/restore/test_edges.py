@@ -373,6 +373,15 @@ def add_cluster(source: Source, cluster: str, index: int, *predecessors: str) ->
     PublishedSnapshots(source.store, cluster).copy(source.local, manifest.id)
 
 
+@pytest.mark.parametrize(("index", "has_ended_earlier"), [(3, True), (8, False)])
+def test_a_reader_learns_if_the_successors_backup_ends_earlier(source, index, has_ended_earlier) -> None:
+    add_cluster(source, CLUSTER, 6)
+    add_cluster(source, "c" * 32, index, CLUSTER)
+    lines = []
+    warn_if_superseded(source.store, CLUSTER, lines.append)
+    assert ["abandoned" in line for line in lines] == [False, *[True] * has_ended_earlier]
+
+
 @pytest.mark.parametrize("relation", ["successor", "predecessor", "copy", "successor of a copy", "unrelated"])
 @pytest.mark.parametrize("index", [3, 8])
 def test_a_failed_restore_suggests_only_its_own_history(source: Source, relation: str, index: int) -> None:
