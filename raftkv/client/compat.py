@@ -20,13 +20,13 @@ RELEASES: Final = ("0.1", "0.2")  # oldest first
 class Compat(Enum):
     """An earlier behaviour, and the last release that had it."""
 
-    UNQUOTED_ROWS = "0.1", "`kv get --prefix` doesn't quote tabs and line breaks."
-    ENDLESS_ATTEMPTS = "0.1", "By default, a queue retries a job for ever, and makes no dead letters."
+    UNQUOTED_ROWS = "0.1", "`kv get --prefix` does not quote tabs and line breaks."
+    ENDLESS_ATTEMPTS = "0.1", "By default, a queue retries a job indefinitely and has no dead letters."
     PARTIAL_IMPORT = "0.2", "If the cluster rejects a key, `kv import` still writes the others."
-    UNTYPED_VALUES = "0.2", "`kv import` gives scalars no content type, and exports have only strings."
-    NDJSON_EXPORT = "0.2", "`kv export --file` writes NDJSON by default, whatever the file's name."
+    UNTYPED_VALUES = "0.2", "`kv import` records no data types, so exports contain only strings."
+    NDJSON_EXPORT = "0.2", "`kv export --file` writes NDJSON by default, regardless of the extension."
     HEALTHY_NEAR_QUOTA = "0.2", "`/health` succeeds just below the quota."
-    LIVE_RESULTS = "0.2", "A replicated call returns its result itself: no copy, and in a method no future."
+    LIVE_RESULTS = "0.2", "A replicated call returns the original result instead of a copy or future."
 
     def __init__(self, last_release: str, description: str) -> None:
         self.last_release = last_release
