@@ -219,7 +219,7 @@ drill:
   cluster: ""
   # Scratch space for the drill. It must fit one copy of the data and the log, including offloaded values.
   size: 10Gi
-  # Resource requests and limits for the drill pod, which needs as much memory as a member.
+  # Resource requests and limits for the drill pod, which holds two copies of the data in memory.
   resources:
     requests:
       cpu: 200m
