@@ -269,6 +269,11 @@ def recover(
     else:
         click.echo("Start it with the old secret, or it can't stop old members that come back.")
         click.echo("Keep the old data directories until you have checked the new cluster.")
+        if machine.tokens.count:
+            _warn(
+                "the lost writes may include revocations, so revoked tokens and withdrawn permissions can be "
+                "valid again. Review `raftkv token list` and `raftkv role list`"
+            )
 
 
 def _wait_for_answers(old: Original, stopped: Collection[str], wait_s: float) -> Answers:

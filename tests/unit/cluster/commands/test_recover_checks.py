@@ -10,9 +10,13 @@ from cluster.commands.members import reconcile, recover
 from cluster.diagnosis.old_members import Answers
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.replay import apply_entry
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.errors import Fatal, StoreUnavailable
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.operations import CreateToken
+from raftkv.kv.tokens import Token
 from raftkv.levels import WITH_PREDECESSORS
 from raftkv.model import Member, Predecessor
 from raftkv.node.data_directory import DataDirectory
@@ -65,6 +69,17 @@ def test_a_later_backup_stops_the_recovery_until_its_whole_loss_is_accepted(surv
 
 def test_without_strict_a_later_snapshot_is_only_reported(survivor):
     assert f"the backup has revision {survivor.source.publish(9).revision}:" in survivor.recover()
+
+
+@pytest.mark.parametrize("has_tokens", [True, False])
+def test_it_warns_that_revoked_tokens_can_return(survivor, tmp_path, has_tokens):
+    recovered = survivor.source.recover()
+    if has_tokens:
+        token = Token("0" * 16, "leaked", (), b"salt", b"hash", (2, 1, 1), 0)
+        apply_entry(recovered.machine, 5, b"\0" + encode_entry(5000, [encode(CreateToken(token))]))
+    survivor.disk = tmp_path / "other"
+    restore(recovered, {"n1": survivor.disk}, MEMBERS, cluster=CLUSTER)
+    assert ("revoked tokens" in survivor.recover("--strict")) == has_tokens
 
 
 def test_a_backup_that_only_has_another_election_does_not_stop_it(survivor):
