@@ -235,6 +235,7 @@ class BackupProcess(NodeProcess):
         assert log is not None
         if leading and log._role.stage is not log_shipper._Stage.UNREAD:
             self._world.had_gap |= self.backup._snapshot_schedule.open_gap
+            self._note_overflow(position)
             if not self.backup._snapshot_schedule.open_gap:
                 self._world.claimed = max(self._world.claimed, log.archived)
         if (
@@ -243,6 +244,16 @@ class BackupProcess(NodeProcess):
             and dict(log._role.newest.range.head.leaders).get(engine.core.term)
         ):
             self._world.last_sent[engine.core.term] = log._role.newest.last
+
+    def _note_overflow(self, position: Position) -> None:
+        """Records that this leader has dropped unarchived entries because they exceeded its backlog limit.
+        If a snapshot that covers them reaches the store first, this gap is never an open one."""
+        stored = self.backup._log_shipper._role.newest
+        if stored is None or stored.last >= position.first_index:
+            return
+        backlog = self._world.invariants.committed[stored.last :]
+        if sum(len(entry.payload) for entry in backlog) > self._host.limits.backlog_bytes_max:
+            self._world.overflowed_index = max(self._world.overflowed_index, position.first_index)
 
     def _begin_job(self, lane: str) -> None:
         if lane not in STORE_LANES:
@@ -297,6 +308,7 @@ class BackupWorld(World):
         self.ahead_ms: dict[tuple[int, int], int] = {}  # (index, term) -> the error of that clock
         self.acknowledged_ms: dict[int, int] = {}
         self.had_gap = False  # entries were dropped before the store had them
+        self.overflowed_index = 0  # the last unarchived entry that a full backlog has displaced
         self.damaged: list[str] = []
         self._interrupts_repair = seed % 100 >= 90  # One seed in ten has no other fault of the store.
         # For each term whose leader's clock reached the store, the last index that this leader sent.
@@ -542,7 +554,7 @@ class BackupWorld(World):
         horizon_ms = times[-1][0] - int(WINDOW_S * 1000) if times else 0
         due = next((index for log_time_ms, index in times if log_time_ms > horizon_ms), 0)
         self._require(
-            span.begin.index <= max(due, BOOTSTRAP_INDEX),
+            span.begin.index <= max(due, BOOTSTRAP_INDEX, self.overflowed_index),
             f"entries from {due} on should be restorable: {spans}",
         )
         self.counts["windows checked"] += 1

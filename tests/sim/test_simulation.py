@@ -74,6 +74,13 @@ def test_a_restore_warns_if_the_leader_died_while_it_sent_a_destroyed_register_a
     assert "1 restores of a half-repaired log" in result.stdout, "find a new seed"
 
 
+def test_a_gap_that_an_earlier_snapshot_covers_costs_only_its_own_restore_points() -> None:
+    result = simulate("--backups", "--start", "810131", "--seeds", "1")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "1 windows checked" in result.stdout, "find a new seed"
+
+
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
     """Every disk is lost after a run in which the store had faults too."""
     result = simulate("--backups", "--start", "16", "--seeds", "24")
