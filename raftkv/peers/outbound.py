@@ -509,12 +509,14 @@ class OutboundConnection(asyncio.Protocol):
         return self.pings.is_prompt(now)
 
     def round_trip_s(self) -> float | None:
-        """Returns the round trip of the pings. Before the first pong it returns the kernel's figure, which
-        ends at the first proxy, or None if there is none."""
-        seconds = self.pings.round_trip_s
-        if seconds is None and self.transport is not None and not self.transport.is_closing():
+        """Returns the round trip of the pings, or None until it has been measured.
+
+        The kernel's figure ends at the first proxy, so it is used only for a release without pings. A leader
+        keeps its lowest figure, and would otherwise count as near for the rest of its term.
+        """
+        if not self.has_pings and self.transport is not None and not self.transport.is_closing():
             return round_trip_seconds(self.transport.get_extra_info("socket"))
-        return seconds
+        return self.pings.round_trip_s
 
     def _write_ping(self) -> None:
         assert self.transport is not None

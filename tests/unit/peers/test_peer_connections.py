@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.errors import ConfigError
-from raftkv.peers import inbound
+from raftkv.peers import inbound, outbound
 from raftkv.peers.admission import AdmissionState
 from raftkv.peers.context import round_trip_seconds, set_socket_options, split_address
 from raftkv.peers.frames import HEADER_BYTES, Sealer
@@ -115,6 +115,15 @@ def test_the_kernels_round_trip_counts_only_once_it_is_measured(monkeypatch, mic
     options = {(socket.IPPROTO_TCP, 11): struct.pack("=148xI80x", microseconds)}
     connection = SimpleNamespace(getsockopt=lambda level, name, size: options[level, name][:size])
     assert round_trip_seconds(connection) == seconds
+
+
+@pytest.mark.parametrize("has_pings", [True, False])
+async def test_the_kernels_round_trip_is_used_only_without_pings(monkeypatch, has_pings: bool) -> None:
+    monkeypatch.setattr(outbound, "round_trip_seconds", lambda connection: 0.0001)
+    link = OutboundConnection(Node("n1").transport._context, "n2", "", SECRET, lambda link: None)
+    link.transport = SimpleNamespace(is_closing=lambda: False, get_extra_info=lambda name: None)
+    link._pongs = object() if has_pings else None
+    assert link.round_trip_s() == (None if has_pings else 0.0001)
 
 
 def test_a_port_has_sixteen_bits() -> None:
