@@ -28,6 +28,7 @@ from yarl import URL
 
 from raftkv.client.credentials import Credentials
 from raftkv.client.responses import Response, problem_of
+from raftkv.client.retry import ATTEMPT_TIMED_OUT
 from raftkv.client.transport.attempt import Attempt
 from raftkv.client.transport.connections import Connections, NoResponse, has_lines
 from raftkv.client.transport.sessions import Link, Purpose
@@ -234,16 +235,20 @@ class _Batch:
 
     async def _run(self) -> None:
         self._batcher.seal(self, self._kind)
+        attempt_timeout_s = self._due_at - self._link.started_at
         needs_probe = len(self._calls) > 1 and not self._route.is_verified
-        if needs_probe and not await self._route.verify(self._due_at - self._link.started_at):
+        if needs_probe and not await self._route.verify(attempt_timeout_s):
             self._move_all()
         self._link.start()
         for attempt in list(self._calls):
             if attempt.waiter.cancelled():
                 attempt.abandon()
-            elif attempt.deadline <= self._link.started_at:  # The loop was busy for the whole timeout.
+            elif attempt.deadline <= self._link.started_at:
                 del self._calls[attempt]
-                attempt.end(NoResponse(_LOOP_BUSY, connected=False, at_limit=True))
+                # A call that was already overdue has moved here from a batch that could not connect.
+                is_loop_busy = attempt_timeout_s > 0
+                detail = _LOOP_BUSY if is_loop_busy else f"{attempt.origin}: {ATTEMPT_TIMED_OUT}"
+                attempt.end(NoResponse(detail, connected=False, at_limit=is_loop_busy))
         self._sent = list(self._calls)
         timer = asyncio.get_running_loop().call_at(self._due_at, self._wake_all)
         try:

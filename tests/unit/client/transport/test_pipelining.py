@@ -64,6 +64,18 @@ async def test_a_call_that_is_reported_as_not_sent_is_never_sent() -> None:
     assert [call["target"] for batch in nodes.batches for call in batch] == ["/v1/kv/k1", "/v1/kv/k2"]
 
 
+@pytest.mark.parametrize(("blocked_at", "code"), [(3, "no_leader"), (0, "client_limit")])
+@in_virtual_time
+async def test_the_loop_is_blamed_only_if_it_was_blocked(blocked_at: float, code: str) -> None:
+    """The first call to time out moves the others to a new batch, just before their own deadlines."""
+    nodes = Multiplexing(refusal(503, "no_leader", retryable=True), connect_s=NEVER_S)
+    await nodes.client.put("first", "")
+    loop = asyncio.get_running_loop()
+    calls = [asyncio.create_task(nodes.client.get("k", timeout_s=each)) for each in (3, 3.001, 3.001)]
+    loop.call_at(blocked_at, loop._selector.select, 3.002 - blocked_at)
+    assert {error.problem.code for error in await asyncio.gather(*calls, return_exceptions=True)} == {code}
+
+
 @pytest.mark.parametrize("batch_s", [1, 4])
 @in_virtual_time
 async def test_each_call_has_its_own_deadline_and_a_late_response_counts(batch_s: float) -> None:
