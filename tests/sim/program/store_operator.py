@@ -69,7 +69,7 @@ DAMAGE_EPISODES = ("lose_a_value", "block_an_object", "shorten_listings", "thin_
 LAST_EPISODES = ("old_disks", "move_to_a_twin", "fail_over_to_a_twin")
 PATIENCE_S = 40.0
 _CHUNK = re.compile(r"\.\d{5}\.\d+$")
-_UNPIN = re.compile(r"has lost values\. .*? raftkv backup unpin (\S+)")
+_UNPIN = re.compile(r"has lost values\. .*? raftkv backup unpin (\S+) --from ([^\s;]+)")
 _COMMAND = re.compile(r"raftkv backup ((?:create-store|accept-loss) --from \S+ --\S+ [0-9a-f]{32})")
 
 
@@ -138,20 +138,21 @@ class StoreOperator(User):
         """Runs the commands that the alarms show, and returns the alarms."""
         alarms = await self.alarms()
         self._run_commands_in(" ".join(alarms.values()))
-        for snapshot in dict.fromkeys(_UNPIN.findall(alarms.get("backup_damaged", ""))):
-            self._unpin_if_given_up(snapshot)
+        for snapshot, url in dict.fromkeys(_UNPIN.findall(alarms.get("backup_damaged", ""))):
+            self._unpin_if_given_up(snapshot, url)
         return alarms
 
-    def _unpin_if_given_up(self, snapshot: str) -> None:
+    def _unpin_if_given_up(self, snapshot: str, url: str) -> None:
         """Follows that advice only for a snapshot with a value whose loss was accepted. For any other, the
         alarm stays, and fails the run."""
         world, oracle = self.cluster, self.cluster.oracle
+        place = world.flags.store if url == world.flags.store.url else world.flags.mirror or world.flags.store
         with suppress(RaftkvError):  # The store may just be out of reach.
-            history = History(oracle.store_at(world.flags.store), world.cluster)
+            history = History(oracle.store_at(place), world.cluster)
             machine = history.state(Target(snapshot=snapshot)).machine
             if any(map(oracle.is_given_up, machine.items.read(b"", None, machine.keys)[1])):
                 oracle.promises = [each for each in oracle.promises if each.pinned != snapshot]
-                self.command(f"unpin {snapshot} --from {world.flags.store.address} --cluster {world.cluster}")
+                self.command(f"unpin {snapshot} --from {place.address} --cluster {world.cluster}")
 
     def _run_commands_in(self, text: str) -> None:
         for line in dict.fromkeys(_COMMAND.findall(text)):
