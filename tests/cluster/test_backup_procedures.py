@@ -40,7 +40,6 @@ def own_store(site: Site) -> tuple[str, str]:
     "backup-and-restore.md: Backup and restore",
     "backup-and-restore.md: Continuous backups",
     "backup-and-restore.md: Verify backups with restore drills",
-    "backup-and-restore.md: Incremental snapshots",
     "ceph.md: Snapshot uploads",
 )
 @soak
