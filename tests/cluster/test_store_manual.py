@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-from tests.cluster.manual import COMMANDS, SECTIONS, commands_in
+from tests.cluster.manual import COMMANDS, PAGES, SECTIONS, commands_in
 
 TESTS = ("test_store_procedures.py", "test_backup_procedures.py", "test_ceph_procedures.py")
 WITHOUT_PROCEDURE = {
@@ -34,6 +34,13 @@ def strings_in_tests() -> set[str]:
 
 def test_every_section_is_followed_by_a_test() -> None:
     assert SECTIONS.keys() - strings_in_tests() == WITHOUT_PROCEDURE | FENCED
+
+
+def test_every_section_that_a_test_names_exists() -> None:
+    """`follows` checks this too, but only in a run that imports the slow tests."""
+    prefixes = tuple(f"{page}: " for page in PAGES)
+    named = {text for text in strings_in_tests() if isinstance(text, str) and text.startswith(prefixes)}
+    assert named - SECTIONS.keys() == set()
 
 
 def test_every_command_is_quoted_by_a_test() -> None:

@@ -33,6 +33,7 @@ FIRST_GROUP_FILES = (
     "cluster/test_loadtest.py",
     "cluster/test_main_job.py",
     "cluster/test_readme.py",
+    "cluster/test_store_manual.py",
     "sim/test_some_seeds.py",
 )
 
