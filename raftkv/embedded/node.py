@@ -25,7 +25,7 @@ from raftkv.embedded.loop import runner_for
 from raftkv.embedded.settings import dialable, load_settings, open_files
 from raftkv.errors import ConfigError
 from raftkv.server.node import NodeServer
-from raftkv.server.replace_lost import replace_lost_member, should_replace
+from raftkv.server.replace_lost import replace_if_lost
 from raftkv.system.futures import Completion, raising_in_block
 from raftkv.system.threads import FORKED, threads_are_greenlets
 
@@ -222,9 +222,8 @@ class _Run:
                 runner.run(self._serve())
         except BaseException as error:  # noqa: BLE001 (the application gets the error from `stopped`)
             try:
+                error = replace_if_lost(self.config, error)
                 log.error("node_stopped node=%s %s", self.config.name, error)
-                if should_replace(self.config, error):
-                    replace_lost_member(self.config)
             finally:
                 for completion in (self.started, self.ready, self.stopped):
                     completion.fail(error)

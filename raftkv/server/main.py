@@ -28,7 +28,7 @@ from raftkv.net.addresses import port_of
 from raftkv.server import allocator
 from raftkv.server.logs import configure_log, drain, non_blocking, print_line
 from raftkv.server.node import NodeServer
-from raftkv.server.replace_lost import replace_lost_member, should_replace
+from raftkv.server.replace_lost import replace_if_lost
 from raftkv.server.systemd import exit_code_for_retry, host_is_booting, notify
 from raftkv.server.wiring import secrets_of
 from raftkv.service import resources
@@ -148,9 +148,7 @@ def _stop_on_signal(server: NodeServer, number: int) -> None:
 
 def exit_at_once(config: Config, error: Fatal) -> None:
     """Ends the process after a fatal error, before another response can leave it."""
-    if should_replace(config, error):
-        replace_lost_member(config)
-    _report(config, error, EXIT_FATAL)
+    _report(config, replace_if_lost(config, error), EXIT_FATAL)
     drain()
     os._exit(EXIT_FATAL)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from typing import TypeVar
 
 from raftkv.client import ClientError, NotFound
 from raftkv.config.load import Config
@@ -16,19 +17,30 @@ from raftkv.system.sync import replace_file
 
 log = logging.getLogger("raftkv.server")
 
+E = TypeVar("E", bound=BaseException)
+
 LEARNER = b"learner\n"  # the content of REPLACING if the member is to stay a learner; otherwise empty
 
 
-def should_replace(config: Config, error: BaseException) -> bool:
-    """Whether `--replace-lost` applies to this fatal error."""
-    return config.replace_lost and (
+def replace_if_lost(config: Config, error: E) -> E:
+    """Replaces the member if `--replace-lost` applies to this fatal error. Returns the error to stop with.
+
+    The original message tells the operator to replace the member, which is wrong once that has been done.
+    """
+    applies = config.replace_lost and (
         isinstance(error, DiskLost)
         or (isinstance(error, NotAMember) and (config.data_dir / REPLACING).exists())
     )
+    if not (applies and replace_lost_member(config)):
+        return error
+    return type(error)(
+        f"{config.name} had lost its data, and has replaced its member (--replace-lost). "
+        "Start it again to join the cluster"
+    )
 
 
-def replace_lost_member(config: Config) -> None:
-    """Replaces the lost member of this name with this node, whose disk is empty.
+def replace_lost_member(config: Config) -> bool:
+    """Replaces the lost member of this name with this node, whose disk is empty. Returns whether it did.
 
     The next start joins the cluster, or tries this again. Blocking is harmless, because the node serves no
     clients.
@@ -61,8 +73,7 @@ def replace_lost_member(config: Config) -> None:
             )
     except (ClientError, OSError) as error:
         log.warning("lost_member_not_replaced %s", error)
-    else:
-        marker.unlink()
-        log.warning(
-            "lost_member_replaced next_start=joins_as_learner then=%s", "voter" if votes else "learner"
-        )
+        return False
+    marker.unlink()
+    log.warning("lost_member_replaced next_start=joins_as_learner then=%s", "voter" if votes else "learner")
+    return True

@@ -23,7 +23,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.peers import identity
 from raftkv.peers.admission import AdmissionState
 from raftkv.raft.membership import Remove, changed
-from raftkv.server.replace_lost import REPLACING, replace_lost_member
+from raftkv.server.replace_lost import REPLACING, replace_if_lost, replace_lost_member
 from raftkv.system.clock import now_s
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
 from tests.unit.raft_port import SECRET, Node, instance_of, until
@@ -113,6 +113,22 @@ async def test_replacement_of_a_lost_member_keeps_its_role_through_an_interrupti
         writes = [request.method for request in n2.requests if request.method != "GET"]
         assert writes == ["DELETE", "DELETE", "POST", "DELETE", "POST"]
         assert json.loads(n2.requests[-1].body)["auto_promote"] == (promoting or not is_learner)
+
+
+async def test_a_node_advises_a_replacement_only_until_it_has_replaced_its_member(tmp_path: Path) -> None:
+    plan = Reply(body=json.dumps({"before": {"learners": []}}).encode())
+    async with FakeNode(plan, Reply(), Drop(), problem(404, "no_such_member"), Reply()) as n2:
+        members = (UNREACHABLE[0], Member("n2", "127.0.0.1:1", n2.url))
+        config = Config(name="n1", data_dir=tmp_path, members=members, secrets=SECRET, replace_lost=True)
+        removed, lost = NotAMember("add the member"), DiskLost("replace the member")
+
+        assert await asyncio.to_thread(replace_if_lost, config, removed) is removed
+        assert not n2.requests
+        assert await asyncio.to_thread(replace_if_lost, config, lost) is lost  # The addition fails.
+        last = await asyncio.to_thread(replace_if_lost, config, removed)
+
+    assert type(last) is NotAMember
+    assert "has replaced its member (--replace-lost). Start it again" in str(last)
 
 
 async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) -> None:
