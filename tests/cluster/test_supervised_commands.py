@@ -113,6 +113,7 @@ def holder(tmp_path: Path, raftkv_node) -> Iterator[Holder]:
         ("elect", "sh child.sh; true", True, signal.SIGTERM),
         ("lock", "(setsid sh child.sh &); sleep 600", False, signal.SIGUSR1),
         ("queue work", "sh child.sh; true", False, signal.SIGTERM),
+        ("queue work", "trap 'exit 0' HUP; setsid sh child.sh & wait", False, signal.SIGHUP),
     ],
 )
 def test_after_a_signal_the_claim_outlasts_every_child(holder, command, script, terminal, number) -> None:

@@ -89,7 +89,8 @@ class Supervisor:
                     if time.monotonic() >= stop_at:
                         break
             finally:
-                is_interrupted = any(code != 0 or number in STOP_SIGNALS for number in self.signals)
+                may_reload = code == 0 and not self._is_worker  # A worker requeues its job after any signal.
+                is_interrupted = any(not may_reload or number in STOP_SIGNALS for number in self.signals)
                 if code is None or is_interrupted or not is_held():
                     child.stop(include_daemons=True)
                 elif code != 0 or self._stop_children:
