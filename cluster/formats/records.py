@@ -44,7 +44,7 @@ class IncompleteInput(str):
 
 class Unverified(str):
     """A warning that the input has no checksum. Exports have none by default, so it is shown only with
-    `--strict`."""
+    `--strict`, or with `--prune`, which deletes the keys that a truncated file lacks."""
 
     __slots__ = ()
 

@@ -293,6 +293,16 @@ def test_a_default_export_imports_without_a_warning_unless_it_is_strict(kv, clie
     assert (strict.exit_code, "--with-end" in strict.stderr) == (0, True)
 
 
+def test_a_sync_warns_unless_its_export_ends_with_a_checksum(kv, client):
+    client.put("p/a", "1")
+    client.put("p/b", "2")
+    whole = kv("export", "--prefix=p/", "--strip-prefix", "--with-end").stdout_bytes
+    sync = ("import", "-", "--prefix=p/", "--prune", "--dry-run")
+    assert "truncated" not in kv(*sync, stdin=whole).stderr
+    cut = kv(*sync, stdin=whole.splitlines(keepends=True)[0])
+    assert (cut.exit_code, "truncated" in cut.stderr) == (0, True)
+
+
 def test_a_strict_import_rejects_a_doubt_but_no_other_warning(kv, client):
     result = kv("import", "-", "--strict", stdin=b"a: 1\n---\nb: 2\n")
     assert (result.exit_code, stored(client)) == (2, {})

@@ -467,7 +467,7 @@ class Warnings:
             raise FormatError(f"--prune needs complete and unambiguous input: {warning}")
         if self._strict and isinstance(warning, Ambiguity):
             raise FormatError(warning)
-        if isinstance(warning, Unverified) and not self._strict:
+        if isinstance(warning, Unverified) and not (self._strict or self._prunes):
             return
         self._count += 1
         if self._count <= MESSAGES_MAX:
