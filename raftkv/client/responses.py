@@ -226,7 +226,7 @@ class OutcomeUnknown(ClientError):
 
 
 class StreamCut(ClientError):
-    """An export, batch or download was truncated or failed checksum verification."""
+    """An export or download was truncated or failed checksum verification."""
 
 
 class NotARaftkv(ClientError):

@@ -101,7 +101,7 @@ SECTIONS = {
         "as free memory.\n\n"
         "As free [disk space](troubleshooting.md#disk-full) decreases, a node responds in stages. The "
         "minimum is `--disk-free-bytes-min`.\n\n"
-        "| Free space | Node behavior |\n"
+        "| Free space after the next snapshot | Node behavior |\n"
         "|---|---|\n"
         "| Less than 256 MiB or 64 inodes | Raises the `disk_low` alarm. |\n"
         "| Less than 64 MiB above the minimum | Retains one snapshot instead of two, and fewer journal "
@@ -156,7 +156,7 @@ SECTIONS = {
     ),
     "Watches, leases and locks": Section(
         [
-            ("Total memory for watches. Each watch uses about 2 KB.", "25% of node memory"),
+            ("Total memory for watches. Each watch uses about 2 KB.", "25% of node memory above 96MiB"),
             (
                 "Total number of leases and keys with their own TTL, excluding reserved capacity.",
                 leases.LEASES_MAX,
@@ -176,7 +176,8 @@ SECTIONS = {
             "idempotency_bytes_max",
         ],
         "Unless `idempotency_ttl` is set, an [idempotency key](http.md#idempotency-keys-and-safe-retries) "
-        "of the form `NAME/NUMBER` is treated as part of a *sequence*. The Python client generates keys "
+        "of the form `NAME/NUMBER` is treated as part of a *sequence* if `NAME` consists of up to 64 "
+        "letters, digits, hyphens and underscores. The Python client generates keys "
         f"in this form. A sequence expires {idempotency.KEEP_MS // 60_000} to "
         f"{2 * idempotency.KEEP_MS // 60_000} minutes after its last write. Delete requests may exceed "
         "the memory limit for short-lived keys by 50%.\n\n"
