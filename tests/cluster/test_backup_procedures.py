@@ -340,7 +340,8 @@ def test_a_failing_backup_is_diagnosed_and_catches_up(tmp_path: Path, stores: st
 @soak
 def test_a_new_backup_ends_the_alarm_of_a_drill(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, "--drill-interval", "2s", "--scrub-interval", "0", nodes=2, stores=stores) as site:
-        site.manual("raftkv backup create")
+        # Copying the snapshot to the mirror would find the damage, and have it repaired before a drill does.
+        site.wait_mirrored(site.url("mirror"))
         with site.bucket("store") as bucket:
             bucket.write([(name, b"corrupt") for name in bucket.names("") if name.endswith(".00000.0")])
         site.alarm("drill_failing")

@@ -425,6 +425,7 @@ def test_a_gap_in_the_stored_log_is_closed_once_the_store_is_back(tmp_path: Path
         "64KiB",
     )
     with running(tmp_path, *flags) as site:
+        wait_until(lambda: site.status("n1")["log_archive"]["ranges"])  # A log that has not begun has no gap.
         (tmp_path / "store").rename(tmp_path / "unmounted")
         for number in range(60):
             revision = site.put(f"small/{number}", 30_000)
