@@ -203,6 +203,8 @@ class Failover:
 
     def _back_off(self, delay_s: float) -> None:
         now, policy = self._loop.time(), self._policy
+        if delay_s:  # Otherwise the client has only corrected the request.
+            self._nodes.last_failure = now, str(self._attempts.out_of_time())
         if self._attempts.is_at_limit:
             if now >= policy.limit_deadline:
                 raise self._out_of_time()

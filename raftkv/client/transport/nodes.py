@@ -39,6 +39,8 @@ class Nodes:
         self.leader: str | None = None
         # Until this time, rate-limited calls delay their retries, so that a lease renewal gets through first.
         self.reserved_until = -math.inf
+        # When an attempt last failed, and why. That explains the timeout of a call that waited behind it.
+        self.last_failure = -math.inf, ""
         self._at = 0
         self._observed: defaultdict[str, _Observations] = defaultdict(_Observations)
 

@@ -48,6 +48,7 @@ from raftkv.client.encoding import Json, fields_of_key, idempotency_text
 from raftkv.client.responses import (
     OutcomeUnknown,
     OverQuota,
+    Problem,
     Response,
     Unavailable,
     deadline_exceeded,
@@ -439,11 +440,14 @@ class Requests:
         if request.waits_on_node:
             mode = replace(mode, pace=Pace.RELAXED, purpose=Purpose.WAIT)
         slots, called_at = state.slots_for(request, mode), state.loop.time()
-        now = await slots.acquire(deadline)
+        try:
+            now = await slots.acquire(deadline)
+        except Unavailable as error:
+            raise self._with_cause(error.problem, called_at) from None
         sequence, first, has_result = None, None, True
         try:
             if now >= deadline:
-                raise deadline_exceeded()
+                raise self._with_cause(deadline_exceeded().problem, called_at)
             if mode.is_numbered:
                 sequence = self.idempotency_keys.free_sequence()
                 number = sequence.take()
@@ -470,6 +474,9 @@ class Requests:
                         return response
                     if not (problem := problem_of(response, write=mode.writes)).retryable:
                         raise error_of(problem, response.headers)
+                is_unsent = isinstance(response, NoResponse) and response.at_limit and not response.connected
+                if is_unsent and state.loop.time() >= deadline and now - called_at > deadline - now:
+                    raise self._with_cause(slots.problem, called_at)  # The queue has used up its time.
             policy = _policy(request, mode, only, called_at=called_at, started_at=now, deadline=deadline)
             return await self._fail_over(request, mode, policy, first)
         except (Unavailable, OutcomeUnknown, asyncio.CancelledError):
@@ -479,6 +486,13 @@ class Requests:
             if sequence is not None:
                 sequence.done(number)
             slots.release(now, deadline - called_at, has_result=has_result)
+
+    def _with_cause(self, problem: Problem, called_at: float) -> Unavailable:
+        """Describes a call that was never sent. In an outage, the calls ahead of it show what is wrong."""
+        failed_at, failure = self.nodes.last_failure
+        if failed_at >= called_at:
+            problem = replace(problem, detail=f"{problem.detail} (another call has failed with {failure})")
+        return Unavailable(problem)
 
     async def _fail_over(
         self, request: Request, mode: _Mode, policy: Policy, first: Attempt | None

@@ -40,7 +40,7 @@ class Slots:
         self._count = count
         self._limit: float = count  # lower while the node is congested
         self._used = 0
-        self._problem = problem
+        self.problem = problem
         # Sorted by deadline. The result of a future says whether its call has got a slot.
         self._waiters: deque[tuple[float, asyncio.Future[bool]]] = deque()
         self._timer: asyncio.Handle | None = None  # fires no later than the first deadline
@@ -63,7 +63,7 @@ class Slots:
                 self._used -= 1
                 self._admit(self._loop.time())
             raise
-        raise Unavailable(self._problem)
+        raise Unavailable(self.problem)
 
     def release(self, acquired_at: float, timeout_s: float = math.inf, *, has_result: bool = True) -> None:
         """`timeout_s` is the call's whole timeout, including its time in the queue."""

@@ -102,6 +102,41 @@ async def test_a_blocked_loop_is_no_evidence_against_the_node(blocked_s: float, 
     assert ([attempt.node for attempt in nodes.attempts], nodes.client.node) == (nodes_asked, N1)
 
 
+@pytest.mark.parametrize("blocked_s", [0, 0.002], ids=["in the queue", "just after it"])
+@in_virtual_time
+async def test_a_call_that_an_outage_has_kept_in_the_queue_names_the_outage(blocked_s: float) -> None:
+    """A call that gets its slot at the last moment must not blame the event loop either."""
+
+    async def serve(attempt, _link) -> Response:
+        if attempt.at_s == 0:
+            return refusal(503, "no_leader", retryable=True)
+        return await asyncio.sleep(2 - loop.time(), RESULT)
+
+    client, loop = Network(serve).client, asyncio.get_running_loop()
+
+    async def hold_a_slot() -> None:
+        await client.get("k")
+        loop.call_soon(loop._selector.select, blocked_s)
+
+    calls = [*(hold_a_slot() for _ in range(SLOTS)), client.get("k", timeout_s=2.001 if blocked_s else 1)]
+    *_, error = await asyncio.gather(*calls, return_exceptions=True)
+    assert (type(error), error.outcome) == (Unavailable, "not_applied")
+    assert "concurrency limit (another call has failed with no_leader" in str(error)
+
+
+@in_virtual_time
+async def test_a_queued_call_does_not_name_an_outage_that_ended_before_it() -> None:
+    async def serve(attempt, _link) -> Response:
+        is_early = attempt.at_s < 1
+        return refusal(503, "no_leader", retryable=True) if is_early else await asyncio.sleep(2, RESULT)
+
+    client = Network(serve).client
+    await client.get("k")
+    calls = [client.get("k", timeout_s=each) for each in (*[15] * SLOTS, 1)]
+    *_, error = await asyncio.gather(*calls, return_exceptions=True)
+    assert str(error).endswith("which is its concurrency limit")
+
+
 @in_virtual_time
 async def test_slow_reads_delay_no_write_renewal_or_long_poll() -> None:
     async def serve(attempt, _link) -> Response:
