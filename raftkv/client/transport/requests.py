@@ -491,7 +491,7 @@ class Requests:
         """Describes a call that was never sent. In an outage, the calls ahead of it show what is wrong."""
         failed_at, failure = self.nodes.last_failure
         if failed_at >= called_at:
-            problem = replace(problem, detail=f"{problem.detail} (another call has failed with {failure})")
+            problem = replace(problem, detail=f"{problem.detail} (another call was retried after {failure})")
         return Unavailable(problem)
 
     async def _fail_over(

@@ -121,7 +121,7 @@ async def test_a_call_that_an_outage_has_kept_in_the_queue_names_the_outage(bloc
     calls = [*(hold_a_slot() for _ in range(SLOTS)), client.get("k", timeout_s=2.001 if blocked_s else 1)]
     *_, error = await asyncio.gather(*calls, return_exceptions=True)
     assert (type(error), error.outcome) == (Unavailable, "not_applied")
-    assert "concurrency limit (another call has failed with no_leader" in str(error)
+    assert "concurrency limit (another call was retried after no_leader" in str(error)
 
 
 @in_virtual_time
