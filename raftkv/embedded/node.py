@@ -223,8 +223,8 @@ class _Run:
         except BaseException as error:  # noqa: BLE001 (the application gets the error from `stopped`)
             try:
                 error = replace_if_lost(self.config, error)
-                log.error("node_stopped node=%s %s", self.config.name, error)
             finally:
+                log.error("node_stopped node=%s %s", self.config.name, error)
                 for completion in (self.started, self.ready, self.stopped):
                     completion.fail(error)
         else:
