@@ -114,8 +114,9 @@ def import_(
     once, even if nodes fail during the import. Leases are not imported from files.
 
     With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
-    skipped. Empty, incomplete or ambiguous input is rejected. If another client writes one of the keys
-    concurrently, its write is kept and the command exits with code 4.
+    skipped. Empty, malformed or ambiguous input is rejected, but a truncated file can still be valid, and
+    the keys that it lacks are deleted. If another client writes one of the keys concurrently, its write is
+    kept and the command exits with code 4.
 
     With --from-etcd, the command copies keys and leases, and then replicates changes continuously. When you
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,

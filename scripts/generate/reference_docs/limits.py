@@ -111,7 +111,8 @@ SECTIONS = {
         "| Below the minimum for any other reason, or fewer than 16 inodes | Raises the `no_room` alarm, "
         "rejects writes that add data with HTTP 507, and truncates the revision history. |\n"
         "| Less than 4 MiB | Rejects all requests that write a value. |\n"
-        "| Not enough to append to the journal | Serves only stale reads until space is available. |",
+        "| None, and the disk is already too full to append to the journal | Serves only stale reads until "
+        "space is available. |",
     ),
     "Quotas": Section(
         [
@@ -156,7 +157,7 @@ SECTIONS = {
     ),
     "Watches, leases and locks": Section(
         [
-            ("Total memory for watches. Each watch uses about 2 KB.", "25% of node memory above 96MiB"),
+            ("Total memory for watches. Each watch uses about 2 KB.", "25% of (node memory minus 96MiB)"),
             (
                 "Total number of leases and keys with their own TTL, excluding reserved capacity.",
                 leases.LEASES_MAX,
