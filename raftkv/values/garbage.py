@@ -18,8 +18,8 @@ entry has condemned is deleted. So a deposed leader that continues collecting do
 A writer that was paused can write a part of an object after the object was deleted, and then die without
 reporting it. So the leader also lists the store every hour, and deletes the parts of objects that the table
 has forgotten. Such an object was condemned before, and its number is never reused, so the cluster can't need
-it. Only a store that used to be the cluster's second store (`--mirror`) may still need it for its own backups
-(`inventory.py`).
+it. But a pinned snapshot may, and so may the backups of a store that used to be the cluster's second store
+(`--mirror`; see `inventory.py`).
 
 All of this trusts the table. So nothing is collected until the log in the store is known to match this
 node's.
@@ -250,9 +250,10 @@ class Collector:
         inherited_below = load_move(store, cluster).document.inherited_below
         inherited = [number for number in parts if number < inherited_below]
         numbers = [number for number in parts if number >= inherited_below]
-        numbers += BackupReferences(PublishedSnapshots(store, cluster)).unneeded(
-            inherited, store.catalogue(cluster)
-        )
+        references, catalogue = BackupReferences(PublishedSnapshots(store, cluster)), store.catalogue(cluster)
+        numbers += references.unneeded(inherited, catalogue)
+        # A snapshot may have been pinned after its objects were deleted. A repair then brings them back.
+        numbers = references.unpinned(numbers, catalogue)
         orphans = [(number, part) for number in numbers for part in parts[number]]
         with suppress(ObjectUnreadable):  # The next sweep finds it again.
             objects.remove_parts(orphans)

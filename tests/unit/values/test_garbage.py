@@ -52,6 +52,23 @@ async def test_a_pin_that_is_newer_than_the_verdict_keeps_the_object(node: Node,
     assert node.machine.objects.has_forgotten(number) != is_pinned
 
 
+async def test_the_sweep_keeps_a_forgotten_object_while_a_pinned_snapshot_needs_it(node: Node) -> None:
+    """A full store deletes the object before the snapshot is pinned, and a repair then copies it back."""
+    needed, snapshots = node.upload(b"a"), PublishedSnapshots(node.store(OLD), CLUSTER)
+    snapshot = node.take_snapshot()
+    node.upload(b"b")
+    for key in (b"a", b"b"):
+        node.delete(key, forget=True)
+
+    snapshots.pin(snapshot, "audit")
+    await node.collector._sweep()
+    assert node.numbers_in(OLD) == [needed]
+
+    snapshots.unpin(snapshot)
+    await node.collector._sweep()
+    assert node.numbers_in(OLD) == []
+
+
 @pytest.mark.parametrize("is_forgotten", [False, True])
 async def test_nothing_is_deleted_in_another_store(node: Node, is_forgotten: bool) -> None:
     number = node.upload(b"key")
