@@ -300,6 +300,7 @@ def test_the_status_of_a_move_warns_if_deleting_the_old_store_would_delete_the_n
         site.restart(site.flags_for(link, site.url("mirror")))
         warning = f"Don't delete {site.url('store')}: it is another path"
         wait_until(lambda: warning in site.raftkv("backup", "status", "--from", link))
+        wait_until(lambda: site.status("n1")["archive"]["store"] == link)  # The store learns of it first.
         site.is_well()
 
         move(site, inner, site.url("mirror"))
