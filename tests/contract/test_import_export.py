@@ -298,7 +298,8 @@ def test_a_sync_warns_unless_its_export_ends_with_a_checksum(kv, client):
     client.put("p/b", "2")
     whole = kv("export", "--prefix=p/", "--strip-prefix", "--with-end").stdout_bytes
     sync = ("import", "-", "--prefix=p/", "--prune", "--dry-run")
-    assert "truncated" not in kv(*sync, stdin=whole).stderr
+    intact = kv(*sync, stdin=whole)
+    assert (intact.exit_code, "truncated" in intact.stderr) == (0, False)
     cut = kv(*sync, stdin=whole.splitlines(keepends=True)[0])
     assert (cut.exit_code, "truncated" in cut.stderr) == (0, True)
 
