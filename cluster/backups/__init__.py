@@ -4,6 +4,7 @@ restore.py          writes the data directories of a new cluster
 etcd_snapshot.py    a file of `etcdctl snapshot save` as the source of a restore
 values.py           copies and fetches offloaded values
 survivors.py        counts the keys and leases that a restored cluster will have
+branches.py         finds the other clusters whose writes a restore would discard
 later_writes.py     finds the members and backups that are ahead of a surviving disk
 drill.py            restores into scratch nodes, and compares them with the backup
 comparison.py       the differences between two states, and the writes that revert them

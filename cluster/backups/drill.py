@@ -20,6 +20,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
+from cluster.backups.branches import LossPolicy
 from cluster.backups.comparison import from_client_item, items_of, same_content
 from cluster.backups.restore import NewCluster, restore_from
 from cluster.backups.values import Destination, has_values
@@ -62,6 +63,7 @@ def drill(
     *,
     keys: Sequence[bytes],
     report: Callable[[str], None],
+    loss: LossPolicy | None = None,
 ) -> list[Check]:
     """Restores the backup into `directory`, runs nodes there, and returns the checks, passed or not.
 
@@ -78,6 +80,7 @@ def drill(
         # numbers short, and it would then differ from the backup.
         revisions="long",
         is_drill=True,
+        loss=loss,
     )
     recovered, restored = restore_from(url, target, new, report)
     restored_at = time.monotonic()

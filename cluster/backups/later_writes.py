@@ -12,15 +12,16 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
-from cluster.backups.restore import open_store
+from cluster.backups.branches import find_branches
+from cluster.backups.restore import new_store_url, open_store
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.moments import text_of
+from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.timeline import Timeline
-from raftkv.errors import RaftkvError, StoreUnavailable
+from raftkv.errors import RaftkvError
 from raftkv.node.salvage import LogEnd, Salvaged
 
 
@@ -63,51 +64,69 @@ def in_backups(
     urls: Iterable[str],
     keys: Sequence[bytes],
     warn: Callable[[str], None],
-    on_missing_key: Callable[[str], None],
+    on_unchecked: Callable[[str, str], None],
 ) -> list[LaterWrites]:
-    """Searches the stores at `urls`, and the directories that the disk records as the cluster's stores.
+    """Searches the stores at `urls`, and the directories that the disk records as the cluster's stores. Other
+    recorded stores can't be opened, because the record has neither their endpoints nor credentials.
 
-    Other recorded stores are only named, because the record has neither their endpoints nor credentials. An
-    unreadable store only causes a warning, because it may have been lost with the other members. A store that
-    needs another backup key is clearly not lost, and is reported to `on_missing_key`.
+    `on_unchecked` gets the location of each store that could not be compared, and the reason. A store that
+    was lost with the other members looks the same as one that is only unmounted or unreachable.
     """
-    by_location = {url.partition("?")[0].rstrip("/"): url for url in urls if url}
-    for recorded in () if disk.stores is None else (disk.stores.primary, *disk.stores.copies):
-        if recorded.url.startswith("file:"):
-            by_location.setdefault(recorded.url, recorded.url)
-        elif recorded.url not in by_location:
-            warn(f"{recorded.url} may have later writes. To check, specify it with --snapshots or --mirror")
+    cluster = disk.recovered.cluster
+    recorded = () if disk.stores is None else (disk.stores.primary, *disk.stores.copies)
+    by_location = {location_of(each.url): each.url for each in recorded if each.url.startswith("file:")}
+    by_location |= {location_of(url): new_store_url(url) for url in urls if url}
     found: list[LaterWrites] = []
-    for url in by_location.values():
+    unchecked: dict[str, str] = {}
+    compared: set[str] = set()  # locations and store IDs
+    expected = {location_of(each.url): each.id for each in recorded}
+    for location, url in by_location.items():
         try:
             with open_store(url, keys) as store:
-                found += _in_successors(disk, store, url)
-                if disk.recovered.cluster not in store.clusters():
-                    warn(f"{store.url} has no backup of this cluster to compare the disk with")
-                elif _has_later_writes(backup := Timeline(store, disk.recovered.cluster), disk, warn):
-                    found.append(_describe(backup, url))
+                found += _in_store(disk, store, url, warn, partial(on_unchecked, location))
+                if store_id := store.id():
+                    compared.add(store_id)
+                if cluster in store.clusters():
+                    compared.add(location)
+                    if moved_to := successor_of(store, cluster):
+                        expected.setdefault(location_of(moved_to), "")
+                # If the disk records other stores, an empty location is meant for the new cluster.
+                elif store_id is None and not recorded:
+                    expected[location] = ""
         except RaftkvError as error:
-            is_key_missing = isinstance(error, StoreUnavailable) and error.reason in ("no_key", "other_key")
-            report = on_missing_key if is_key_missing else warn
-            report(f"the backup may have later writes than this disk, but can't be read: {error}")
+            unchecked[location] = f"it can't be read: {error}"
+    for location, expected_id in expected.items():
+        if compared.isdisjoint((location, expected_id)):
+            remedy = "mount it" if location in by_location else "specify it with --snapshots or --mirror"
+            unchecked.setdefault(location, f"the cluster's backups were not found: {remedy}")
+    for location, reason in unchecked.items():
+        on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
     return found
 
 
-def _in_successors(disk: Salvaged, store: BackupStore, url: str) -> Iterator[LaterWrites]:
-    ancestors = {each.cluster for each in disk.predecessors}
-    for cluster in sorted(set(store.clusters()) - ancestors - {disk.recovered.cluster}):
-        with suppress(RaftkvError):  # Damage to another cluster's backups must not stop a recovery.
-            backup = Timeline(store, cluster)
-            if disk.recovered.cluster in backup.predecessors():
-                yield _describe_branch("was created from this one", backup, url)
-            # Both clusters were restored from a common ancestor. A restore skips ahead to a revision that is
-            # derived from the wall clock, so an earlier, abandoned restore has lower revisions than this
-            # cluster, and is ignored.
-            elif (
-                ancestors.intersection(backup.predecessors())
-                and backup.last_revision > disk.recovered.machine.revision
-            ):
-                yield _describe_branch("is another replacement of the same cluster", backup, url)
+def location_of(url: str) -> str:
+    """Returns a store's URL without its connection options. A directory may be given by its path."""
+    return new_store_url(url).partition("?")[0].rstrip("/")
+
+
+def _in_store(
+    disk: Salvaged,
+    store: BackupStore,
+    url: str,
+    warn: Callable[[str], None],
+    on_unreadable: Callable[[str], None],
+) -> Iterator[LaterWrites]:
+    cluster, ancestors = disk.recovered.cluster, {each.cluster for each in disk.predecessors}
+    for branch in find_branches(store, cluster, ancestors, disk.recovered.machine.revision, on_unreadable):
+        name, revision = f"cluster {branch.backup.cluster}", branch.backup.last_revision
+        yield LaterWrites(name, revision, branch.advice(url), is_other_cluster=True)
+    if cluster not in store.clusters():
+        warn(f"{store.url} has no backup of this cluster to compare the disk with")
+        return
+    backup = Timeline(store, cluster)
+    if _has_later_writes(backup, disk, warn):
+        revision, options = backup.last_revision, f"--from {shlex.quote(url)} --cluster {cluster}"
+        yield LaterWrites("the backup", revision, f"has revision {revision}: restore it ({options})")
 
 
 def _has_later_writes(backup: Timeline, disk: Salvaged, warn: Callable[[str], None]) -> bool:
@@ -140,28 +159,3 @@ def _contains(backup: Timeline, disk: Salvaged) -> bool:
         return True
     following = next(iter(backup.log.ranges_after(backup.catalogue, index, backup.newest)), None)
     return following is not None and following.head.first <= index + 1 and following.term_at(index) == term
-
-
-def _describe(backup: Timeline, url: str) -> LaterWrites:
-    revision = backup.last_revision
-    return LaterWrites(
-        "the backup", revision, f"has revision {revision}: restore it ({_options(backup, url)})"
-    )
-
-
-def _describe_branch(relation: str, backup: Timeline, url: str) -> LaterWrites:
-    """Describes another cluster with a common history. Each of the two may have writes that the other is
-    missing, and a restore skips revisions, so only the operator knows which one the clients have used."""
-    return LaterWrites(
-        f"cluster {backup.cluster}",
-        backup.last_revision,
-        f"{relation}, and its backup ends at {text_of(backup.last_time_ms)} with "
-        f"revision {backup.last_revision}. If your clients have moved to that cluster, restore it "
-        f"({_options(backup, url)}). If it was abandoned or was only a test, do NOT restore it, because it "
-        "has none of this cluster's writes since the two diverged",
-        is_other_cluster=True,
-    )
-
-
-def _options(backup: Timeline, url: str) -> str:
-    return f"--from {shlex.quote(url)} --cluster {backup.cluster}"

@@ -20,11 +20,12 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from cluster.backups.branches import LossPolicy, check_source
 from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.progress import ProgressBar
 from cluster.backups.survivors import count_survivors
@@ -99,6 +100,8 @@ class NewCluster:
     is_drill: bool = False
     is_copy: bool = False  # A copy, as for staging, runs beside the old cluster instead of replacing it.
     is_local: bool = False  # `raftkv up` runs it, which can't change the ports later.
+    # None skips the search for writes that the source is missing. A copy discards none, so it never searches.
+    loss: LossPolicy | None = field(default_factory=LossPolicy)
 
 
 def restore_from(
@@ -141,6 +144,7 @@ class _Restore:
 
     def alone(self, source: BackupStore) -> tuple[Recovered, Restored]:
         """Restores under a random cluster id, which needs no coordination with other machines."""
+        self._check_source(source)
         check = Check(source, self.bar.report, self.bar.show) if self.new.is_drill else None
         recovered = _read(source, self.target, self.bar, check)
         _check_ports_differ_from_original(recovered, self.new)
@@ -178,6 +182,7 @@ class _Restore:
             _check_id_is_unused(source, cluster)
             with suppress(StoreUnavailable):  # The new store need not exist yet.
                 _check_id_is_unused(BackupStore(new_store), cluster)
+            self._check_source(source)
             recovered = _read(source, self.target, self.bar)
             _check_ports_differ_from_original(recovered, self.new)
             plan = restore_plan.make_plan(
@@ -189,6 +194,19 @@ class _Restore:
         recovered = _read(source, plan.target, self.bar)
         restore_plan.check_matches_plan(plan, recovered)
         return recovered
+
+    def _check_source(self, source: BackupStore) -> None:
+        """Other machines follow the plan of the first without this check, because by then the new cluster may
+        itself be a successor in the store."""
+        new = self.new
+        if new.is_copy or new.loss is None:
+            return
+        stores = [(self.url, source)]
+        with ExitStack() as stack:
+            # If this restore has run before, the resulting cluster has backed up to the new store.
+            if new.loss.is_strict and new.store.url != self.url:
+                stores.append((new.store.url, stack.enter_context(open_store(new.store.url, new.keys.keys))))
+            check_source(stores, self.target, new.loss, self.bar.report)
 
     def _copy_values(
         self, recovered: Recovered, source: BackupStore, cluster: str, check: Check | None = None

@@ -13,11 +13,13 @@ import os
 import re
 import shlex
 from collections.abc import Callable
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import click
 
+from cluster.backups.branches import LossPolicy
 from cluster.backups.restore import NewCluster, needs_auth_flag, new_store_url, restore_from
 from cluster.backups.values import Destination, has_values
 from cluster.commands.arguments import Number
@@ -58,6 +60,28 @@ copy_option = click.option(
     "test. A copy does not stop the original members or take over their clients, and cannot start at the "
     "address of an original member.",
 )
+
+
+def loss_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Adds `--strict` and `--accept-loss`, passed to the command as `loss`."""
+
+    @click.option(
+        "--strict",
+        is_flag=True,
+        help="Fail if another cluster or backup store may have writes that this backup is missing. By "
+        "default, only a request for the latest state of a superseded cluster fails.",
+    )
+    @click.option(
+        "--accept-loss",
+        type=Number(min=0),
+        metavar="REVISION",
+        help="Discard the reported writes, unless a cluster has a higher revision. Implies --strict.",
+    )
+    @wraps(command)
+    def run(*args: Any, strict: bool, accept_loss: int | None, **options: Any) -> None:
+        command(*args, loss=LossPolicy(strict or accept_loss is not None, accept_loss), **options)
+
+    return run
 
 
 def config_option(
@@ -149,6 +173,7 @@ store unreachable, 1 unusable restore point or any other error."""
     "`raftkv up`, DATA_DIR/store]",
 )
 @copy_option
+@loss_options
 @skip_lost_option
 @short_revisions_option
 @click.option(
@@ -168,6 +193,7 @@ def restore(
     new_cluster_id: str,
     snapshots: str | None,
     copy: bool,
+    loss: LossPolicy,
     skip_lost: bool,
     short_revisions: bool,
     long_revisions: bool,
@@ -208,6 +234,7 @@ def restore(
             revisions=revisions,
             is_copy=copy,
             is_local=not members,
+            loss=loss,
         )
         recovered, _ = restore_from(url, target, new, report)
         if copy:

@@ -18,11 +18,13 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from cluster.backups.branches import LossPolicy
 from cluster.backups.drill import drill
 from cluster.backups.freshness import NODE_S
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import snapshot_has_values
 from cluster.commands.arguments import Number
+from cluster.commands.backups.restore import loss_options
 from cluster.commands.backups.snapshot_sources import Snapshots, with_snapshots
 from cluster.commands.backups.store_options import (
     backup_keys,
@@ -299,7 +301,9 @@ Examples:
 @cluster_store_option
 @target_options
 @click.option("--nodes", type=Number(1, NODES_MAX), default=3, show_default=True, help="Number of nodes.")
-def drill_command(url: str, target: Target, nodes: int) -> None:
+@loss_options
+@click.option("--copy", is_flag=True, help="Test a restore with --copy, which accepts a superseded cluster.")
+def drill_command(url: str, target: Target, nodes: int, loss: LossPolicy, copy: bool) -> None:
     """Test a backup by restoring it to temporary local nodes and comparing their state with the backup.
 
     Exits with code 0 if the states match, and with a nonzero code otherwise. Any corruption is recorded in
@@ -307,7 +311,15 @@ def drill_command(url: str, target: Target, nodes: int) -> None:
     """
     with exit_on_raftkv_error(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
         try:
-            checks = drill(url, target, nodes, Path(directory), keys=backup_keys(), report=report)
+            checks = drill(
+                url,
+                target,
+                nodes,
+                Path(directory),
+                keys=backup_keys(),
+                report=report,
+                loss=None if copy else loss,
+            )
         except NodeFailed as error:
             click.echo(f"FAILED: {error}", err=True)
             sys.exit(EXIT_OTHER)

@@ -13,6 +13,7 @@ the old one running. The disk is also compared with the running members and the 
 from __future__ import annotations
 
 import asyncio
+import shlex
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext
@@ -92,13 +93,22 @@ To test recovery on a stopped learner's machine, using different ports:
     is_flag=True,
     help="Continue even if a process is listening at an old member's address and its status cannot be "
     "determined, if a majority is running but cannot elect a leader, if the cluster was already replaced, or "
-    "if the key of its backup is missing.",
+    "if a backup store cannot be read.",
+)
+@click.option(
+    "--lost-store",
+    "lost_stores",
+    multiple=True,
+    metavar="URL",
+    help="Continue if this backup store or mirror cannot be read, because it or its key is permanently lost. "
+    "Unlike --assume-lost, this disables no other check. Can be repeated.",
 )
 @click.option(
     "--strict",
     is_flag=True,
     help="Fail instead of printing a warning if a running member or the backup has later writes than the "
-    "disk, if starting this node would restore the quorum, or if the disk records an earlier recovery.",
+    "disk, if a backup store cannot be read, if starting this node would restore the quorum, or if the disk "
+    "records an earlier recovery.",
 )
 @click.option(
     "--accept-loss",
@@ -168,6 +178,7 @@ def recover(
     copy: bool,
     in_place: bool,
     assume_lost: bool,
+    lost_stores: tuple[str, ...],
     strict: bool,
     accept_loss: int | None,
     wait_s: float,
@@ -217,19 +228,20 @@ def recover(
         values = Destination(snapshots and new_store_url(snapshots), skip_lost)
         if not copy:
             click.echo("comparing the disk with the running members and the backup", err=True)
-            stores, unchecked = (values.url, values_from, mirror), list[str]()
+            stores, lost = (values.url, values_from, mirror), set(map(later_writes.location_of, lost_stores))
+            objections = [] if assume_lost else list(_safer_alternatives(best, answers, stopped))
+
+            def on_unchecked(location: str, problem: str) -> None:
+                if assume_lost or location in lost:
+                    _warn(problem)
+                else:
+                    option = f"--lost-store {shlex.quote(location)}"
+                    objections.append(f"{problem}. If that backup is permanently lost, add {option}")
+
             later = [
                 *later_writes.on_members(best, answers.positions),
-                *later_writes.in_backups(best, stores, keys.keys, _warn, unchecked.append),
+                *later_writes.in_backups(best, stores, keys.keys, _warn, on_unchecked),
             ]
-            objections = [
-                *(f"{each}. If that key is lost, add --assume-lost" for each in unchecked),
-                *_safer_alternatives(best, answers, stopped),
-            ]
-            if assume_lost:
-                objections.clear()
-                for each in unchecked:
-                    _warn(each)
             _confirm([*objections, *_unaccepted_loss(best, later, accept_loss)], strict=strict)
         cluster = generate_recovered_id()
         if has_values(machine):

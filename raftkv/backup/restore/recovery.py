@@ -155,19 +155,22 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
             f"{store.url} has no backup of a cluster {prefix}; it has {', '.join(clusters)}"
         )
     if len(matching) > 1:
-        newest_first = sorted(
-            ((Timeline(store, cluster_id).last_time_ms, cluster_id) for cluster_id in named), reverse=True
-        )
-        listing = ", ".join(
-            (f"{cluster_id} (until {text_of(time_ms)})" if time_ms else f"{cluster_id} (empty)")
-            + (" (a copy)" if any(original_of(store, each) for each in _lineage(store, cluster_id)) else "")
-            for time_ms, cluster_id in newest_first
-        )
+        # Members that lose every disk start an empty cluster, whose backup must not head the list.
+        backups = [Timeline(store, each) for each in named]
+        backups.sort(key=lambda each: (each.has_writes, each.last_time_ms, each.cluster), reverse=True)
+        listing = ", ".join(map(_describe, backups))
         raise BadRequest(
             f"{store.url} contains {len(named)} clusters: {listing}. Choose one with --cluster ID. `raftkv "
             f"backup status --from {store.url}` lists their backups"
         )
     return matching[0]
+
+
+def _describe(backup: Timeline) -> str:
+    store, cluster = backup.store, backup.cluster
+    extent = f"until {text_of(backup.last_time_ms)}" if backup.has_writes and backup.last_time_ms else "empty"
+    is_copy = any(original_of(store, each) for each in lineage_of(store, cluster))
+    return f"{cluster} ({extent})" + (" (a copy)" if is_copy else "")
 
 
 def _has_outlived(store: BackupStore, copy: str, originals: Sequence[str]) -> bool:
@@ -206,17 +209,22 @@ def successors_of(store: BackupStore, cluster: str) -> list[str]:
     successors = []
     for other in store.clusters():
         with suppress(RaftkvError):  # Damage to another cluster's backups must not stop this command.
-            if other != cluster and cluster in _lineage(store, other):
+            if other != cluster and cluster in lineage_of(store, other):
                 successors.append(other)
     return successors
 
 
-def _lineage(store: BackupStore, cluster: str) -> Iterator[str]:
-    """Yields the cluster, and then those that it has replaced. It ends at a copy, which has replaced none."""
-    for each in (cluster, *Timeline(store, cluster).predecessors()):
-        yield each
+def lineage_of(store: BackupStore, cluster: str) -> set[str]:
+    """Returns the cluster and those that it has replaced. That ends at a copy, which has replaced none."""
+    stored, lineage = store.clusters(), [cluster, *Timeline(store, cluster).predecessors()]
+    for count, each in enumerate(lineage, 1):  # The list grows during the loop.
         if original_of(store, each):
-            return
+            return set(lineage[:count])
+        # A membership names only the last few predecessors, so the oldest one is asked for the rest.
+        if each == lineage[-1] and each != cluster and each in stored:
+            with suppress(RaftkvError):
+                lineage += [older for older in Timeline(store, each).predecessors() if older not in lineage]
+    return set(lineage)
 
 
 class History(Timeline):

@@ -68,6 +68,13 @@ class Timeline:
         return max([in_log, *(snapshot.revision for snapshot in self.catalogue.snapshots)])
 
     @property
+    def has_writes(self) -> bool:
+        """False if it is known that no key was ever written. The first write has revision 2."""
+        newest = self.newest
+        is_unknown = newest is not None and newest.last > BOOTSTRAP_INDEX and not newest.range.head.revision
+        return is_unknown or self.last_revision > 1
+
+    @property
     def last_time_ms(self) -> int:
         """The latest time that can be restored, or else that of the latest data, or 0."""
         if not self.offered:
@@ -101,7 +108,8 @@ class Timeline:
             with suppress(SnapshotDamaged, SnapshotMissing):
                 membership = self.snapshots.manifest(upload.snapshot).membership
                 return [each.cluster for each in membership.predecessors]
-        return []
+        in_log = self.last_membership()  # The first snapshot may be damaged, or not uploaded yet.
+        return [] if in_log is None else [each.cluster for each in in_log.predecessors]
 
     def is_current(self) -> bool:
         """Whether the store still lists everything that it had when this object was created."""

@@ -10,6 +10,7 @@ from cluster.commands.members import reconcile, recover
 from cluster.diagnosis.old_members import Answers
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.markers import mark_superseded
 from raftkv.backup.restore.replay import apply_entry
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.encryption import NOT_ENCRYPTED
@@ -18,7 +19,7 @@ from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import CreateToken
 from raftkv.kv.tokens import Token
 from raftkv.levels import WITH_PREDECESSORS
-from raftkv.model import Member, Predecessor
+from raftkv.model import Member, Predecessor, StoreIdentity, StoreList
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.in_place import locked, set_aside
 from raftkv.node.restore import restore
@@ -87,10 +88,47 @@ def test_a_backup_that_only_has_another_election_does_not_stop_it(survivor):
     survivor.recover("--strict")
 
 
-def test_a_lost_store_does_not_stop_it(survivor, tmp_path):
-    (tmp_path / "store").rename(tmp_path / "gone")
-    assert f"{tmp_path}/store" in survivor.recover("--strict")
-    assert not (tmp_path / "store").exists()
+@pytest.mark.parametrize("has_mount_point", [True, False])
+def test_a_missing_store_stops_it_until_that_store_is_declared_lost(survivor, tmp_path, has_mount_point):
+    store = tmp_path / "store"
+    store.rename(tmp_path / "gone")
+    if has_mount_point:
+        store.mkdir()
+    assert f"--lost-store {store.as_uri()}\n" in survivor.recover("--strict", rejected=True)
+    survivor.recover("--accept-loss=999", f"--lost-store={tmp_path}/other", rejected=True)
+    survivor.recover("--strict", f"--lost-store={store}")
+    assert store.exists() == has_mount_point
+
+
+def test_an_unreachable_store_stops_only_a_strict_recovery(survivor, monkeypatch):
+    monkeypatch.setattr(BackupStore, "clusters", Mock(side_effect=StoreUnavailable("no reply", reason="io")))
+    assert "no reply" in survivor.recover("--strict", rejected=True)
+    assert "no reply" in survivor.recover()
+
+
+def test_declaring_a_store_lost_disables_no_other_check(survivor):
+    survivor.source.add(survivor.newest, 9)
+    survivor.ask.return_value = Answers(leaderless=["n2", "n3"])
+    message = survivor.recover("--strict", f"--lost-store={survivor.source.store.url}", rejected=True)
+    assert "the backup has revision" in message
+    assert "form a quorum" in message
+
+
+def test_every_store_of_the_cluster_must_be_compared_but_not_a_new_one(survivor, tmp_path):
+    def unchecked(primary, *mirrors):
+        disk, found = replace(read_salvaged(survivor.disk), stores=StoreList(primary, mirrors)), {}
+        in_backups(disk, [store.url, str(tmp_path / "new")], (), print, found.setdefault)
+        return list(found)
+
+    store = survivor.source.store
+    own = StoreIdentity(store.url, store.id())
+    stranger = Source(tmp_path, bucket=DirectoryBucket(tmp_path / "stranger"), cluster="d" * 32).store
+    assert unchecked(own) == []
+    assert unchecked(StoreIdentity((tmp_path / "former-mount").as_uri(), own.id)) == []
+    assert unchecked(own, StoreIdentity("rados://pool/mirror", "1" * 32)) == ["rados://pool/mirror"]
+    assert unchecked(own, StoreIdentity(stranger.url, "1" * 32)) == [stranger.url]
+    mark_superseded(store, CLUSTER, "rados://pool/next")
+    assert unchecked(own) == ["rados://pool/next"]
 
 
 def test_a_backup_whose_key_is_missing_stops_it(survivor, monkeypatch):
@@ -125,7 +163,7 @@ def test_the_loss_of_this_clusters_writes_is_accepted_separately(survivor, tmp_p
 def test_the_mirror_is_compared_if_the_store_is_lost(survivor, tmp_path):
     survivor.source.add(survivor.newest, 9)
     mirror = (tmp_path / "store").rename(tmp_path / "mirror")
-    survivor.recover("--strict", f"--mirror={mirror}", rejected=True)
+    assert "the backup has revision" in survivor.recover("--strict", f"--mirror={mirror}", rejected=True)
 
 
 def test_uncommitted_entries_do_not_hide_the_writes_of_a_later_leader(survivor):
