@@ -47,7 +47,8 @@ class _ParsedOptions:
     options: dict[str, str] = field(default_factory=dict)
     tls_files: dict[str, Path] = field(default_factory=dict)  # The keys are option names, such as "ca_file".
     token_file: Path | None = None
-    has_warned: bool = False  # A command may build several clients.
+    # The result of `client_settings`. A command may build several clients, but can read a pipe only once.
+    settings: dict[str, Any] | None = None
 
 
 def _parsed_options(ctx: click.Context) -> _ParsedOptions:
@@ -208,6 +209,8 @@ def client_settings() -> dict[str, Any]:
     """Returns a client's `tls` and `token` from the running command's options. Raises UsageError."""
     ctx = click.get_current_context(silent=True)
     parsed = _ParsedOptions(os.environ) if ctx is None else _parsed_options(ctx)
+    if parsed.settings is not None:
+        return dict(parsed.settings)
     files = parsed.tls_files
     try:
         # No option takes the token itself, because other users can read a command line.
@@ -220,7 +223,8 @@ def client_settings() -> dict[str, Any]:
             settings["tls"] = tls
     except (ConfigError, ValueError) as error:
         raise click.UsageError(str(error)) from None
-    return settings
+    parsed.settings = settings
+    return dict(settings)
 
 
 def _warn_if_token_is_ignored(parsed: _ParsedOptions, token: str | Path | None) -> None:
@@ -228,6 +232,5 @@ def _warn_if_token_is_ignored(parsed: _ParsedOptions, token: str | Path | None) 
     # It is expected that --token-file overrides RAFTKV_TOKEN_FILE, so that needs no warning.
     if "token_file" in parsed.options:
         variables.pop("RAFTKV_TOKEN_FILE", None)
-    if not parsed.has_warned and (warning := ignored_token_warning(variables, token)):
-        parsed.has_warned = True
+    if warning := ignored_token_warning(variables, token):
         click.echo(f"raftkv: warning: {warning}", err=True)

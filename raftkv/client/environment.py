@@ -99,16 +99,18 @@ def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Pa
     if file is None:
         text = variables.get("RAFTKV_TOKEN")
         return checked_token(text, "RAFTKV_TOKEN") if text else None
-    read_token(file)  # This only validates it. The client reads it again, because it may be rotated.
-    return file
+    token = read_token(file)
+    # The client reads a file again, because it may be rotated. A pipe can be read only once.
+    return file if file.is_file() else token
 
 
 def ignored_token_warning(variables: Mapping[str, str], used: str | Path | None) -> str | None:
     """Returns a warning if the environment names a token, but `token_of` has chosen another. The user may
     expect the permissions of a restricted token, and get those of an administrator."""
     text, file = variables.get("RAFTKV_TOKEN", "").strip(), variables.get("RAFTKV_TOKEN_FILE")
-    if isinstance(used, str):
-        return None
+    if isinstance(used, str):  # It is from RAFTKV_TOKEN or from a pipe.
+        is_ignored = text and text != used
+        return "RAFTKV_TOKEN is ignored, because a token file takes precedence" if is_ignored else None
     if text and (used is None or text != read_token(used)):
         ignored = "RAFTKV_TOKEN is ignored, because a token file or a context takes precedence"
     elif file and (used is None or os.path.realpath(file) != os.path.realpath(used)):
