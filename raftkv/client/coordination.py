@@ -69,6 +69,7 @@ class Coordination(Mixin):
 
     _lock_waiters = 0  # how many of this client's locks are being acquired
     _long_poll_answered_at = -math.inf
+    _lease_margin_s = 0.0  # see `extend_leases`
 
     async def grant_lease(
         self, ttl_s: Duration, *, lease: str | None = None, timeout_s: Duration | None = None
@@ -241,6 +242,17 @@ async def _at_lock(kind: str, name: str, send: Callable[[str, Query], Awaitable[
             if not error.problem.detail.startswith("query parameter 'key': "):  # Nodes before 0.7.0 say this.
                 raise
     return (await send(f"/v1/{kind}/{quote(name, safe='')}", {})).json()
+
+
+def extend_leases(client: Coordination, margin_s: float) -> None:
+    """Makes the leases of the client's locks and jobs last `margin_s` longer than their `ttl_s`. They are
+    still renewed and given up by `ttl_s`, so a holder has the margin to stop before its successor starts."""
+    client._lease_margin_s = margin_s
+
+
+def lease_ttl_s(client: Coordination, ttl_s: float) -> float:
+    """Returns the TTL to request for the lease of a lock or a job."""
+    return ttl_s + client._lease_margin_s
 
 
 def new_lease_id() -> str:
@@ -480,7 +492,7 @@ class Lock:
             log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
     def _note_grant(self, response: Json, sent_at: float) -> None:
-        self.token = int(response["token"])
+        self.token = integer_of(response, "token")
         self._keepalive.confirm(sent_at)
 
     async def _wait_with_long_polls(self, deadline: float) -> bool:
@@ -523,7 +535,7 @@ class Lock:
     async def _try_acquire(self, wait_s: float, *, is_long_poll: bool = False) -> Json:
         """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
         body = {
-            "ttl": seconds_text(self._ttl_s),
+            "ttl": seconds_text(lease_ttl_s(self._client, self._ttl_s)),
             "wait": seconds_text(wait_s) if wait_s >= TIMEOUT_SECONDS_MIN else 0,
             "value": self._value,
             "lease": self.lease,

@@ -20,7 +20,14 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from raftkv.client.compat import Compat
-from raftkv.client.coordination import CANCELLED_S, KEEPALIVES_PER_TTL, RETRY_S, Keepalive, release_lease
+from raftkv.client.coordination import (
+    CANCELLED_S,
+    KEEPALIVES_PER_TTL,
+    RETRY_S,
+    Keepalive,
+    lease_ttl_s,
+    release_lease,
+)
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of, fields_of_key
 from raftkv.client.headroom import Size
@@ -189,8 +196,8 @@ class Queue:
         self._requests = requests_of(client)
         self._name = name
         self._ttl_s = seconds(ttl_s)
-        self._protocol = QueueRequests(client, name, self._ttl_s, policy)
-        self._fallback = QueueTransactions(client, name, self._ttl_s, policy)
+        self._protocol = QueueRequests(client, name, lease_ttl_s(client, self._ttl_s), policy)
+        self._fallback = QueueTransactions(client, name, lease_ttl_s(client, self._ttl_s), policy)
 
     @property
     def races_lost(self) -> int:

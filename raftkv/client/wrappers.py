@@ -135,6 +135,11 @@ def thread_of(wrapper: Synchronous) -> LoopThread:
     return wrapper._thread
 
 
+def asynchronous_of(wrapper: Synchronous) -> Any:
+    """Returns the wrapped object, which is not part of the public API either."""
+    return wrapper._asynchronous
+
+
 class SyncBlock(AbstractContextManager[T]):
     """An asynchronous context manager, such as a lock, as a `with` block or a decorator.
 
