@@ -11,7 +11,7 @@ from http import HTTPStatus
 import click
 
 from cluster.commands.failures import describe
-from raftkv.client import ClientError, LockLost, OutcomeUnknown, OverQuota, Unavailable
+from raftkv.client import ClientError, LockLost, NotARaftkv, OutcomeUnknown, OverQuota, Unavailable
 
 RETRY_S = 1.0
 REPORT_INTERVAL_S = 60.0  # An error that persists is repeated this often.
@@ -48,6 +48,12 @@ class Retries:
 
 def _is_temporary(error: ClientError) -> bool:
     """Whether a retry may succeed. A rejected token counts as temporary, because its file may be about to be
-    replaced. A missing permission does not."""
-    is_unauthenticated = error.problem.status == HTTPStatus.UNAUTHORIZED
-    return is_unauthenticated or isinstance(error, Unavailable | OutcomeUnknown | OverQuota | LockLost)
+    replaced. A missing permission does not.
+
+    Only a node can reject a request for good. A proxy without a healthy backend may respond with anything,
+    such as 404 or a maintenance page."""
+    problem = error.problem
+    is_from_proxy = isinstance(error, NotARaftkv) or problem.code == f"http_{problem.status}"
+    if is_from_proxy or problem.status == HTTPStatus.UNAUTHORIZED:
+        return True
+    return isinstance(error, Unavailable | OutcomeUnknown | OverQuota | LockLost)

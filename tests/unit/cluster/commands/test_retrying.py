@@ -35,6 +35,22 @@ def test_an_invalid_token_is_retried_but_a_missing_permission_is_not(command, op
     assert result.stderr.count("retrying after unauthenticated") == bool(option)
 
 
+@pytest.mark.parametrize("command", ["watch a", "lock a", "elect a", "queue work a true"])
+@pytest.mark.parametrize(
+    "reply",
+    [
+        Reply(404, b"404 page not found"),
+        Reply(403, b"<html>"),
+        Reply(302, b"", {"Location": "/maintenance"}),
+    ],
+    ids=lambda reply: str(reply.status),
+)
+def test_only_a_node_can_reject_a_command_for_good(command: str, reply: Reply) -> None:
+    with node(*[reply] * 4, *[problem(403, "forbidden")] * 9) as fake:
+        result = run(*f"{command} --retry-forever --endpoints {fake.url}".split())
+    assert (result.exit_code, "raftkv: forbidden" in result.stderr) == (2, True), result.output
+
+
 def test_a_new_listing_reports_the_keys_that_have_vanished() -> None:
     with node(listing(1, "a", "b"), listing(5, "b", "c"), listing(9)) as fake:
         result = run(
