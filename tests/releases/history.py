@@ -55,6 +55,7 @@ RELEASES = (
     Release("0.5.0", "b12c6996", level=8),
     Release("0.6.0", "697d8fb9", level=9),
     Release("0.7.0", "cc65b700", level=10),
+    Release("0.8.0", "fb61c602", level=11),
 )
 
 

@@ -79,6 +79,7 @@ DELIBERATE = {
     "b12c6996": [TEST_POD],
     "697d8fb9": [TEST_POD],
     "cc65b700": [],
+    "fb61c602": [],
 }
 
 

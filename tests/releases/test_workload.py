@@ -31,12 +31,8 @@ CORRECTED: dict[str, list[str]] = {
     "operations": [],
     "without a quorum": [],
     "limits": [],
-    # A job takes fewer writes, so the revisions of a queue's keys and its fencing tokens are lower.
-    "commands": [
-        r"^kv list > stdout > 6 > column 2 > was",
-        r"^cat job.out > .*RAFTKV_JOB_TOKEN=.*, is .*RAFTKV_JOB_TOKEN=",
-    ],
-    "library": [r"^enter\(queue.take\(\)\).* > a Job > token > was"],
+    "commands": [],
+    "library": [],
 }
 # What the workload does not reach, and why. The tests below require everything else of the latest release.
 UNREACHED_ROUTES = {

@@ -141,6 +141,9 @@ kv import out.ndjson --prefix f/copy/ -o json
 kv import keys --prefix f/dir/ -o json
 kv import in.env --prefix f/env/ --strict --dry-run -o json
 ? kv import missing.json
+kv put f/env/STALE old
+kv import in.env --prefix f/env/ --prune --dry-run --exit-code
+kv import in.env --prefix f/env/ --prune -o json
 kv del --prefix f/ -o json
 
 LEASE= lease grant 86400

@@ -10,7 +10,7 @@ from raftkv.client import SyncClient
 
 # Of these fields only the type counts. They are random, depend on timing, or are text for people.
 VARYING = re.compile(
-    r"request_id|instance|detail|title|term|sha256|next_cursor|age_ms|seconds|hash"
+    r"request_id|instance|detail|title|term|sha256|next_cursor|age_ms|waited_ms|seconds|hash|log_end"
     r"|cluster_id|member_id|raft_term|raft(Applied)?Index|raftTerm|dbSize(InUse)?"
 )
 RANDOM = re.compile(r"rkv[\w-]{20,}|(?=\d*[a-f])[0-9a-f]{10,}|\d{13,}")  # tokens and ids

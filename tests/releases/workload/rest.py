@@ -239,6 +239,19 @@ DELETE /v1/kv?start=g/&end=g/4
 DELETE /v1/history?before=2
 DELETE /v1/history?before=99999
 
+POST /v1/queues/add?queue=post | one
+POST /v1/queues/add?queue_base64=cG9zdA== | two
+POST /v1/queues/claim?queue=post | {"ttl": "1d"} | LEASE=job.lease | FENCE=job.token
+POST /v1/queues/release?queue=post&lease=$LEASE&token=$FENCE | {"error": "not started"}
+POST /v1/queues/claim?queue=post | {"ttl": "1d"} | LEASE=job.lease | FENCE=job.token
+POST /v1/queues/complete?queue=post&lease=$LEASE&token=$FENCE
+POST /v1/queues/complete?queue=post&lease=$LEASE&token=$FENCE
+POST /v1/queues/claim?queue=post | {"ttl": "1d", "protect_last_attempt": true}
+  | LEASE=job.lease | FENCE=job.token
+POST /v1/queues/fail?queue=post&lease=$LEASE&token=$FENCE | {"error": "why", "attempts_max": 1}
+POST /v1/queues/claim?queue=post | {"wait": 0}
+DELETE /v1/kv?prefix=post/
+
 GET /v1/status | only name role leader ready revision keys
 GET /v1/kv/a | at n2
 GET /v1/status | at n2 | only name role leader ready revision keys
