@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -11,7 +12,7 @@ import pytest
 from tests.releases import own_tests
 from tests.releases.history import RELEASES, Release
 
-pytestmark = pytest.mark.needs("git history")
+pytestmark = [pytest.mark.needs("git history"), pytest.mark.filterwarnings("default:a known race")]
 
 MISSING = {
     # The runner of this manual was a part of the product. `test_readmes.py` runs its README.
@@ -36,28 +37,41 @@ PASSED_MIN = {
 }
 
 
+@pytest.mark.parametrize("part", own_tests.PARTS)
+def test_the_changed_tests_of_the_latest_release_pass(part: str, tmp_path: Path) -> None:
+    if not (changed := own_tests.changed(RELEASES[-1], part)):
+        pytest.skip("today's suite repeats all of them")
+    assert_pass(RELEASES[-1], part, tmp_path, passed_min=0, only=changed)
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("release", "part"),
     [
-        pytest.param(release, part, marks=() if release is RELEASES[-1] else pytest.mark.soak)
+        (release, part)
         for release in RELEASES
         for part in own_tests.PARTS
         if part not in MISSING.get(release.commit, ()) and (release.level >= 7 or part not in SINCE_0_4)
     ],
     ids=str,
 )
-@pytest.mark.filterwarnings("default:a known race")
 def test_the_tests_of_a_release_pass(release: Release, part: str, tmp_path: Path) -> None:
+    assert_pass(release, part, tmp_path, passed_min=PASSED_MIN[part] if release is RELEASES[-1] else 1)
+
+
+def assert_pass(
+    release: Release, part: str, tmp_path: Path, *, passed_min: int, only: Sequence[str] = ()
+) -> None:
     """A race in a released test can never be fixed, so a test that is listed with its race may run twice."""
     report, cache = tmp_path / "report.xml", f"--override-ini=cache_dir={tmp_path}"
-    status = own_tests.run(release, part, cache, f"--junitxml={report}")
+    status = own_tests.run(release, part, cache, f"--junitxml={report}", only=only)
     passed, races = read_report(report.read_text())
     if status == pytest.ExitCode.TESTS_FAILED and all(races.values()):
         warnings.warn(f"a known race: {races}", stacklevel=1)
-        status = own_tests.run(release, part, cache, "--last-failed")
+        status = own_tests.run(release, part, cache, "--last-failed", only=only)
     advice = f"repeat with: python -m {own_tests.__name__} {release} {part} -rs"
-    assert status == pytest.ExitCode.OK, advice
-    assert passed >= (PASSED_MIN[part] if release is RELEASES[-1] else 1), advice
+    assert status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED), advice
+    assert passed >= passed_min, advice
 
 
 def read_report(xml: str) -> tuple[int, dict[str, bool]]:

@@ -8,6 +8,8 @@ from its internal parts:
     nodes.py           becomes `tests/contract/conftest.py`, and starts real nodes through `raftkv.embedded`
     exceptions.toml    says which tests need not pass or may run twice, and why
 
+`changes.py` finds the tests that today's suite does not repeat. CI runs only those, and the soak runs all.
+
 To run one part or one file, with any options of pytest:
 
     python -m tests.releases.own_tests 347a8e21 objects -x
@@ -19,9 +21,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
-from tests.releases.history import CACHE, TODAY, Release, checkout, extracting
+from tests.releases.history import CACHE, ROOT, TODAY, Release, checkout, extracting
+from tests.releases.own_tests.changes import changed_tests
 from tests.support.waiting import TEST_HANG_S
 
 HERE = Path(__file__).parent
@@ -53,11 +57,13 @@ PARTS = {
 }
 
 
-def run(release: Release, part: str, *options: str) -> int:
-    """Runs one of `PARTS`, or a path within the release's `tests/`. Returns pytest's exit code."""
+def run(release: Release, part: str, *options: str, only: Sequence[str] = ()) -> int:
+    """Runs one of `PARTS`, or a path within the release's `tests/`. Returns pytest's exit code.
+
+    `only` restricts the run to the result of `changed`.
+    """
     stage = _stage(release)
-    patterns = [name.replace("/", "/**/test_") + ".py" for name in PARTS.get(part, "").split()]
-    files = [file for pattern in patterns for file in sorted((stage / "tests").glob(pattern))]
+    files = sorted({test.partition("::")[0] for test in only}) or _files(stage, part)
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "PYTEST_"))
     } | {
@@ -65,6 +71,8 @@ def run(release: Release, part: str, *options: str) -> int:
         "RAFTKV_COMPAT": release.compat,
         "RELEASE_COMMIT": release.commit,
         "RELEASE_ROOT": str(checkout(release).root),
+        # As an argument, a test whose whole file is skipped would be a usage error.
+        "RELEASE_TESTS": " ".join(only),
         "TEST_HANG_S": str(TEST_HANG_S),
     }
     if not (TODAY.root / "raftkv/client/compat.py").exists():
@@ -78,6 +86,22 @@ def run(release: Release, part: str, *options: str) -> int:
         *options,
     ]
     return subprocess.run(command, cwd=stage, env=environment, stdin=subprocess.DEVNULL).returncode
+
+
+def changed(release: Release, part: str) -> list[str]:
+    """Returns the tests of a part that today's suite does not repeat, as `FILE::NAME`."""
+    unedited = CACHE / f"tests-of-{release.commit}"  # The stage has lost two files of fixtures.
+    if not unedited.exists():
+        with extracting(release.commit, ("tests",), unedited):
+            pass
+    files = _files(unedited, part)
+    assert files, f"{release} has no tests for {part}"
+    return [f"{file}::{name}" for file in files for name in sorted(changed_tests(unedited, ROOT, file))]
+
+
+def _files(root: Path, part: str) -> list[Path]:
+    patterns = [name.replace("/", "/**/test_") + ".py" for name in PARTS.get(part, "").split()]
+    return [file.relative_to(root) for pattern in patterns for file in sorted((root / "tests").glob(pattern))]
 
 
 def _stage(release: Release) -> Path:

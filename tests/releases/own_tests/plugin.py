@@ -150,6 +150,8 @@ _original_import, builtins.__import__ = builtins.__import__, _import
 
 
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    if only := os.environ["RELEASE_TESTS"].split():
+        items[:] = [item for item in items if re.match(r".*?::\w+", item.nodeid)[0] in only]
     for item in items:
         test = item.nodeid.removeprefix("tests/")
         # A release's tests make warnings errors, but a new warning is no break.
