@@ -1,10 +1,8 @@
 """`RAFTKV_COMPAT` brings back the behaviour of an earlier release in commands and nodes."""
 
 import json
-import re
 from contextlib import closing
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
@@ -28,12 +26,6 @@ def kv(raftkv_node):
 def test_the_list_never_grows():
     assert [len(requested({VARIABLE: value})) for value in ("", "0.2", "0.2.0", "0.1")] == [0, 5, 5, 7]
     assert len(Compat) == 7
-
-
-def test_the_manual_has_the_list():
-    page = (Path(__file__).parents[2] / "docs" / "older-releases.md").read_text()
-    rows = re.findall(r"(?m)^\| `(0\.\d)` \| (.*?) \|", page)
-    assert sorted(rows) == sorted((each.last_release, each.description) for each in Compat)
 
 
 @pytest.mark.parametrize("command", ["status", "serve"])

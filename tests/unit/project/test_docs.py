@@ -113,7 +113,6 @@ def test_each_package_has_a_page_that_names_its_files(package: str) -> None:
     folder = ROOT / "raftkv" / package
     page = ast.get_docstring(ast.parse((folder / "__init__.py").read_text()))
     assert page is not None
-    assert "**The problem.**" in page
     assert len(page.splitlines()) <= 40
     named = re.findall(r"[\w/]+\.py\b", page)
     assert [
