@@ -1,5 +1,7 @@
 """Long-running campaigns that find what a single test run does not.
 
+    smoke        tests/campaigns/test_soak.py: starts the other campaigns, so that a broken one shows early
+    fast-tests   the linters and the fast tests as root on Debian's Python, where CI leaves them out
     simulation   scripts/campaigns/simulate.py with 3 and 5 nodes: membership changes, the whole program, and
                  watches and leases in turn
     planted-bugs tests/sim: the simulations must find each bug that is planted for them
@@ -24,9 +26,10 @@
                  script with its limits on latency
     console      tests/console: what each view costs a node of a large cluster, and what it shows in outages
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
-    releases     tests/releases: the older releases' own tests, and upgrades from them
+    releases     tests/releases: every release's own tests, and upgrades from the older releases
     dependencies tests/campaigns/test_dependencies.py: the oldest and newest libraries that raftkv allows
-    platforms    scripts/campaigns/newcomer: the README's commands on every Python, and on newer Debians
+    platforms    scripts/campaigns/newcomer: the README's commands on every Python, and on newer Debians;
+                 installations with pip and uv, without the lock files
     docker-build tests/campaigns/test_docker_build.py: `docker build .`, and the build that Compose runs
     planned-work tests/campaigns/planned_work: what clients notice of restarts and handovers
     siege        scripts/campaigns/siege.py: abusive low-privilege clients alongside well-behaved ones
@@ -88,7 +91,12 @@ SIMULATIONS = (
 INTERPRETED_SIMULATIONS = (*SIMULATIONS, ("--large-state",))  # The last one patches a compiled module.
 NEMESES = (("--deployed",), ("--turn-on-tls",), ("--membership",), ("--queues",), ("--nodes", "5"))
 ETCD_TRAFFIC = ("etcd", "kubernetes", "kubernetes-create-delete")
-PLATFORMS = ("3.11", "3.12", "3.13", "3.14", "3.15", "trixie", "testing")
+# These runs import every test, and run those that use real nodes or optional packages.
+WITHOUT_LOCK_FILES = ("3.15", "-q", "-k", "test_main_job or test_readme or test_spans or test_s3")
+PLATFORMS = (
+    *((platform,) for platform in ("3.11", "3.12", "3.13", "3.14", "3.15", "trixie", "testing")),
+    *((tool, *WITHOUT_LOCK_FILES) for tool in ("--pip", "--uv")),
+)
 FORMER_NAMES = {f"compiled-{name}": name for name in ("robustness", "kubernetes", "etcd-suite")}
 WITH_SOAK_TESTS = ("-m", "soak or not soak")
 NEMESIS_MINUTES_MAX = 5.0
@@ -176,7 +184,7 @@ def suite(name: str) -> Callable[[random.Random, int, float], list[str]]:
 
 
 def platforms(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
-    return ["scripts/campaigns/newcomer", PLATFORMS[number]]
+    return ["scripts/campaigns/newcomer", *PLATFORMS[number]]
 
 
 def siege(_rng: random.Random, _number: int, minutes_left: float) -> list[str]:
@@ -229,6 +237,13 @@ def compiled(
 
 def campaigns() -> list[Campaign]:
     return [
+        Campaign("smoke", 0.005, pytest("-m", "soak", "tests/campaigns/test_soak.py"), is_random=False),
+        Campaign(
+            "fast-tests",
+            0.005,
+            lambda *_: ["scripts/test", "--all", "-m", "not slow and not soak"],
+            is_random=False,
+        ),
         Campaign(
             "simulation", 0.20, simulation(*INTERPRETED_SIMULATIONS), modes=len(INTERPRETED_SIMULATIONS)
         ),

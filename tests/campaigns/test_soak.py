@@ -64,6 +64,7 @@ MOMENTS = [
 ]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("name", "arguments"), MOMENTS)
 def test_a_campaign_runs(name, arguments):
     command = CAMPAIGNS[name].command(random.Random(0), 0, 0.0)
@@ -91,7 +92,7 @@ def test_the_simulation_divides_any_time_between_all_its_modes(minutes, monkeypa
 
 def test_no_campaign_is_forgotten():
     names = {name.removeprefix("compiled-") for name in CAMPAIGNS}
-    assert names == LONG_BUILDS | {each.id for each in MOMENTS}
+    assert names - {"smoke", "fast-tests"} == LONG_BUILDS | {each.id for each in MOMENTS}
 
 
 def test_the_manual_says_what_each_campaign_checks():
@@ -101,7 +102,5 @@ def test_the_manual_says_what_each_campaign_checks():
 
 def test_every_soak_test_belongs_to_a_campaign():
     paths = {ROOT / word for each in CAMPAIGNS.values() for word in each.command(random.Random(0), 0, 0.0)}
-    files = {file for file in ROOT.glob("tests/**/test_*.py") if "mark.soak" in file.read_text()} - {
-        ROOT / __file__
-    }
+    files = {file for file in ROOT.glob("tests/**/test_*.py") if "mark.soak" in file.read_text()}
     assert [file for file in files if paths.isdisjoint({file, *file.parents})] == []
