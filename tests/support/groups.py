@@ -4,6 +4,8 @@ pytest            the first group: tests that are fast, and need only Python. Ra
 pytest --all      also those marked `slow` or `needs`. A test fails if the machine lacks what it needs
 pytest PATH       the same for one folder, file or test, but such a test is skipped
 pytest -m soak    what the expression selects. Soak tests run in no other way
+
+With `--passed=FILE`, several runs divide the tests between them: see `PassedTests`.
 """
 
 from __future__ import annotations
@@ -40,11 +42,15 @@ FIRST_GROUP_FILES = (
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run slow tests, and those that need more")
+    parser.addoption("--passed", type=Path, help="leave out the tests in this file, and add those that pass")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    seeds.is_first_group = _is_first_group(config)
+    file = config.getoption("passed")
+    seeds.is_sampled = _is_first_group(config) and not file
+    if file:
+        config.pluginmanager.register(PassedTests(file))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -70,6 +76,31 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.fail(f"{reason}. Run `scripts/test --all` as root on Debian, in a full clone", pytrace=False)
     if lacking:
         pytest.skip(reason)
+
+
+class PassedTests:
+    """Leaves out the tests that an earlier run has passed, so random tests must try all their cases.
+
+    Unlike a split by markers, this cannot lose a test that the earlier run had to skip.
+    """
+
+    def __init__(self, file: Path) -> None:
+        self._file = file.absolute()
+        self._passed: dict[str, bool] = {}
+
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        earlier = set(self._file.read_text().splitlines()) if self._file.exists() else set()
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in earlier])
+        items[:] = [item for item in items if item.nodeid not in earlier]
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.when == "call" or not report.passed:
+            self._passed[report.nodeid] = report.passed
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if not hasattr(session.config, "workerinput"):  # The main process gets the reports of all workers.
+            with self._file.open("a") as file:
+                file.writelines(f"{test}\n" for test, passed in self._passed.items() if passed)
 
 
 def _is_first_group(config: pytest.Config) -> bool:

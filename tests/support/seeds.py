@@ -11,12 +11,12 @@ import os
 FIRST_SEED = "TEST_FIRST_SEED"
 FIRST_GROUP_DIVISOR = 5
 
-is_first_group = False  # `groups.py` sets it before any test is imported.
+is_sampled = False  # `groups.py` sets it before any test is imported.
 
 
 def sample(count: int) -> int:
     """Returns `count`, or a fifth of it in the first group, which is run after every edit."""
-    return math.ceil(count / FIRST_GROUP_DIVISOR) if is_first_group else count
+    return math.ceil(count / FIRST_GROUP_DIVISOR) if is_sampled else count
 
 
 def seeds(count: int) -> range:
