@@ -33,6 +33,7 @@ from __future__ import annotations
 
 import logging
 import math
+import shlex
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -48,7 +49,7 @@ from raftkv.peers.admission import Hello
 from raftkv.peers.identity import generate_id
 from raftkv.raft.core.quorum import majority
 from raftkv.system.clock import now_s
-from raftkv.system.sync import replace_file
+from raftkv.system.sync import replace_file, sync_directory
 
 log = logging.getLogger("raftkv.node")
 
@@ -184,8 +185,16 @@ class Succession:
 
 def load_verdict(directory: Path) -> Verdict | None:
     """Blocks. Raises ClusterReplaced if that is the verdict, and Fatal if the file can't be read."""
+    verdict = read_verdict(directory)
+    if verdict is not None and verdict.is_replaced:
+        raise _replaced_error(directory, verdict)
+    return verdict
+
+
+def read_verdict(directory: Path) -> Verdict | None:
+    """Blocks. Raises Fatal if the file can't be read."""
     try:
-        verdict = msgspec.json.decode((directory / FILE).read_bytes(), type=Verdict)
+        return msgspec.json.decode((directory / FILE).read_bytes(), type=Verdict)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -193,9 +202,15 @@ def load_verdict(directory: Path) -> Verdict | None:
             f"{directory / FILE} can't be read ({error}). It records whether a recovered or restored cluster "
             "has replaced this one. If none has, delete the file"
         ) from error
-    if verdict.is_replaced:
-        raise _replaced_error(directory, verdict)
-    return verdict
+
+
+def forget_verdict(directory: Path) -> None:
+    """Lets the node start. It stops again if the other cluster returns. Blocks, and raises Fatal."""
+    try:
+        (directory / FILE).unlink()
+        sync_directory(directory)
+    except OSError as error:
+        raise Fatal(f"can't delete {directory / FILE}: {error}") from error
 
 
 def generate_recovered_id() -> str:
@@ -244,5 +259,6 @@ def _replaced_error(directory: Path, verdict: Verdict) -> ClusterReplaced:
         f"and runs at {verdict.address}. The data in {directory} is untouched, and may contain "
         "writes that are missing from the new cluster. To use this machine again, move the directory away, "
         "add a member to the new cluster (raftkv member add …), and start it with --join. To go back to this "
-        f"cluster instead, stop the new one and delete {directory / FILE}"
+        f"cluster instead, stop the new one and run: raftkv cluster abandon {verdict.cluster} --data-dir "
+        f"{shlex.quote(str(directory))}"
     )

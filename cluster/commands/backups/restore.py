@@ -33,7 +33,7 @@ from cluster.commands.backups.store_options import (
     store_option,
     target_options,
 )
-from cluster.commands.members.member_option import member_option
+from cluster.commands.members.member_option import member_option, members_from_environment
 from cluster.commands.wording import report
 from cluster.local.backup_settings import BackupSettings, save_backups
 from cluster.local.data_directory import (
@@ -146,7 +146,7 @@ store unreachable, 1 unusable restore point or any other error."""
 )
 @member_option(
     "Member of the new cluster, in the same format as for `raftkv serve`. [default: the members of `raftkv "
-    "up`]"
+    "up`; with --only, RAFTKV_MEMBER]"
 )
 @click.option(
     "--nodes", type=Number(1, NODES_MAX), help="Number of nodes, when restoring for `raftkv up`. [default: 3]"
@@ -205,14 +205,17 @@ def restore(
 
     The backup is verified before it is restored, and the target directories must be empty. The restored
     cluster has a new cluster ID, so members of the original cluster cannot join it.
+
+    A backup contains tokens but not settings, so the restored nodes require the tokens only if you start them
+    with --auth.
     """
     if new_cluster_id and not CLUSTER_ID.fullmatch(new_cluster_id):
         raise click.UsageError(
             "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
         )
     revisions = _revisions(short=short_revisions, long=long_revisions)
-    if only is not None and not members:
-        raise click.UsageError("--only needs --member for all members")
+    if only is not None and not (members := members or members_from_environment()):
+        raise click.UsageError("--only needs --member for all members, or RAFTKV_MEMBER")
     if only is not None and len(members) > 1 and not new_cluster_id:
         raise click.UsageError(
             "restoring one member of several needs --new-cluster-id: generate an id with `openssl rand "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -25,7 +26,16 @@ def member_option(help: str, *, required: bool = False) -> Callable[[Any], Any]:
     )
 
 
+def members_from_environment() -> tuple[Member, ...]:
+    """Returns the members that `raftkv serve` would read from RAFTKV_MEMBER, as in a node's container."""
+    return _parse(tuple(os.environ.get("RAFTKV_MEMBER", "").split()))
+
+
 def parse_members(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[Member, ...]:
+    return _parse(texts)
+
+
+def _parse(texts: tuple[str, ...]) -> tuple[Member, ...]:
     try:
         members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts) if texts else ()
     except ConfigError as error:

@@ -8,11 +8,14 @@ Members of the old cluster stop when they reach the new one, so the command firs
 really lost. If the old cluster still serves, the result is only a *copy*, an independent cluster that leaves
 the old one running. The disk is also compared with the running members and the backups
 (`cluster/backups/later_writes.py`).
+
+`raftkv cluster abandon` lets an old member start again after an unwanted recovery or restore has stopped it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -37,7 +40,7 @@ from cluster.commands.backups.store_options import (
     skip_lost_option,
 )
 from cluster.commands.connection import client_settings, security_options
-from cluster.commands.members.member_option import member_option
+from cluster.commands.members.member_option import member_option, members_from_environment
 from cluster.commands.wording import report
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.restore.moments import text_of
@@ -47,7 +50,7 @@ from raftkv.node.copies import Original
 from raftkv.node.in_place import locked, old_data_in, set_aside
 from raftkv.node.restore import choose_revisions, require_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
-from raftkv.node.succession import generate_recovered_id, load_verdict
+from raftkv.node.succession import forget_verdict, generate_recovered_id, load_verdict, read_verdict
 from raftkv.peers.identity import name_in
 from raftkv.raft.core.quorum import majority
 from raftkv.system.phrases import counted, inflected, phrase
@@ -144,8 +147,7 @@ To test recovery on a stopped learner's machine, using different ports:
 )
 @member_option(
     "Member of the new cluster, in the same format as for `raftkv serve`. You can start with one member and "
-    "add others later.",
-    required=True,
+    "add others later. [default: the entry for RAFTKV_NAME in RAFTKV_MEMBER]",
 )
 @click.option(
     "--snapshots",
@@ -202,6 +204,10 @@ def recover(
     the new cluster is created as a copy. This check does not require a token, but it does require --cert-file
     if the members use mutual TLS. The command also reports any running member or backup with later writes.
     """
+    own_name = os.environ.get("RAFTKV_NAME")
+    members = members or tuple(each for each in members_from_environment() if each.name == own_name)
+    if not members:
+        raise click.UsageError("Missing option '--member'.")
     directories = {member.name: data_dir / member.name for member in members}
     if len(members) == 1:
         directories = {members[0].name: data_dir}
@@ -286,6 +292,43 @@ def recover(
                 "the lost writes may include revocations, so revoked tokens and withdrawn permissions can be "
                 "valid again. Review `raftkv token list` and `raftkv role list`"
             )
+
+
+@click.command(
+    epilog="Example: raftkv cluster abandon 5f0c1a9e7b3d42c8000001a3c4d5e6f7 --data-dir /var/lib/raftkv"
+)
+@click.argument("cluster", metavar="ID")
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    required=True,
+    help="Data directory of the original member.",
+)
+@backup_key_option
+@security_options
+def abandon(cluster: str, data_dir: Path) -> None:
+    """Return a member to its original cluster after it has shut down for the recovered or restored cluster
+    ID. The writes of that cluster are not carried over.
+
+    Stop the nodes of the abandoned cluster and move their data aside first. The command fails while one of
+    them runs at the address of an original member, because both clusters would accept writes.
+    """
+    with exit_on_raftkv_error():
+        verdict = read_verdict(data_dir)
+        if verdict is None or not verdict.is_replaced:
+            click.echo(f"no other cluster has stopped a member in {data_dir}: nothing to do")
+            return
+        if verdict.cluster != cluster:
+            raise BadRequest(f"this member has stopped for cluster {verdict.cluster}, not for {cluster!r}")
+        own = read_salvaged(data_dir, disk_keys()).recovered
+        answers = _ask(Original(own.cluster, own.source_members))
+        if answers.successors:
+            raise BadRequest(
+                f"the new cluster still runs at {', '.join(sorted(answers.successors))}: stop those nodes "
+                "and move their data aside first. Nothing was changed."
+            )
+        forget_verdict(data_dir)
+    click.echo(f"abandoned: cluster {cluster}. Start this node to continue with cluster {own.cluster}")
 
 
 def _wait_for_answers(old: Original, stopped: Collection[str], wait_s: float) -> Answers:

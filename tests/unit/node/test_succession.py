@@ -74,7 +74,9 @@ def test_the_verdict_on_a_new_cluster_at_a_members_address(
 def test_a_replaced_node_starts_only_after_its_file_is_deleted(tmp_path):
     node, _ = start(tmp_path)
     node.on_dialed(OWN, "n1", hello(NEW, Predecessor(OTHER, False), Predecessor(OLD, True)), has_leader=True)
-    with pytest.raises(ClusterReplaced, match=f"{NEW}.* at 10.0.0.1:8401.*delete {tmp_path / FILE}"):
+    with pytest.raises(
+        ClusterReplaced, match=f"{NEW}.* at 10.0.0.1:8401.*abandon {NEW} --data-dir {tmp_path}"
+    ):
         start(tmp_path)
     (tmp_path / FILE).unlink()
     assert not start(tmp_path)[0].is_replaced

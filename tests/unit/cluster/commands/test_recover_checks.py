@@ -198,6 +198,19 @@ def test_a_disk_that_has_met_a_successor_is_not_recovered(survivor):
     assert "already replaced" in survivor.recover("--strict", rejected=True)
 
 
+def test_a_successor_can_be_abandoned_only_by_name_and_once_it_has_stopped(survivor):
+    def abandon_cluster(name):
+        return run("cluster", "abandon", name, f"--data-dir={survivor.disk}").exit_code
+
+    survivor.ask.side_effect = [Answers(successors=["n2"]), Answers()]
+    (survivor.disk / "successor.json").write_text('{"cluster": "b", "address": "c", "is_replaced": true}')
+    assert (abandon_cluster("other"), abandon_cluster("b")) == (2, 2)
+    with pytest.raises(Fatal, match="raftkv cluster abandon b"):
+        DataDirectory.open(survivor.disk, "n1", NOT_ENCRYPTED, None)
+    assert (abandon_cluster("b"), abandon_cluster("b")) == (0, 0)
+    DataDirectory.open(survivor.disk, "n1", NOT_ENCRYPTED, None).close()
+
+
 def test_members_that_return_during_the_comparison_stop_it(survivor):
     survivor.ask.side_effect = [Answers(), Answers(serving=["n2"])]
     survivor.recover(rejected=True)
