@@ -102,6 +102,9 @@ class StoreJobs:
                 if store is not None:
                     mark = partial(mark_copy, store, engine.membership.cluster, copy_of)
                     supervisor.repeat(f"mark_{role}", partial(self._retry, f"mark-{role}", mark))
+        elif not (engine.membership.predecessors or engine.membership.store or engine.machine.keys):
+            check = partial(_warn_of_other_backups, self._remote, engine.membership.cluster)
+            supervisor.repeat("check_store", partial(self._retry, "mark-store", check))
         self._ensure_backup(engine, local)
         self.maintenance.start(supervisor)
         supervisor.repeat("probe_store", self._store_probe.step)
@@ -226,6 +229,19 @@ class StoreJobs:
         self.was_abandoned = not await self._executors.leave_store()
         if not self.was_abandoned:
             await asyncio.to_thread(self.values.stores.close)
+
+
+def _warn_of_other_backups(store: BackupStore, cluster: str) -> None:
+    """Members that have all lost their disks bootstrap an empty cluster, which looks healthy. Blocks."""
+    if others := [each for each in store.clusters() if each != cluster]:
+        log.warning(
+            "store_has_other_cluster cluster=%s: this cluster is new and EMPTY, but %s has the backups of "
+            "cluster %s. If you expected that data, stop the clients and restore it. `raftkv backup status` "
+            "lists the backups",
+            cluster,
+            store.url,
+            ", ".join(others),
+        )
 
 
 class StoreProbe:

@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import subprocess
+from contextlib import contextmanager
 
 import pytest
 from click.testing import CliRunner
@@ -208,3 +209,52 @@ def test_a_recovery_in_place_is_refused_while_the_cluster_has_a_leader(site, tmp
         "cluster", "recover", "--unsafe", "--in-place", *where, code=2
     )
     assert read_salvaged(disk).recovered.cluster == site.status("n1")["cluster_id"]
+
+
+def test_a_cluster_that_starts_empty_on_old_backups_warns_and_fails_the_drill(tmp_path):
+    settings = {"nodes": 1, "base_port": find_base_port(1), "extra_args": ("--snapshots", tmp_path.as_uri())}
+    with LocalCluster(tmp_path / "lost", **settings) as lost, SyncClient(lost.api_urls()) as client:
+        lost.start_all()
+        lost.wait_ready()
+        client.put("order", "paid")
+        client.create_snapshot()
+        lost_id = client.status()["cluster_id"]
+        assert "store_has_other_cluster" not in lost.log_path("n1").read_text()
+    with LocalCluster(tmp_path / "empty", **settings) as empty:
+        empty.start_all()
+        empty.wait_ready()
+        wait_until(lambda: lost_id in empty.log_path("n1").read_text())
+        wait_until(lambda: empty.status("n1")["log_archive"]["index"] > 2)
+        result = run("backup", "drill", "--endpoints", empty.api_url("n1"))
+        assert (result.exit_code, f"--cluster {lost_id}" in result.stderr) == (2, True)
+
+
+def test_the_alarm_after_a_recovery_without_the_backup_key_leads_to_working_backups(tmp_path, monkeypatch):
+    old, new, base_port = (tmp_path / "old").as_uri(), (tmp_path / "new").as_uri(), find_base_port(1)
+
+    @contextmanager
+    def started(store, key):
+        monkeypatch.setenv("RAFTKV_BACKUP_KEY", key * 64)
+        settings = {"extra_args": ("--snapshots", store), "env": {"RAFTKV_BACKUP_KEY": key * 64}}
+        with LocalCluster(tmp_path / "nodes", nodes=1, base_port=base_port, **settings) as cluster:
+            cluster.start_all()
+            cluster.wait_ready()
+            with SyncClient(cluster.api_urls()) as client:
+                yield client
+
+    with started(old, "a") as client:
+        client.put("order", "paid")
+        client.create_snapshot()
+    environment = {
+        "RAFTKV_BACKUP_KEY": "b" * 64,
+        "RAFTKV_NAME": "n1",
+        "RAFTKV_MEMBER": f"n1=127.0.0.1:{base_port + 1},http://127.0.0.1:{base_port} n2=[::1]:1,http://[::1]:2",
+    }
+    where = (f"--from={tmp_path}/nodes/n1", f"--data-dir={tmp_path}/nodes/n1", f"--lost-store={old}")
+    words = ["cluster", "recover", "--unsafe", "--strict", "--in-place", *where]
+    assert CliRunner().invoke(cli, words, env=environment).exit_code == 0
+    with started(old, "b") as client:
+        wait_until(lambda: "set --snapshots to a new, empty" in str(client.status()["alarms"]))
+    with started(new, "b") as client:
+        client.create_snapshot()
+    assert json.loads(run("backup", "export", "order", "--from", new).stdout)["value"] == "paid"

@@ -20,7 +20,7 @@ from raftkv.backup.layout.lineage import original_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move, successor_of
 from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import History, clusters_in
+from raftkv.backup.restore.recovery import History, clusters_in, successors_of
 from raftkv.backup.restore.tokens import staleness_of
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.rest.schemas.snapshots import describe_backups
@@ -56,6 +56,9 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         **describe_backups(history),
         "stale": staleness_of(history) or None,
         "copy_of": original_of(store, cluster),
+        "has_writes": history.has_writes,
+        "predecessors": history.predecessors(),
+        "successors": successors_of(store, cluster),
         "moved_to": successor_of(store, cluster),
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
         "former_url": move.former_url or None,
@@ -81,6 +84,8 @@ def _print_summary(document: dict[str, Any], url: str) -> None:
     )
     if document["copy_of"]:
         click.echo(f"It is a copy of cluster {document['copy_of']}.")
+    for successor in document["successors"]:
+        click.echo(f"Cluster {successor} was recovered or restored from it.")
     if document["former_url"]:
         click.echo(f"Don't delete {document['former_url']}: it is another path to this same store.")
     if document["moved_to"]:

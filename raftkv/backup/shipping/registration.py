@@ -20,6 +20,7 @@ import msgspec
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older import format_1
 from raftkv.backup.older.markers import check_has_values
+from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
 
 T = TypeVar("T")
@@ -80,6 +81,19 @@ class StoreRegistration:
     def register(self) -> StoreUse:
         """Verifies the recorded store, or else finds or creates one to record. Raises StoreUnavailable."""
         recorded = self._committed.recorded
+        try:
+            return self._register(recorded)
+        except StoreUnavailable as error:
+            if recorded is not None or error.reason not in ("no_key", "other_key"):
+                raise
+            # A cluster that has recorded no store yet, as after a recovery, is free to choose another.
+            raise StoreUnavailable(
+                f"{error}. If that key is lost, set --snapshots to a new, empty backup store on every node, "
+                "and restart them one at a time",
+                reason=error.reason,
+            ) from error
+
+    def _register(self, recorded: StoreIdentity | None) -> StoreUse:
         if self._committed.level_1 and recorded is None:
             if self._store.is_new():
                 if self._clock() < self._level_due_at:

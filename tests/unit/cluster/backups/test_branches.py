@@ -1,6 +1,7 @@
 """A restore or a drill discards another cluster's writes only with consent."""
 
 import itertools
+import json
 import re
 
 import pytest
@@ -138,3 +139,14 @@ def test_the_last_machine_is_restored_after_the_others_have_begun_to_back_up(bac
     backups.add(B, A)
     backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n2")
     backups.restore(A, f"--new-cluster-id={C}", "--only=n2", rejected=True)
+
+
+def test_the_status_says_how_the_clusters_are_related(backups):
+    backups.add(A)
+    backups.add(B, A)
+    backups.add(C, is_empty=True)
+    lines = run("backup", "status", f"--from={backups.store.url}", "-o", "json").stdout.splitlines()
+    found = [
+        (each["predecessors"], each["successors"], each["has_writes"]) for each in map(json.loads, lines)
+    ]
+    assert found == [([], [B], True), ([A], [], True), ([], [], False)]
