@@ -281,6 +281,7 @@ class Engine:
 
     def peer_disconnected(self, peer: str) -> None:
         def disconnected() -> None:
+            self.health.peer_disconnected(peer)
             self.core.peer_disconnected(peer)
             # A removed member that restarts before the next tick would never hear of its removal again.
             self.changes.departures.tick()

@@ -45,7 +45,7 @@ class CapacityCheck:
         self._data_dir = config.data_dir
         self._memory_bytes_max = config.limits.memory_bytes_max
         self._measured_space: DiskSpace | None = None  # None until the disk has been measured once
-        self.data_bytes_max: int | None = None  # how much data fits in memory, by the latest reading
+        self._state_bytes = 0  # the size of the data at the latest reading
         self._read_at = (0, 0)  # the journal's position and the applied index at the last `read_followers`
         self._history_trim = HistoryTrim(service.writes.write_own)
 
@@ -96,9 +96,27 @@ class CapacityCheck:
         # still run.
         finally:
             capacity.read(reading, memory_of(service.machine))
-            self.data_bytes_max = capacity.data_bytes_max(state_bytes)
+            self._state_bytes = state_bytes
+            self._read_majority()
             # Idempotency keys that have their own TTL are limited by the spare memory.
             service.writes.keys.long_lived.read_memory(capacity.spare_memory_bytes())
+
+    def data_bytes_max(self) -> int | None:
+        """Returns how much data fits in this node's memory, or None if that is unknown.
+
+        The leader rejects writes by this figure. It depends on the other members as well as on the reading,
+        and they change between two readings, so it must not be cached.
+        """
+        if self._raft.engine is None:
+            return None
+        self._read_majority()
+        return self._service.capacity.data_bytes_max(self._state_bytes)
+
+    def _read_majority(self) -> None:
+        if (engine := self._raft.engine) is not None:
+            # A node sends its first health report before it has any records.
+            records = engine.health.records or engine.health.records_for(engine.core.membership)
+            self._service.capacity.read_majority(is_dispensable=is_dispensable(engine.name, records))
 
     def read_followers(self) -> None:
         """Call this when the members' health records were updated. A leader with ample disk space calls `run`
@@ -109,8 +127,7 @@ class CapacityCheck:
             return
         records = engine.health.records if engine.core.is_leader else ()
         followers = [each for each in records if each.name != engine.name]
-        # A voter is dispensable if a majority has space for more data without it.
-        capacity.read_majority(is_dispensable=is_dispensable(engine.name, engine.health.records))
+        self._read_majority()
         capacity.read_voter(voter_with_least_memory(followers), machine.bytes)
         self._service.writes.keys.read_followers(followers)
         if self._measured_space is None:

@@ -220,7 +220,7 @@ class NodeServer:
         limits = self.config.limits
         return structs.replace(
             _condition_of(self._service, self.security),
-            data_bytes_max=self._capacity.data_bytes_max,
+            data_bytes_max=self._capacity.data_bytes_max(),
             idempotency_bytes_max=limits.idempotency_bytes_max if limits.memory_bytes_max else None,
             history_bytes_max=self._history_bytes_max,
             backup_lag_s=self._backup_lag_s,

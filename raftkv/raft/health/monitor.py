@@ -246,6 +246,13 @@ class HealthMonitor:
             self._job_failed_at[peer] = now
         self._update_records()
 
+    def peer_disconnected(self, peer: str) -> None:
+        """Forgets how much data the peer can hold. It may restart with free memory, and the old figure would
+        then reject writes until its first report arrives."""
+        if (report := self._reports.get(peer)) is not None:
+            message = replace(report.message, data_bytes_max=None)
+            self._reports[peer] = _Report(report.reasons, report.received_at, message)
+
     def _update_records(self) -> None:
         self.records = self.records_for(self._core.membership)
         if self.shares_placement:
