@@ -191,10 +191,8 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
 
 def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Limits) -> Any:
     """Builds an operation that has both forms. It applies to a range unless it names a key."""
-    if name == "delete":
-        _reject_ignored_bounds(payload, at, limits)
+    start, end = _range(payload, at, limits, narrows=name != "delete")
     if optional_bytes(payload, "key", at) is None:
-        start, end = _range(payload, at, limits)
         ranged = ON_RANGE[name]
         return ranged.of(start, end, parse_arguments(payload, ranged.parameters, at, limits), limits)
     for parameter in ON_RANGE[name].parameters:
@@ -206,39 +204,41 @@ def _key_or_range_operation(name: str, payload: _RangeBody, at: str, limits: Lim
     return key_operation(name, payload, at, limits)
 
 
-def _reject_ignored_bounds(body: _RangeBody, at: str, limits: Limits) -> None:
-    """Raises BadRequest if a delete gives several of `key`, `prefix`, `start` and `end`, and the one that
-    `_range` picks covers keys that another excludes. The delete would then remove keys that a list with the
-    same parameters does not show."""
-    start, end = _range(body, at, limits)
-    prefix, lower, upper = (optional_bytes(body, name, at) or b"" for name in ("prefix", "start", "end"))
-    for name, low, high in (
-        ("prefix", prefix, prefix_end(prefix)),
-        ("start", lower, None),
-        ("end", b"", upper),
-    ):
-        if start < low or (high and (end is None or end > high)):
-            raise BadRequest(
-                f"{at}.{name}: it would be ignored, and keys beyond it would be deleted; give only one of "
-                "key, prefix, or start and end"
-            )
-
-
-def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
+def _range(body: _RangeBody, at: str, limits: Limits, *, narrows: bool = True) -> tuple[bytes, bytes | None]:
     """Returns the bounds of `start <= key < end`. An `end` of None is unbounded.
 
-    If several forms are given, `key` wins over `prefix`, and `prefix` over `start` and `end`. Rejecting that
-    would break programs, since released versions accept it. Only a delete is checked further.
+    `start` and `end` narrow a prefix, as in a list. Without `narrows`, they raise BadRequest instead, as in
+    `DELETE /v1/kv`. So does a `key` that another member excludes. A redundant member is always accepted.
     """
+    prefix = optional_bytes(body, "prefix", at)
+    lower, upper = optional_bytes(body, "start", at), optional_bytes(body, "end", at) or None
+    end: bytes | None
     if optional_bytes(body, "key", at) is not None:
-        key = parse_key(body, at, limits)
-        return key, key + b"\0"
-    prefix, start = optional_bytes(body, "prefix", at), optional_bytes(body, "start", at)
-    if prefix is not None:
-        return prefix, prefix_end(prefix)
-    if start is None:
+        start = parse_key(body, at, limits)
+        end, narrows = start + b"\0", False
+        if prefix and not start.startswith(prefix):
+            raise _conflict(f"{at}.prefix")
+    elif prefix is not None:
+        start, end = prefix, prefix_end(prefix)
+    elif lower is not None:
+        return lower, upper
+    else:
         raise BadRequest(f"{at}: names no key; expected one of {_RANGE}")
-    return start, optional_bytes(body, "end", at) or None
+    if lower is None and upper is None:
+        return start, end
+    low, high = max(start, lower or b""), min(filter(None, (end, upper)), default=None)
+    if not narrows and (low, high) != (start, end):
+        raise _conflict(f"{at}.start" if low != start else f"{at}.end")
+    if high is not None and low >= high:
+        return start + b"\0", start + b"\0"  # An empty range within the prefix needs no other permission.
+    return low, high
+
+
+def _conflict(at: str) -> BadRequest:
+    return BadRequest(
+        f"{at}: it would be ignored, although it excludes keys that are selected; give only one of key, "
+        "prefix, or start and end"
+    )
 
 
 def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
@@ -246,9 +246,9 @@ def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompa
     a range of one key."""
     target, value = body.target, _expected_value(body, at)
     names_key = body.key is not UNSET or body.key_base64 is not UNSET
-    if names_key and target != "lease":
-        return Compare(parse_key(body, at, limits), target, body.op, value)
     start, end = _range(body, at, limits)
+    if names_key and target != "lease":
+        return Compare(start, target, body.op, value)
     return RangeCompare(start, end, target, body.op, value)
 
 

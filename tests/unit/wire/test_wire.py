@@ -252,24 +252,19 @@ def test_route_names_and_paths_are_unique() -> None:
     assert len({route.name for route in ROUTES}) == len(ROUTES)
 
 
-@pytest.mark.parametrize(
-    ("counts", "ignored"),
-    [
-        ({"key": "k"}, {"prefix": "p", "start": "a", "end": "b"}),
-        ({"prefix": "p"}, {"start": "p1", "end": "p2"}),
-    ],
-)
-def test_a_key_wins_over_a_prefix_and_a_prefix_over_bounds(
-    counts: dict[str, str], ignored: dict[str, str]
+@pytest.mark.parametrize("excluding", [{"prefix": "p"}, {"start": "l"}, {"end": "k"}])
+@pytest.mark.parametrize("target", [None, "value", "lease"])
+def test_a_key_is_rejected_only_beside_a_member_that_excludes_it(
+    target: str | None, excluding: dict[str, str]
 ) -> None:
-    def transaction(keys: dict[str, str]) -> object:
-        body = {
-            "compare": [{**keys, "target": "version", "value": 1}],
-            "success": [{"get": keys}],
-        }
+    def transaction(**keys: str) -> object:
+        compare = {**keys, "target": target, "value": "1"}
+        body = {"compare": [compare]} if target else {"success": [{"get": keys}]}
         return parse_transaction(json.dumps(body).encode(), Limits())
 
-    assert transaction(counts | ignored) == transaction(counts)
+    assert transaction(key="k", prefix="", start="k", end="") == transaction(key="k")
+    with pytest.raises(BadRequest, match="it would be ignored"):
+        transaction(key="k", **excluding)
 
 
 @pytest.mark.parametrize(
