@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import asyncio
 import re
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable
 from enum import Enum, auto
+from itertools import accumulate
 from math import inf
 from time import monotonic
 from typing import NamedTuple, Protocol
@@ -33,6 +35,7 @@ from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import HEADER
 
 BUFFERED_BYTES_MAX = 128 << 10
+PIECE_BYTES = 256 << 10  # A body that was read ahead reaches its handler in pieces of about this size.
 FREE_BYTES = 4096  # a body up to this size is not charged to the budget
 # How long a connection waits for its client before it counts as idle. Idle ones are evicted first.
 EVICTION_GRACE_S = 2.0
@@ -159,6 +162,23 @@ class Body:
         """Like `read`, but returns None for a longer body, of which `pieces` then still yields every byte."""
         if self._whole is not None:
             return self._whole if len(self._whole) <= limit else None
+        if (taken := await self._take_all_within(limit)) is not None:
+            self._whole = b"".join(taken)
+        return self._whole
+
+    async def verify_ahead(self) -> None:
+        """Checks the body's digest, if it has one, before a handler acts on its `pieces`. Raises like those.
+
+        That takes the whole body into memory. One that needs more than a quarter of the budget is checked
+        only at its end, because a stream may have any length.
+        """
+        if self._claims is not None and self._claims.has_digest:
+            taken = await self._take_all_within(self._connection.server.memory.capacity // 4)
+            if taken is not None:
+                self._put_back(taken)
+
+    async def _take_all_within(self, limit: int) -> list[bytes] | None:
+        """Takes the whole body. If it exceeds `limit`, leaves all of it for `pieces`, and returns None."""
         if self.length is not None and self.length > limit:
             return None
         taken: list[bytes] = []
@@ -166,11 +186,13 @@ class Body:
             taken.append(piece)
             self._kept_bytes += len(piece)
             if self._kept_bytes > limit:
-                self._buffer.put_back(taken)
-                self._kept_bytes = 0
+                self._put_back(taken)
                 return None
-        self._whole = b"".join(taken)
-        return self._whole
+        return taken
+
+    def _put_back(self, taken: list[bytes]) -> None:
+        self._buffer.put_back(taken)
+        self._kept_bytes = 0
 
     async def pieces(self, *, stall_s: float = inf) -> AsyncIterator[bytes]:
         """Yields the body as it arrives.
@@ -192,7 +214,8 @@ class Body:
 
     def _take(self) -> bytes:
         piece = self._buffer.take()
-        self._connection.resume_body()
+        if not self._buffer.pieces:
+            self._connection.resume_body()
         return piece
 
     async def _wait_for_client(self, began: float, stall_s: float) -> None:
@@ -397,8 +420,12 @@ class _Buffer:
         self.added_bytes += size
 
     def take(self) -> bytes:
-        data = b"".join(self.pieces)
-        self.pieces, self.size = [], 0
+        count = len(self.pieces)
+        if self.size > PIECE_BYTES:
+            count = bisect_left(list(accumulate(map(len, self.pieces))), PIECE_BYTES) + 1
+        data = b"".join(self.pieces[:count])
+        del self.pieces[:count]
+        self.size -= len(data)
         return data
 
     def put_back(self, taken: list[bytes]) -> None:

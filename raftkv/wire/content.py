@@ -46,6 +46,10 @@ class BodyClaims:
         self._received_bytes = 0
         _reject_partial(self._range, length)
 
+    @property
+    def has_digest(self) -> bool:
+        return bool(self._digests)
+
     def update(self, piece: bytes) -> None:
         self._received_bytes += len(piece)
         for each in self._hashes.values():

@@ -83,6 +83,7 @@ class Relay:
 
         Raises rejections (not applied), CommitTimeout (unknown), and errors from reading the body."""
         if request.route.name == "batch":
+            await request.body.verify_ahead()
             own_response = await _serve_if_leader(request)
             return own_response or await _relay_batch(request, self.leader, self._batch_slots)
         body = await request.body.read(*self._body_limit(request))

@@ -79,6 +79,8 @@ async def batch(request: Request) -> Streamed:
     fence_of(request)
     request.check_writable()
     request.body.send_continue()  # the response starts before the body is read
+    await request.body.verify_ahead()
+    request.recheck_rights()
     return Streamed(Response(200, content_type=NDJSON), BatchRunner(request).responses())
 
 

@@ -85,7 +85,10 @@ SECTIONS = {
             "batch_line_bytes_max",
             "batch_in_flight_max",
             "exports_max",
-        ]
+        ],
+        "A batch with a digest header is held in memory and verified before its first line is executed. If "
+        "it is larger than a quarter of `--buffered-body-bytes-max` (64MiB by default), it is executed as it "
+        "arrives, and a mismatch is reported at the end of the response.",
     ),
     "Members, memory and disk": Section(
         [
