@@ -18,6 +18,7 @@ token once and caches the result until the token's record in the replicated stat
     handover.py        when tokens may pass from their creator to another administrator
     bootstrap.py       the first administrator of a new cluster
     audit.py           records administrative actions, denials and key accesses, in the log and in a file
+    log_text.py        escapes the values in log lines
     redaction.py       removes secrets from log lines
 
 A **grant** is a role (read, write, admin) with a key prefix, or another role alone. A token permits what any

@@ -5,7 +5,7 @@
     data_access    who=ID:NAME what="METHOD TEMPLATE" writes=["a"] reads=[] status=200 revision=57 …
 
 `what` is the route's template. Only `data_access` has keys, and only the audit file has that event. `target`
-is a token's id, a member's name or a snapshot's id.
+is a token's id, a member's name, a snapshot's id or a quota's prefix.
 
 The node that serves or denies a request records it, so a request that a follower relays (proxies) to the
 leader is recorded by the leader. Leaving that to the follower would be unsafe: a client could then avoid the
@@ -28,6 +28,7 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Final, Literal, Protocol
 
+from raftkv.access.log_text import event_fields, event_text
 from raftkv.errors import NotAudited, RaftkvError
 from raftkv.kv.operations.operation import KeyRole
 from raftkv.kv.prefixes import beginning
@@ -108,15 +109,16 @@ class Audit:
         line = file.access_line(
             who,
             what,
-            writes=self._render_keys(writes),
-            reads=self._render_keys(reads),
+            writes=self.render_keys(writes),
+            reads=self.render_keys(reads),
             status=status,
             revision=revision,
             request_id=request_id,
         )
         file.add(line)
 
-    def _render_keys(self, keys: Collection[bytes]) -> Sequence[str]:
+    def render_keys(self, keys: Collection[bytes]) -> Sequence[str]:
+        """Returns the keys or prefixes as they may appear in a record."""
         if not keys:
             return ()
         if self._hmac_key is not None:
@@ -159,9 +161,11 @@ class Audit:
     def record(self, level: int, event: str, *values: object) -> None:
         """Writes an event to the log and to the audit file. The file is not a handler of the logger, because
         the nodes of one process share their loggers, and an application may have turned them off."""
-        log.log(level, event, *values)
+        # It is rendered here, because an embedded node logs through its application's formatter.
+        text, extra = event_text(event, values), {"audit_fields": event_fields(event, values)}
+        log.log(level, text, extra=extra)
         if self.file is not None:
-            self.file.handle(log.makeRecord(log.name, level, __file__, 0, event, values, None))
+            self.file.handle(log.makeRecord(log.name, level, __file__, 0, text, (), None, extra=extra))
 
 
 class AccessedKeys:

@@ -7,9 +7,12 @@ recognized by their form, other secrets by their bytes.
 from __future__ import annotations
 
 import base64
+import json
 import logging
 import re
 from collections.abc import Iterable
+
+from raftkv.access.log_text import printable
 
 REDACTED = "[redacted]"
 SECRET_BYTES_MIN = 8  # shorter secrets are not removed: they would match everywhere
@@ -18,7 +21,8 @@ _TOKEN = re.compile(r"rkv_([0-9a-z]{8,32})_[0-9A-Za-z_-]{8,}")
 # A node's signed statement that a client has presented a certificate. It grants access like a token.
 _ATTESTATION = re.compile(r"rkc_[0-9a-f]+_[0-9a-f]+_[0-9a-f]+")
 _SIGNED = re.compile(r"eyJ[0-9A-Za-z_-]{8,}\.[0-9A-Za-z_-]+\.[0-9A-Za-z_-]+")  # a JSON Web Token
-_BEARER = re.compile(r"(?i)(bearer +)[^\s'\",;\]})]+")
+# It ends before a backslash, because removing that from an escaped quote would end the quoted value.
+_BEARER = re.compile(r"(?i)(bearer +)[^\s'\"\\,;\]})]+")
 _PRIVATE_KEY = re.compile(
     r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|$)", re.DOTALL
 )
@@ -43,8 +47,13 @@ def forms(secret: bytes) -> set[str]:
     """Returns the encodings in which `secret` could appear."""
     if len(secret) < SECRET_BYTES_MIN:
         return set()
+    text = secret.decode(errors="backslashreplace")
     return {
-        secret.decode(errors="backslashreplace"),
+        text,
+        # A line is redacted after its values were escaped.
+        printable(text),
+        printable(json.dumps(text, ensure_ascii=False))[1:-1],
+        json.dumps(text)[1:-1],
         repr(secret)[2:-1],  # without b'…'
         secret.hex(),
         base64.b64encode(secret).decode(),

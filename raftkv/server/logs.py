@@ -19,7 +19,6 @@ import json
 import logging
 import os
 import queue
-import re
 import select
 import threading
 import time
@@ -31,6 +30,7 @@ from typing import Any, Final, TextIO
 import msgspec
 
 from raftkv.access.audit import AuditFile
+from raftkv.access.log_text import event_fields, event_text, field_text, printable
 from raftkv.access.redaction import Redacting, redacted
 from raftkv.errors import ConfigError
 from raftkv.server.systemd import is_journal, with_priority
@@ -171,10 +171,23 @@ class _ForJournal(Redacting):
 
 
 class _TextLines(logging.Formatter):
-    def __init__(self) -> None:
-        super().__init__("%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s %(message)s", _TIME_FORMAT)
+    def format(self, record: logging.LogRecord) -> str:
+        if isinstance(record.args, tuple) and _is_ours(record):
+            message = event_text(str(record.msg), record.args)
+        else:
+            message = printable(record.getMessage())
+        lines = [f"{_time_of(record)} {record.levelname} {record.name} {message}"]
+        if record.exc_info:  # Indented, so that the text of an exception can't pass for an event.
+            lines += map(printable, self.formatException(record.exc_info).split("\n"))
+        return "\n  ".join(lines)
 
-    converter = staticmethod(time.gmtime)
+
+def _is_ours(record: logging.LogRecord) -> bool:
+    return record.name.partition(".")[0] == "raftkv"
+
+
+def _time_of(record: logging.LogRecord) -> str:
+    return f"{time.strftime(_TIME_FORMAT, time.gmtime(record.created))}.{int(record.msecs):03d}Z"
 
 
 class _AccessLines:
@@ -205,8 +218,8 @@ class _AccessLines:
         written = _as_json(writes) if writes else "[]"
         read = _as_json(reads) if reads else "[]"
         line = (
-            f'data_access who={who} what="{what}" writes={written} reads={read} '
-            f"status={status} revision={revision} request_id={request_id}"
+            f'data_access who={field_text(who)} what="{what}" writes={written} reads={read} '
+            f"status={status} revision={revision} request_id={field_text(request_id)}"
         )
         if not self._is_json:
             line = f"{timestamp} INFO raftkv.audit {line}"
@@ -234,11 +247,7 @@ class _AccessLines:
 def _as_json(value: object) -> str:
     """Encodes as ASCII, so that a key can't end the line, start another field or control a terminal."""
     text = msgspec.json.encode(value).decode()
-    return text if text.isascii() else json.dumps(value)
-
-
-# Matches a placeholder in a log format string, and captures the `name=` before it.
-_VALUE = re.compile(r"""(?:(\w+)=)?["']?%[-#0 +]*\d*(?:\.\d+)?[sdrxfg]""")
+    return text if text.isascii() and "\x7f" not in text else json.dumps(value)
 
 
 class _JsonLines(logging.Formatter):
@@ -248,10 +257,9 @@ class _JsonLines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         message = record.getMessage()
-        ours = record.name.partition(".")[0] == "raftkv"
-        timestamp = time.strftime(_TIME_FORMAT, time.gmtime(record.created))
+        ours = _is_ours(record)
         line = {
-            "time": f"{timestamp}.{int(record.msecs):03d}Z",
+            "time": _time_of(record),
             "level": record.levelname,
             "logger": record.name,
             "node": self._node,
@@ -266,12 +274,6 @@ class _JsonLines(logging.Formatter):
 
 
 def values_of(record: logging.LogRecord) -> dict[str, Any]:
-    """Returns the event's values by name. Values without a JSON type are converted to strings."""
-    if not isinstance(record.args, tuple):
-        return {}
-    names = (match[1] for match in _VALUE.finditer(str(record.msg)))
-    return {
-        name: value if isinstance(value, str | int | float | None) else str(value)
-        for name, value in zip(names, record.args, strict=False)
-        if name is not None
-    }
+    """Returns the event's values by name. An audit event is already rendered, and carries them separately."""
+    values = record.args if isinstance(record.args, tuple) else ()
+    return getattr(record, "audit_fields", None) or event_fields(str(record.msg), values)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.access.audit import Audit
+from raftkv.access.audit import AccessedKeys, Audit
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout
 from raftkv.etcd import messages_pb2 as etcd
@@ -26,7 +26,7 @@ from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.tokens import SampleToken, install_token, make_token
 from tests.etcd.peers import Caller
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 
 LINE_FORMAT = re.compile(
     r'\S+Z INFO raftkv.audit data_access who=(\S+) what="(.+?)" writes=(\[.*?\]) reads=(\[.*?\]) '
@@ -215,3 +215,31 @@ async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> N
     keepalive = await node.http("POST", "/v1/leases/beef/keepalive", b"", token.headers)
     assert keepalive.status == 200
     assert await stop_and_read_log(node) == []
+
+
+@pytest.mark.parametrize("key", [None, b"k" * 32], ids=["plain", "hashed"])
+async def test_the_prefix_of_a_quota_is_escaped_or_hashed(
+    tmp_path: Path, key: bytes | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "raftkv.audit")
+    node = await start(tmp_path / "audit.log", key=key)
+    await node.http("PUT", "/v1/quotas/prefix?prefix=a%0A%25s", b'{"keys_max": 1}', admin(node).headers)
+    await stop_and_read_log(node)
+    target = hmac.digest(key, b"a\n%s", "sha256").hex() if key else r'"a\n%s"'
+    (line,) = (tmp_path / "audit.log").read_text().splitlines()
+    assert line.endswith(f" target={target}")
+    assert any(message.endswith(f" target={target}") for message in caplog.messages)
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_a_user_name_cannot_add_a_field(tmp_path: Path, log_format: str) -> None:
+    who, keys = "1:eve status=403", AccessedKeys()
+    keys.check_key("write", b"a")
+    file = audit_to_file(tmp_path / "audit.log", log_format, "n1")
+    audit = Audit(file=file, recorded="all")
+    audit.touched(who, "PUT", keys, status=200, revision=1, request_id="r")
+    audit.done(who, "PUT", status=200, revision=1, request_id="r")
+    file.stop()
+    wait_until(lambda: file.path.read_text().count("\n") == 2)
+    for line in file.path.read_text().splitlines():
+        assert json.loads(line)["who"] == who if log_format == "json" else f' who="{who}" ' in line

@@ -165,7 +165,7 @@ def _prefix_of(request: Request) -> bytes:
     prefix: bytes | None = request.query.get("prefix")
     if prefix is None:
         raise BadRequest("query parameter prefix: missing; an empty prefix matches all keys")
-    request.audit_target = prefix.decode(errors="backslashreplace")
+    (request.audit_target,) = request.admission.audit.render_keys([prefix])
     return prefix
 
 

@@ -19,7 +19,7 @@ from raftkv.api.telemetry.trace import TraceContext, trace_context
 from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
-from raftkv.server.logs import configure_log
+from raftkv.server.logs import configure_log, hide_in_log
 from raftkv.server.wiring import spans_of
 from raftkv.wire.headers import collect_headers
 
@@ -168,6 +168,36 @@ def test_text_lines_are_events() -> None:
     with logging_to("text") as stream:
         logging.getLogger("raftkv.raft").info("role_changed node=%s term=%d", "n1", 7)
     assert stream.getvalue().rstrip().endswith("Z INFO raftkv.raft role_changed node=n1 term=7")
+
+
+@pytest.mark.parametrize(
+    "value", ["a\nb", "\x1b[2J", "\x7f\x85\u2028\u202e", "\udcff", 'a\\" b', "a status=200"]
+)
+def test_a_value_adds_neither_a_line_nor_a_field(value: str) -> None:
+    with logging_to("text") as stream:
+        logging.getLogger("raftkv.raft").info('event bare=%s quoted="%s" %s', value, value, value)
+        logging.getLogger("asyncio").error(value, exc_info=ValueError(value))
+    ours, foreign, *traceback = stream.getvalue().splitlines()
+    assert f"bare={json.dumps(value)} quoted={json.dumps(value)} " in ours
+    assert all(map(str.isprintable, (ours, foreign, *traceback)))
+    assert {line[:2] for line in traceback} == {"  "}
+
+
+@pytest.mark.parametrize("value", ["", "No space left on device", "s3://a?region=b", "größe", "100%"])
+def test_an_unambiguous_value_is_logged_as_it_is(value: str) -> None:
+    with logging_to("text") as stream:
+        logging.getLogger("raftkv.raft").info("event error=%s", value)
+    assert stream.getvalue().endswith(f" event error={value}\n")
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_escaping_and_redaction_do_not_defeat_each_other(log_format: str) -> None:
+    secret = 'hunter2"\x01é'
+    with logging_to(log_format) as stream:
+        hide_in_log([secret.encode()])
+        logging.getLogger("raftkv.raft").info("event a=%s b=%s %s", secret, 'Bearer hunter2" c=d', secret)
+    assert "hunter2" not in stream.getvalue()
+    assert r'"Bearer [redacted]\" c=d"' in stream.getvalue()
 
 
 def test_missing_tracing_dependencies_are_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
