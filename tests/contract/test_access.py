@@ -1079,3 +1079,13 @@ async def test_the_lock_holder_is_hidden_without_read_access(guarded: Node) -> N
     assert (await guarded.http("POST", "/v1/locks/app%2Fjobs", b'{"value": "secret"}', writer)).status == 200
     refused = await guarded.http("POST", "/v1/locks/app%2Fjobs", b"{}", writer)
     assert (refused.status, refused.json.get("holder")) == (409, "")
+
+
+@pytest.mark.parametrize("auth", ["off", "tokens"])
+async def test_a_new_token_comes_with_a_warning_only_if_authentication_is_off(auth: Any) -> None:
+    node = await start_node(Limits(), security=Security(auth=auth))
+    headers = install_token(make_token(("admin", b"")), node).headers
+    body = b'{"name": "ci", "grants": [{"role": "read", "prefix": "a/"}]}'
+    reply = await node.http("POST", "/v1/tokens", body, headers)
+    await node.close()
+    assert (reply.status, "authentication is off" in reply.json.get("warning", "")) == (201, auth == "off")

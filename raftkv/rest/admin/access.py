@@ -126,6 +126,12 @@ async def create_token(request: Request) -> Response:
         created = await _create_identity_token(body.identity, token, request)
     if token.expires_ms != _requested_expiry_ms(body, token.created_ms):
         created["warning"] = _expiry_warning(token, request.caller)
+    elif request.admission.guard is None:
+        created["warning"] = (
+            "authentication is off, so this token restricts nothing, and anyone can read and write every "
+            "key. To require tokens, start the nodes with --auth tokens, or create a local cluster with "
+            "`raftkv up --auth`"
+        )
     return json_response(201, created)
 
 

@@ -62,7 +62,10 @@ class Token(TypedDict):
 
 class TokenCreated(Token, AtRevision):
     warning: NotRequired[
-        Annotated[str, doc("Present if the requested lifetime was shortened to that of the creator.")]
+        Annotated[
+            str,
+            doc("Present if the lifetime was shortened to that of the creator, or authentication is off."),
+        ]
     ]
     token: NotRequired[
         Annotated[
