@@ -27,7 +27,6 @@ from raftkv.client import ClientError, SyncClient
 from raftkv.errors import RaftkvError
 from raftkv.model import Member, Membership
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
-from raftkv.raft.core.quorum import majority
 from raftkv.raft.membership import Add, changed
 
 _COLUMNS = ("name", "role", "peer", "client_url", "match_index", "lag", "reachable")
@@ -252,7 +251,7 @@ Examples:
 
 Stop the old node first, or it might rejoin in place of the new one. Start the new node with `raftkv serve
 --join`, an empty data directory, the cluster secret, and a --member entry for every member, including the new
-one. It joins as a learner and is promoted to a voter when it has caught up.
+one. It joins as a learner. If it replaces a voter, it is promoted when it has caught up.
 
 If --by specifies an existing learner, that learner is promoted after the old voter is removed."""
 )
@@ -275,7 +274,12 @@ If --by specifies an existing learner, that learner is promoted after the old vo
     metavar="URL",
     help="API URL of the new member. [default: same as the old member]",
 )
-@click.option("--keep-role", is_flag=True, help="Do not promote the new member if it replaces a learner.")
+@click.option(
+    "--keep-role",
+    is_flag=True,
+    expose_value=False,
+    help="Keep the role of the old member. This is the default.",
+)
 @_DRY_RUN
 @yes_option
 @output_option
@@ -285,7 +289,6 @@ def replace(
     by: str | None,
     peer: str | None,
     client_url: str | None,
-    keep_role: bool,
     dry_run: bool,
     yes: bool,
     output: str,
@@ -310,13 +313,6 @@ def replace(
     _check_can_be_added(new, [member for member in members.values() if member is not old])
     # `promoting` marks a learner that is only catching up, and will become a voter automatically.
     was_learner = name in learners and not listed[name].get("promoting")
-    gains_vote = was_learner and not keep_role
-    if gains_vote:
-        click.echo(
-            f"raftkv: warning: {name} is a learner, but its replacement will become a voter. --keep-role "
-            f"prevents that, and `raftkv member demote {new.name}` undoes it",
-            err=True,
-        )
     if not dry_run:
         if list(client.endpoints) == [old.client_url]:
             raise click.UsageError(
@@ -330,23 +326,10 @@ def replace(
         change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
     else:
         click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
-        change["after"] = _add_replacement(client, new, votes=gains_vote or not was_learner)["after"]
-    if gains_vote:  # Otherwise the table would show the same voters before and after.
-        change["later"] = _with_voter(change["after"], new.name)
+        change["after"] = _add_replacement(client, new, votes=not was_learner)["after"]
+        if was_learner:
+            click.echo(f"{new.name} stays a learner until `raftkv member promote {new.name}`", err=True)
     _print_change(change, output)
-
-
-def _with_voter(quorum: dict[str, Any], name: str) -> dict[str, Any]:
-    """Returns the quorum once the learner `name` has caught up and votes."""
-    voters = sorted([*quorum["voters"], name])
-    needed = majority(len(voters))
-    return {
-        "voters": voters,
-        "learners": [learner for learner in quorum["learners"] if learner != name],
-        "quorum": needed,
-        "reachable": quorum["reachable"] + 1,
-        "tolerance": quorum["tolerance"] + 1 - (needed - quorum["quorum"]),
-    }
 
 
 def _add_replacement(client: SyncClient, new: Member, *, votes: bool) -> dict[str, Any]:
@@ -377,7 +360,7 @@ def _print_change(change: dict[str, Any], output: str) -> None:
         print_json(change)
         return
     rows = []
-    for phase in filter(change.get, ("before", "after", "later")):
+    for phase in ("before", "after"):
         membership = change[phase]
         voters, learners = (",".join(membership[field]) or "-" for field in ("voters", "learners"))
         rows.append(

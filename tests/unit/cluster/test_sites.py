@@ -204,11 +204,9 @@ async def test_a_proxy_whose_node_is_gone_does_not_hold_up_a_recovery():
     assert list(answers.failures) == ["n1"]
 
 
-@pytest.mark.parametrize(
-    ("promoting", "flags", "votes", "warns"),
-    [(False, (), True, True), (False, ("--keep-role",), False, False), (True, ("--keep-role",), True, False)],
-)
-def test_replacing_a_learner_keeps_its_role_or_shows_the_new_quorum(promoting, flags, votes, warns):
+@pytest.mark.parametrize("flags", [(), ("--keep-role",)])
+@pytest.mark.parametrize("promoting", [False, True])
+def test_replacing_a_learner_keeps_its_role(promoting, flags):
     learner = {
         "name": "n2",
         "peer": "h2:1",
@@ -220,9 +218,8 @@ def test_replacing_a_learner_keeps_its_role_or_shows_the_new_quorum(promoting, f
     change = reply({"before": quorum, "after": quorum, "dry_run": False})
     with cli.node(reply({"members": [learner]}), change, change) as fake:
         result = cli.run_against(fake, "member", "replace", "n2", *flags)
-    assert json.loads(fake.requests[-1].body)["auto_promote"] == votes
-    assert ("will become a voter" in result.stderr) == warns
-    assert " ".join(result.stdout.split()).endswith("later n1,n2 - 2 2 0") == warns
+    assert json.loads(fake.requests[-1].body)["auto_promote"] == promoting
+    assert ("stays a learner" in result.stderr) != promoting
 
 
 def test_a_node_picks_its_own_priority_from_a_list():
