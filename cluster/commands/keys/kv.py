@@ -799,23 +799,40 @@ Examples:
     type=Number(1),
     help="Maximum depth to display. Deeper keys are shown as a count. [default: show all]",
 )
+@output_option
 @with_client
-def tree(prefix: str, depth: int | None, client: SyncClient) -> None:
-    """Display keys as a tree, using / as the separator."""
-    for line in tree_lines((item.key for item in client.list(prefix, keys_only=True)), depth):
-        print_text(line)
+def tree(prefix: str, depth: int | None, output: str, client: SyncClient) -> None:
+    """Display keys as a tree, using / as the separator.
+
+    With -o json, each line has either a key, or the prefix and key count of a folder at --depth.
+    """
+    keys = (item.key for item in client.list(prefix, keys_only=True))
+    if output == "json":
+        for names, folded, count in _leaves(keys, depth):
+            path = "/".join(names)
+            print_json(
+                {**fields_of_key(f"{path}/", "prefix"), "count": count} if folded else fields_of_key(path)
+            )
+    else:
+        for line in tree_lines(keys, depth):
+            print_text(line)
+
+
+def _leaves(keys: Iterable[str], depth: int | None) -> Iterator[tuple[list[str], bool, int]]:
+    """Yields each leaf's path segments, whether it is a folder at `depth`, and its number of keys."""
+
+    def split(key: str) -> tuple[list[str], bool]:
+        names = key.split("/")
+        return names[:depth], depth is not None and len(names) > depth
+
+    for (names, folded), group in groupby(keys, split):
+        yield names, folded, sum(1 for _ in group)
 
 
 def tree_lines(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
     """Yields a line for each folder and key. The keys must be sorted, and are streamed."""
-
-    def split(key: str) -> tuple[list[str], bool]:
-        """Returns the path segments down to `depth`, and whether there are more."""
-        names = key.split("/")
-        return names[:depth], depth is not None and len(names) > depth
-
     above: list[str] = []  # the folders of the previous key, which are printed already
-    for (names, folded), group in groupby(keys, split):
+    for names, folded, count in _leaves(keys, depth):
         *folders, last = names
         common_depth = 0
         for printed, folder in zip(above, folders, strict=False):
@@ -825,6 +842,5 @@ def tree_lines(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
         for level in range(common_depth, len(folders)):
             yield f"{'  ' * level}{folders[level]}/"
         above = folders
-        count = sum(1 for _ in group)
         noun = "key" if count == 1 and sys.stdout.isatty() else "keys"
         yield f"{'  ' * len(folders)}{last}" + (f"/  {count} {noun}" if folded else "")

@@ -141,3 +141,13 @@ def test_text_without_terminal_escapes_is_unchanged() -> None:
     assert escaped(text) == text
     assert escaped("a\tb\n", keep="\t") == "a\tb\\n"
     assert preview(b"a\x1b[0m") == "a\\u001b[0m"
+
+
+def test_a_tree_in_json_has_a_line_for_each_key_or_folded_folder() -> None:
+    keys = [{"key": key} for key in ("a", "b/", "b/c/d", "b/c/e")] + [{"key_base64": "/w=="}]
+    items = [{**key, "create_revision": 1, "mod_revision": 1, "version": 1} for key in keys]
+    folded = [*keys[:2], {"prefix": "b/c/", "count": 2}, keys[-1]]
+    for options, expected in (((), keys), (("--depth", "2"), folded)):
+        with node(Reply(200, json.dumps({"items": items, "next_cursor": None}).encode())) as fake:
+            printed = run_against(fake, "kv", "tree", "-o", "json", *options).stdout
+        assert list(map(json.loads, printed.splitlines())) == expected
