@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from raftkv.access.secret import HASHED_TOKEN
 from raftkv.config.deprecated import DEPRECATED, SnapshotRetention, deprecation_warnings, snapshot_retention
@@ -48,6 +49,7 @@ from raftkv.config.settings import SECRETS, SETTING_BY_NAME, SETTINGS, Settings
 from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
 from raftkv.model import Member
+from raftkv.net.addresses import is_wildcard, parse_address
 from raftkv.system.text_files import NotText, read_text
 
 
@@ -109,6 +111,7 @@ def load(
     warnings += _election_timeout_warnings(values)
     warnings += deprecation_warnings(deprecated, has_window=has_window)
     warnings += unknown_variable_warnings(environment)
+    warnings += wildcard_warnings(values["member"])
 
     values["members"] = values.pop("member")  # the flag is singular, because it is repeated
     values["limits"] = Limits(**{name: values.pop(name) for name in LIMIT_BY_NAME})
@@ -152,6 +155,20 @@ def _election_timeout_warnings(values: Mapping[str, Any]) -> list[str]:
     return [
         f"a transaction of {operations} operations (--transaction-operations-max) can cause an election; "
         f"raise --election-timeout-ms-min to {pause_ms}"
+    ]
+
+
+def wildcard_warnings(members: Iterable[Member]) -> list[str]:
+    """A node still starts with such an address, because it works while everything is on one machine."""
+    return [
+        f"--member {member.name} advertises {address}, which other machines can't connect to. Use the name "
+        "or address of its host; a wildcard address belongs only in --api and --raft"
+        for member in members
+        for address, host in (
+            (member.peer, parse_address(member.peer)[0]),
+            (member.client_url, urlsplit(member.client_url).hostname or ""),
+        )
+        if is_wildcard(host)
     ]
 
 

@@ -6,6 +6,7 @@ Each parser raises ValueError with the reason. The caller adds which setting or 
 from __future__ import annotations
 
 import re
+from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 Address = tuple[str, int]
@@ -35,6 +36,14 @@ def parse_address(text: str) -> Address:
     if any(character in "/[]@" for character in host) or not _is_host(host):
         raise ValueError(f"{host!r} is not a host name or address")
     return host or "0.0.0.0", int(port)
+
+
+def is_wildcard(host: str) -> bool:
+    """Whether the host means "every address" to a listener. Whoever dials it reaches their own machine."""
+    try:
+        return ip_address(host).is_unspecified
+    except ValueError:
+        return re.fullmatch(r"0+(\.0+){0,3}", host) is not None  # Resolvers accept short forms such as 0.
 
 
 def both_families(host: str) -> str | None:

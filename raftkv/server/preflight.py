@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
-from raftkv.config.load import Config
+from raftkv.config.load import Config, wildcard_warnings
 from raftkv.model import Member
 from raftkv.net.addresses import Address, both_families, parse_address
 from raftkv.net.resolver import Resolver
@@ -49,7 +49,12 @@ def check(config: Config, *, storage: bool = False) -> Findings:
     with suppress(OSError):  # `_data_directory_errors` reports that
         reject_foreign_directory(config.data_dir)
     reject_address_of_original(config.data_dir, config.member, (config.api, config.raft, *config.extra_api))
-    findings = Findings(list(_certificate_errors(security)), list(config.warnings))
+    # Dialing a wildcard address would succeed from this machine. A single member may never be dialed at all.
+    wildcards = wildcard_warnings(config.members) if len(config.members) > 1 else []
+    findings = Findings(
+        errors=[*_certificate_errors(security), *wildcards],
+        warnings=[warning for warning in config.warnings if warning not in wildcards],
+    )
     if storage or tries_this_machine(config):
         findings.errors += _data_directory_errors(config)
     if tries_this_machine(config):

@@ -463,3 +463,22 @@ async def test_correcting_the_setting_is_enough(site: Site, mistake: Mistake) ->
     assert await check_errors(site) == []
     async with running(site), asyncio.timeout(HANG_S):
         await use_every_node(site)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "is_wildcard"),
+    [
+        ("0.0.0.0:1,https://h:2", True),
+        ("0:1,https://h:2", True),
+        ("h:1,https://[::]:2", True),
+        ("0.example:1,https://[::1]:2", False),
+    ],
+)
+def test_an_advertised_wildcard_fails_the_check_unless_the_member_is_alone(
+    tmp_path: Path, addresses: str, is_wildcard: bool
+) -> None:
+    site = Site(tmp_path, find_base_port(2))
+    site.peers["n2"], site.urls["n2"] = addresses.split(",")
+    assert bool(preflight.check(load(site.flags("n1"), {})).errors) == is_wildcard
+    alone = preflight.check(load(site.flags("n2") | {"member": [f"n2={addresses}"]}, {}))
+    assert (alone.errors, "wildcard" in str(alone.warnings)) == ([], is_wildcard)
