@@ -15,10 +15,11 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import click
 
-from cluster.local.data_directory import has_members, has_offloaded_values, own_store
+from cluster.local.data_directory import data_dir_on_port, has_members, has_offloaded_values, own_store
 from cluster.private_files import replace_private
 
 _TRIAL_STORE = "rados://raftkv/dev"  # `scripts/up --ceph` runs this store.
@@ -135,6 +136,19 @@ def _load(data_dir: Path, *, ignores_damage: bool) -> _Saved:
         raise click.ClickException(
             f"{record} is unreadable ({error}). Delete it, and pass --snapshots."
         ) from error
+
+
+def local_store_variables(client_url: str, store_url: str) -> Mapping[str, str]:
+    """Returns the variables that locate the store, if this user's `raftkv up` runs the node at `client_url`.
+
+    Another user's settings are not trusted, because an AWS configuration file can name a program to run.
+    """
+    node = urlsplit(client_url)
+    data_dir = data_dir_on_port(node.port) if node.hostname == "127.0.0.1" and node.port else None
+    if data_dir is None or data_dir.stat().st_uid != os.geteuid():
+        return {}
+    saved = _load(data_dir, ignores_damage=True).current
+    return saved.variables if saved and saved.url.partition("?")[0].rstrip("/") == store_url else {}
 
 
 def trial_ceph_dir(data_dir: Path) -> Path | None:

@@ -27,6 +27,7 @@ from cluster.private_files import replace_private
 
 NODES_MAX = 9
 DEFAULT_DATA_DIR = Path("raftkv-data")
+_FLAGS_FILE = "up.flags"
 
 
 def command_for(subcommand: str, data_dir: Path) -> str:
@@ -175,6 +176,25 @@ def warn_if_auth_is_undecided(data_dir: Path) -> None:
             "the cluster with --auth. To keep it open without this warning, pass --no-auth.",
             err=True,
         )
+
+
+def save_flags(data_dir: Path, flags: set[str]) -> None:
+    """Records which `raftkv serve` flags followed `--`. It omits their values, which may be secret."""
+    if flags:
+        replace_private(data_dir / _FLAGS_FILE, os.fsencode("\n".join(sorted(flags))))
+    else:
+        (data_dir / _FLAGS_FILE).unlink(missing_ok=True)
+
+
+def warn_of_dropped_flags(data_dir: Path, flags: set[str]) -> None:
+    """The flags are not applied again, because omitting one is the way to return to its default."""
+    with contextlib.suppress(FileNotFoundError):
+        if dropped := set(os.fsdecode((data_dir / _FLAGS_FILE).read_bytes()).split()) - flags:
+            click.echo(
+                f"raftkv: warning: the last run passed {', '.join(sorted(dropped))} to the nodes, but this "
+                "one does not. To keep a setting, repeat it after `--`.",
+                err=True,
+            )
 
 
 def has_members(data_dir: Path) -> bool:

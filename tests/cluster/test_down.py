@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from cluster.cli import cli
 from cluster.commands.setup.up import _warn_of_other_cluster
 from cluster.local import LocalCluster, find_base_port, get, port_is_free, ports_of, processes
+from cluster.local.backup_settings import BackupSettings, local_store_variables, save_backups
 from cluster.local.layout import Layout
 from tests.cluster.test_up import Up, alive, pid_of, refused
 from tests.support.waiting import HANG_S, wait_until
@@ -235,3 +236,34 @@ def test_a_wrong_backup_key_is_reported_and_not_saved(port: int) -> None:
         down()
         result = subprocess.run([*UP, "--detach", *options], capture_output=True, text=True, timeout=HANG_S)
         assert (result.returncode, "backups will fail" in result.stderr) == (0, "wrong" in options)
+
+
+def test_a_restart_names_the_node_flags_that_it_omits(port: int) -> None:
+    detach("--", "--quota-bytes", "1GiB", "--zone", "a")
+    down()
+    again = subprocess.run([*UP, "-d", "--", "--zone=b"], capture_output=True, text=True, timeout=HANG_S)
+    assert (again.returncode, "the last run passed --quota-bytes to" in again.stderr) == (0, True)
+
+
+def test_a_check_starts_nothing_and_notices_a_running_cluster(port: int) -> None:
+    check = ["up", "--check-only", "--snapshots", "backup"]
+    assert CliRunner().invoke(cli, check).exit_code == 0
+    assert has_stopped(port)
+    detach()
+    for options in ([], ["--detach"], ["--data-dir", "other", "--base-port", str(port)]):
+        result = CliRunner().invoke(cli, [*check, *options])
+        assert (result.exit_code, "raftkv down" in result.output) == (1, True)
+
+
+@pytest.mark.needs("linux")
+def test_commands_find_the_store_variables_of_ones_own_cluster(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    detach()
+    node, store, variables = f"http://127.0.0.1:{port}", "rados://pool/a", {"RAFTKV_CEPH_CONF": "/conf"}
+    save_backups(DATA, BackupSettings(store, None, False, variables))
+    assert local_store_variables(node, store) == variables
+    assert not local_store_variables(node, "rados://pool/b")
+    assert not local_store_variables(f"http://other.example:{port}", store)
+    monkeypatch.setattr(os, "geteuid", lambda: DATA.stat().st_uid + 1)
+    assert not local_store_variables(node, store)

@@ -68,6 +68,7 @@ def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) 
             "unset RAFTKV_CEPH_CONF RAFTKV_CEPH_KEYRING",
             "scripts/up --detach --data-dir ceph-data",
             "raftkv backup create",
+            "raftkv backup list",
             "raftkv down --data-dir ceph-data",
         )
         walk.run_page(without_the_flag)

@@ -33,6 +33,7 @@ from cluster.commands.exit_codes import (
     EXIT_USAGE,
 )
 from cluster.commands.failures import exit_on_error
+from cluster.local.backup_settings import local_store_variables
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import NotRestorable
@@ -141,6 +142,10 @@ def store_of(node: Mapping[str, Any], flag: str = "--from") -> str:
         )
     url: str = node["archive"]["store"]
     click.echo(f"raftkv: the cluster sends its backups to {url}", err=True)
+    for member in node.get("peers", ()):
+        if member["name"] == node["name"]:
+            for name, value in local_store_variables(member["client_url"], url).items():
+                os.environ.setdefault(name, value)
     with opened_store(url) as store:
         # On this machine, the same path or pool may lead to the store of another cluster.
         has_backed_up = node["archive"].get("id") or (node.get("log_archive") or {}).get("index")

@@ -32,7 +32,9 @@ from cluster.local.data_directory import (
     locked,
     own_store,
     resolve_settings,
+    save_flags,
     warn_if_auth_is_undecided,
+    warn_of_dropped_flags,
 )
 from cluster.local.layout import Layout
 from cluster.local.nodes import READY_TIMEOUT_SECONDS
@@ -138,6 +140,10 @@ Examples:
 )
 # scripts/up uses this option to stop its Ceph cluster before `raftkv down` returns.
 @click.option("--after-stop", hidden=True, help="A shell command to run once the nodes have stopped.")
+# scripts/up uses this one before it starts Ceph, which takes a while.
+@click.option(
+    "--check-only", hidden=True, is_flag=True, help="Check the options and ports, and start nothing."
+)
 @click.argument("serve_arguments", nargs=-1, type=click.UNPROCESSED)
 def up(
     detach: bool,
@@ -154,6 +160,7 @@ def up(
     copy: bool,
     backup_key_file: Path | None,
     after_stop: str | None,
+    check_only: bool,
     serve_arguments: tuple[str, ...],
 ) -> None:
     """Start a local cluster. The cluster has three nodes by default, and a node that is killed is restarted
@@ -163,7 +170,8 @@ def up(
     Each node logs to DATA_DIR/NAME/node.log. With --detach, restarts and elections are logged to
     DATA_DIR/up.log.
 
-    Arguments after `--` are passed to `raftkv serve` on every node.
+    Arguments after `--` are passed to `raftkv serve` on every node. They apply to this run only, and the
+    next run warns about any that it omits.
     """
     if copy and restore_from is None:
         raise click.UsageError("--copy needs --restore-from. A restored copy remains a copy without the flag")
@@ -182,12 +190,18 @@ def up(
         with LocalCluster(data_dir, **settings._asdict()) as running:
             wanted = [*_store_options(snapshots, backup_key_file, values_in_store), serve_arguments]
             _wait_for_running(running, wanted, no_snapshots=no_snapshots and not values_in_store)
+            if not check_only:
+                _warn_of_other_cluster(running)
+                click.echo(f"The cluster in {data_dir} is already running, and all its nodes are ready.")
+                Announcer(running, brief=True, detached=True).print_usage()
         return
-    caller = continue_in_background() if detach else None
+    caller = continue_in_background() if detach and not check_only else None
     with locked(data_dir):
         settings = resolve_settings(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
         check_ports_are_free(data_dir, settings)
-        passed_on = {word.split("=")[0] for word in serve_arguments}
+        if check_only:
+            return
+        passed_on = {word.split("=")[0] for word in serve_arguments if word.startswith("--")}
         backups = choose_backups(
             data_dir,
             url=snapshots,
@@ -220,6 +234,13 @@ def up(
                 leave_auth_undecided(data_dir)
         warn_if_auth_is_undecided(data_dir)
         options = _store_options(store if backups else None, backup_key_file, values_in_store)
+        warn_of_dropped_flags(data_dir, passed_on.union(*options))
+
+        def on_ready() -> None:
+            save_flags(data_dir, passed_on)
+            if not is_key_wrong:
+                save()
+
         with LocalCluster(
             data_dir,
             nodes=settings.nodes,
@@ -236,7 +257,7 @@ def up(
             brief = detach or sys.stdout.isatty()
             notices = BackupNotices(data_dir)
             supervisor = Supervisor(local, values_in_store=values_in_store, brief=brief, caller=caller)
-            code = supervisor.run(on_ready=(lambda: None) if is_key_wrong else save)
+            code = supervisor.run(on_ready=on_ready)
             notices.show("backup_incomplete")
         if after_stop:
             subprocess.run(after_stop, shell=True, check=False)
@@ -298,9 +319,6 @@ def _wait_for_running(
             f"the cluster is already running, but not with {' '.join(missing)}. Stop it first, with "
             f"`{command_for('down', data_dir)}`."
         )
-    _warn_of_other_cluster(cluster)
-    click.echo(f"The cluster in {data_dir} is already running, and all its nodes are ready.")
-    Announcer(cluster, brief=True, detached=True).print_usage()
 
 
 def _warn_of_other_cluster(layout: Layout) -> None:

@@ -626,7 +626,9 @@ _ERRORS: Final = {
 # These mean something else before there is a connection.
 _CONNECT_ERRORS: Final = {
     errno.ENOENT: Handling(
-        "no_conf", "{conf} or its keyring can't be found: set ?conf= and ?keyring= in the URL"
+        "no_conf",
+        "{conf} or its keyring can't be found: set ?conf= and ?keyring= in the URL, or export "
+        "RAFTKV_CEPH_CONF and RAFTKV_CEPH_KEYRING",
     ),
     errno.EINVAL: Handling("no_conf", "{conf} is malformed, or lists no monitor that can be resolved"),
     errno.ETIMEDOUT: Handling(
