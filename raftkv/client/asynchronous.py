@@ -57,7 +57,7 @@ class Client(Queues, Copying, Registrations, Mirrors, Batches, Administration, Q
     ) -> None:
         """`endpoints` is a list or comma-separated string of node URLs. The client sends requests only to
         these URLs and does not follow redirects. If the leader is not listed, another node forwards writes to
-        it.
+        it. An endpoint of the form HOST:PORT uses HTTPS if `tls` is set, and HTTP otherwise.
 
         `token` is a token or the path to a token file. `tls` is the SSL context for HTTPS endpoints, which
         you can create with `tls_context`. By default, the client trusts the system CAs and does not present a
@@ -87,7 +87,7 @@ class Client(Queues, Copying, Registrations, Mirrors, Batches, Administration, Q
                     logging.getLogger("raftkv.client").warning("%s", warning)
             endpoints = endpoints_of(os.environ, "http" if tls is None else "https")
         self._requests = Requests(
-            Nodes(parse_endpoints(endpoints)),
+            Nodes(parse_endpoints(endpoints, "http" if tls is None else "https")),
             Connections({"Raftkv-Route": "forward", **(headers or {})}, tls, token),
             timeout_s=seconds(timeout_s),
             idempotent=idempotent,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import ssl
 from contextlib import suppress
 from types import SimpleNamespace
 from unittest import mock
@@ -144,3 +145,10 @@ async def test_a_forked_child_neither_uses_nor_closes_its_parents_connections() 
     assert not session.closed
     await nodes.close()
     assert session.closed
+
+
+def test_an_endpoint_without_a_scheme_uses_tls_if_the_client_has_a_context() -> None:
+    endpoints = "127.0.0.1:1,http://127.0.0.1:2"
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    assert Client(endpoints, tls=tls).endpoints == ("https://127.0.0.1:1", "http://127.0.0.1:2")
+    assert Client(endpoints).endpoints == ("http://127.0.0.1:1", "http://127.0.0.1:2")
