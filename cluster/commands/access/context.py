@@ -10,6 +10,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -44,7 +45,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 def _file_option(flag: str, help: str) -> Callable[[_Command], _Command]:
-    kind = click.Path(exists=True, dir_okay=False, resolve_path=True)
+    kind = click.Path(exists=True, dir_okay=False, path_type=Path)
     return click.option(flag, type=kind, metavar="FILE", help=help)
 
 
@@ -60,9 +61,9 @@ Examples:
 @_file_option("--cert-file", "Client certificate, for nodes that require mutual TLS.")
 @_file_option("--key-file", "Private key for the client certificate. [default: read from --cert-file]")
 @_file_option("--token-file", "File that contains the authentication token.")
-def add(name: str, endpoints: str, **files: str | None) -> None:
+def add(name: str, endpoints: str, **files: Path | None) -> None:
     """Create or replace the context NAME. The first context that you add becomes the current context."""
-    overrides = {f"RAFTKV_{option.upper()}": path for option, path in files.items() if path is not None}
+    overrides = {f"RAFTKV_{option.upper()}": _absolute(path) for option, path in files.items() if path}
     has_tls_files = any(variable != "RAFTKV_TOKEN_FILE" for variable in overrides)
     try:
         urls = parse_endpoints(endpoints, "https" if has_tls_files else "http")
@@ -106,6 +107,15 @@ def remove(name: str) -> None:
     known = _load_requiring(name)
     others = {context_name: stored for context_name, stored in known.by_name.items() if context_name != name}
     _save(Contexts("" if known.current == name else known.current, others))
+
+
+def _absolute(path: Path) -> str:
+    """Keeps symbolic links, because Kubernetes and certbot rotate a file by pointing its link elsewhere. Only
+    what precedes a `..` is resolved, so that the result does not depend on the current directory."""
+    result = Path()
+    for part in path.absolute().parts:
+        result = result.resolve().parent if part == ".." else result / part
+    return str(result)
 
 
 def stored_context(name: str) -> Mapping[str, str] | None:

@@ -84,3 +84,20 @@ def test_options_may_precede_or_follow_the_command() -> None:
             ("get", "k", "--endpoints", fake.url),
         ):
             assert run(*words).stdout == "value", words
+
+
+def test_a_context_follows_a_link_that_is_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    link, temporary = tmp_path / "token", tmp_path / "temporary"
+    for name in ("old", "new"):
+        (tmp_path / name).write_text(name)
+    link.symlink_to("old")
+    temporary.mkdir()
+    monkeypatch.chdir(temporary)
+    with node(written()) as fake:
+        run("context", "add", "one", "--endpoints", fake.url, "--token-file", "../token")
+        monkeypatch.chdir(tmp_path)
+        temporary.rmdir()
+        link.unlink()
+        link.symlink_to("new")
+        run("kv", "put", "k", "v")
+    assert fake.requests[0].headers["authorization"] == "Bearer new"
