@@ -69,6 +69,7 @@ log = logging.getLogger("raftkv.http")
 
 OPS_CONNECTIONS_MAX = 16  # the connections reserved for probes and metrics, beyond --connections-max
 TIMEOUT_CHECK_S = 1.0  # the interval between checks of all connections; 10,000 of them take 2 ms
+UNREADY_CHECKS = 3  # A node sheds its clients after this many checks, which outlast an ordinary election.
 # A client that is silent this long probably has no request in transit, since most round trips are shorter.
 SILENCE_S = 0.1
 DRAIN_POLL_S = 0.01  # the interval between checks for in-flight requests during shutdown
@@ -93,6 +94,7 @@ class ApiServer:
         "_snapshot_operations",
         "_tasks",
         "_timeout_check",
+        "_unready_checks",
         "admission",
         "bytes_received",
         "bytes_sent",
@@ -190,6 +192,7 @@ class ApiServer:
         self.flusher = Flusher()
         self._tasks: set[asyncio.Task[None]] = set()  # those from `_spawn` that still run
         self._timeout_check: asyncio.TimerHandle | None = None  # the next `check_timeouts`, once it is open
+        self._unready_checks = 0  # the consecutive checks at which the node could not serve
 
         # Connections update these directly, since a method would cost each request a call.
         self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
@@ -288,6 +291,9 @@ class ApiServer:
         turned away twice."""
         self.service.retiring = True
         self.phase = max(self.phase, STOP_ANNOUNCED)
+        for connection in self.connections:
+            if isinstance(connection, Http1Connection):
+                connection.leave()
 
     def retire(self) -> None:
         """Like `announce_stop`, but sends all clients to other nodes. The node still serves their
@@ -405,6 +411,18 @@ class ApiServer:
         self._timeout_check = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self.check_timeouts)
         for connection in list(self.connections):
             connection.check_timeouts(now)
+        self._shed_clients_if_unready()
+
+    def _shed_clients_if_unready(self) -> None:
+        """Asks clients to reconnect while this node can't serve them, for example during a partition.
+
+        A load balancer that has noticed only redirects new connections. The request is repeated every few
+        seconds rather than in every response, so that stale reads stay cheap if the whole cluster is down."""
+        self._unready_checks = 0 if self.service.consensus.keeps_up else self._unready_checks + 1
+        if self._unready_checks == UNREADY_CHECKS:
+            self._unready_checks = 0
+            for connection in list(self.connections):
+                connection.leave()
 
     def _on_pause_ended(self, away_s: float) -> None:
         """Drops all requests and connections after this process was paused for `away_s` seconds."""

@@ -58,7 +58,7 @@ class AnyConnection(Protocol):
         """Writes the output that is ready."""
 
     def leave(self) -> None:
-        """Asks the client to send further requests elsewhere, if the protocol can."""
+        """Asks the client to send further requests on a new connection."""
 
     def close_if_idle(self) -> None:
         """Closes gracefully, unless a request is in progress."""

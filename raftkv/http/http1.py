@@ -146,6 +146,7 @@ class Http1Connection:
         "_head_bytes_max",
         "_idle_seconds_max",
         "_in_deferred_step",
+        "_is_leaving",
         "_long_response_bytes",
         "_loop",
         "_memory",
@@ -202,6 +203,7 @@ class Http1Connection:
         # How much `_parse` has consumed. HTTP/2's preface is recognized only while this is 0.
         self._parsed_bytes = 0
         self._client_ended = False  # The client has sent EOF. It may still be reading.
+        self._is_leaving = server.phase is not SERVING  # The connection ends with its next response.
         self._planned = {} if ops else server.planned  # the endpoints that can do without a task
         self._find_head = server.heads.find
         # A head up to this length can break neither limit, so it needs no closer check.
@@ -618,8 +620,9 @@ class Http1Connection:
                 break
             request = requests.popleft()
             server.requests_in_flight -= 1
-            is_last = not requests and self._has_last_request()
-            ending = CLOSES if response.close or is_last else request.ending
+            # Closing before the pipelined requests have their responses would leave their outcomes unknown.
+            is_last = not requests and (self._has_last_request() or (response.close and not self._unparsed))
+            ending = CLOSES if is_last else request.ending
             fields = response.fields or fields_of(response)
             out.append(server.response_heads.http1(request, response, fields, ending, now))
             if response.status != 304 and request.endpoint.method != "HEAD":
@@ -650,7 +653,7 @@ class Http1Connection:
 
     def _has_last_request(self) -> bool:
         """Returns whether no more requests will follow those already started."""
-        return self.server.phase is not SERVING or (self._client_ended and not self._unparsed)
+        return self._is_leaving or (self._client_ended and not self._unparsed)
 
     def _run_deferred(self, request: Request) -> Response | None:
         """Runs the step that was deferred until this request is first in line. Returns the response, if
@@ -861,7 +864,8 @@ class Http1Connection:
         return overload_error(self.server)
 
     def leave(self) -> None:
-        """Does nothing, because HTTP/1.1 can announce the end of a connection only in a response."""
+        """Waits for the next response, because only there can HTTP/1.1 announce the end of a connection."""
+        self._is_leaving = True
 
     def close_if_idle(self) -> None:
         if not self._pending and self._state is not CLOSED:

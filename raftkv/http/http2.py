@@ -91,6 +91,9 @@ CREDIT_MAX: Final = 10_000
 STREAMS_PER_CREDIT: Final = 10
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
 RAPID_RESET_S: Final = 0.1
+# A connection with a waiting call gets a PING this often, because proxies commonly close one that has been
+# silent for 30 s or more.
+KEEPALIVE_S: Final = 20.0
 PING_DELAY_S: Final = 0.01  # how long the acknowledgement of a PING may wait for a response to join
 
 CONNECTION_WINDOW_BYTES: Final = 8 * STREAM_WINDOW_BYTES  # the receive window of the connection
@@ -815,8 +818,8 @@ class Http2Connection(StreamConnection):
                 self._close()
             elif is_silent:
                 self.leave()  # Only the next check closes it, since a request may be on its way.
-        elif is_silent:
-            self.send(frames.frame(frames.PING, 0, 0, bytes(8)))  # detects a client that has vanished
+        elif is_silent or now - self.active_at > KEEPALIVE_S:
+            self.send(frames.frame(frames.PING, 0, 0, bytes(8)))  # also detects a client that has vanished
 
     def _check_streams(self, now: float) -> None:
         for stream in list(self._streams.values()):

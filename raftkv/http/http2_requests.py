@@ -92,7 +92,8 @@ class RequestStream(Stream):
         if self._request is None or response is None:
             return  # the client is gone
         self.server.pipeline.measure(request, response, monotonic())
-        if response.close:
+        # Some clients accept no response after GOAWAY, so a node that keeps running sends it later.
+        if response.close and self.server.pipeline.service.retiring:
             self.link.leave()
         if response.body and response.status != 304 and request.method != "HEAD":
             self._begin(request, response, response.fields or fields_of(response), ends=False)
