@@ -73,6 +73,12 @@ async def has_changed(request: Request, keys: RangeView, within: Range) -> bool:
     return changed
 
 
+def name_cluster(request: Request) -> None:
+    """Tells a client that will come back with a revision which cluster that revision belongs to."""
+    if cluster := request.service.leadership.cluster:
+        request.add_header("Raftkv-Cluster", cluster)
+
+
 def not_changed(revision: int) -> Response:
     """Returns a 304 response with `revision` as the ETag."""
     return Response(304, headers=(("ETag", f'"{revision}"'),))

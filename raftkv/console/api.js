@@ -217,6 +217,7 @@ export function transfer(method, query, { file = null, headers = {}, progress, s
  * followed. */
 export async function follow(range, signal, { load, onChange, note }) {
   let position = null;
+  let cluster = null; // the position is valid only in this cluster
   let currentAt = 0; // when the range was last known to be up to date
   while (!signal.aborted) {
     await untilVisible(signal);
@@ -224,7 +225,10 @@ export async function follow(range, signal, { load, onChange, note }) {
     const hidden = () => document.hidden && connection.abort();
     document.addEventListener('visibilitychange', hidden, { signal: connection.signal });
     signal.addEventListener('abort', () => connection.abort(), { signal: connection.signal });
-    const onOpen = () => {
+    const onOpen = (response) => {
+      const before = cluster;
+      cluster = response.headers.get('Raftkv-Cluster') ?? before;
+      if (before && cluster !== before) throw new Problem(0, { code: 'compacted', detail: 'the cluster has changed' });
       note.replaceChildren();
       connection.signal.addEventListener('abort', () => (currentAt = Date.now()));
     };
@@ -254,7 +258,7 @@ async function* messages(range, connection, onOpen) {
   const query = { ...range, consistency: consistencyOf('/v1/watch') };
   const headers = { Accept: 'application/x-ndjson' };
   const response = await send('GET', '/v1/watch', query, { headers, signal: connection.signal });
-  onOpen();
+  onOpen(response);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
   for (;;) {

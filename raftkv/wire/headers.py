@@ -47,6 +47,7 @@ HEADERS = {
         "Origin",
         "Raftkv-Acknowledged",
         "Raftkv-Forwarded-By",
+        "Raftkv-Heartbeat",
         "Raftkv-Predecessors",
         "Raftkv-Route",
         "Raftkv-Snapshot-Format",

@@ -31,7 +31,7 @@ ROUTES: tuple[Route, ...] = (
             *query.FRESHNESS,
             query.GLOB,
         ),
-        headers=("Accept", "Last-Event-ID"),
+        headers=("Accept", "Last-Event-ID", "Raftkv-Heartbeat"),
         produces=(EVENTS, NDJSON),
         problems=(*codes.HISTORICAL, "over_quota"),
     ),

@@ -26,7 +26,7 @@ from urllib.parse import quote
 
 from raftkv.api import time_slices
 from raftkv.api.reader import Reader
-from raftkv.api.reads import has_changed, not_changed, read_barrier
+from raftkv.api.reads import has_changed, name_cluster, not_changed, read_barrier
 from raftkv.api.request import (
     Lookup,
     Planned,
@@ -146,6 +146,8 @@ def _answer_read(
         mod_revision, value = plain  # a shortcut for the most common read, with the same result
         return value_response(mod_revision, value)
     mod_revision = record.mod_revision(stored)
+    if conditions is not NO_READ_CONDITIONS:
+        name_cluster(request)
     if conditions.is_not_modified(mod_revision):
         return not_changed(mod_revision)
     reference = record.reference(stored)

@@ -12,6 +12,9 @@ changes after the revision of those items. So the client misses no change, and s
 The other events are `items` (the initial items, in pages), `ready`, `progress`, and errors such as
 `compacted` or `no_leader`. An id is a revision: everything up to it has been sent, and any node can resume
 after it.
+
+To a client, a paused node looks like an idle one. So it can ask for *heartbeats*, which are empty lines.
+Unlike progress messages, they continue during an election, and say only that the node is running.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from msgspec import Raw
 
 from raftkv.api import time_slices
 from raftkv.api.reader import RangeView, WatchedRange
-from raftkv.api.reads import read_barrier
+from raftkv.api.reads import name_cluster, read_barrier
 from raftkv.api.request import Request, Streamed, no_body
 from raftkv.budget import Allocation, Budget
 from raftkv.config.limits import Limits
@@ -58,6 +61,7 @@ PAGE_BYTES: Final = 256 << 10
 
 log = logging.getLogger("raftkv.http")
 
+HEARTBEAT_S: Final = 2.0
 SECOND_PROBE_S: Final = 1.0  # time for a closed socket to answer the first probe with a reset
 _LAST_CHUNK = b"0\r\n\r\n"
 
@@ -85,6 +89,7 @@ async def watch(server: Server, request: Request) -> Streamed:
     check_has_history(machine)
     _check_capacity(request, ((start, end),))
     request.revision = machine.revision
+    name_cluster(request)
     opening = _Opening(server, request, keys)
     # `position_for` returns None if changes to these keys after that revision have been compacted.
     position = None if after is None else machine.history.position_for(after, [(start, end)])
@@ -214,7 +219,7 @@ class WatchStream(asyncio.Protocol):
     """One watch. It writes the messages of its *feed*, which encodes changes once for all equal watches, to
     the client's connection.
 
-    It has no task, parser or timer, so an idle watch costs only its socket. It has no queue either, only a
+    It has no task or parser, so an idle watch costs little but its socket. It has no queue either, only a
     position in the history. `service/watches.py` calls `take` when there are changes after it. While the
     client does not read, the position stays where it is.
 
@@ -227,12 +232,14 @@ class WatchStream(asyncio.Protocol):
         "_ended",
         "_feed",
         "_glob",
+        "_heartbeat",
         "_memory",
         "_paused",
         "_server",
         "_share_bytes",
         "_slot",
         "_transport",
+        "_wants_heartbeats",
         "_watched",
         "format",
         "is_idle",
@@ -265,6 +272,8 @@ class WatchStream(asyncio.Protocol):
         self._paused = False  # The transport's buffer is full. This may still change after the end.
         self._ended = False  # Set once, when the watch leaves its feed and releases its slot.
         self._close_timeout: asyncio.TimerHandle | None = None  # set by `_finish`
+        self._wants_heartbeats = request.headers.get("Raftkv-Heartbeat") == "1"
+        self._heartbeat: asyncio.TimerHandle | None = None
         # `connection_made` sets these two.
         self._transport: asyncio.Transport
         self._feed: Feed
@@ -281,6 +290,13 @@ class WatchStream(asyncio.Protocol):
             self.fail(error)
         if self.is_idle:
             self.eof_received()  # The request's connection has consumed the EOF.
+        if self._wants_heartbeats and not self._ended:
+            self._send_heartbeat()
+
+    def _send_heartbeat(self) -> None:
+        self._heartbeat = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
+        if not self._paused and not self._transport.is_closing():
+            self._write(self.format.heartbeat())
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._close_timeout is not None:
@@ -403,6 +419,8 @@ class WatchStream(asyncio.Protocol):
         if self._ended:
             return
         self._ended = True
+        if self._heartbeat is not None:
+            self._heartbeat.cancel()
         server = self._server
         self._slot.release()
         self._charge.release()
@@ -444,6 +462,9 @@ class JsonFormat:
     def progress(self, revision: int) -> bytes:
         """Returns the message that tells a client that it is up to date and that this node is alive."""
         return self.message("progress", {"revision": revision})
+
+    def heartbeat(self) -> bytes:
+        return self._framed(b"\n")
 
     def message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
         """A message is `resumable` if a client that has it has everything up to its revision."""

@@ -31,6 +31,7 @@ _PROBLEM_HEADERS = {
     "Allow": {"method_not_allowed"},
     "ETag": {"precondition_failed"},
     "Content-Range": {"range_not_satisfiable"},
+    "Raftkv-Cluster": {"compacted", "precondition_failed", "range_not_satisfiable"},
     "Raftkv-Consistency": _AFTER_READ,
     "Raftkv-Applied-Revision": _AFTER_READ,
 }

@@ -35,6 +35,8 @@ RESPONSE_HEADERS = {
     "ETag": "The key's mod_revision in quotes. For part of a snapshot, its SHA-256.",
     "Location": "The URL of the leader, or of the operation status.",
     "Raftkv-Applied-Revision": "For a stale read, the latest revision applied by the node.",
+    "Raftkv-Cluster": "The cluster ID, for a watch or a conditional read. A revision or ETag from one "
+    "cluster is not valid in another.",
     "Raftkv-Consistency": "The consistency of the read: linearizable or stale.",
     "Raftkv-Next-Cursor": "The cursor of the next page, for an NDJSON list.",
     "Raftkv-Replayed": "`true` if the response was replayed for a repeated idempotency key.",
@@ -57,6 +59,8 @@ REQUEST_HEADERS = {
     "Last-Event-ID": "Equivalent to `after`. Browsers send this header when they reconnect.",
     "Raftkv-Acknowledged": "For idempotency keys of the form `NAME/NUMBER`, declares that the client will "
     "not retry numbers up to this one, so their stored responses can be discarded.",
+    "Raftkv-Heartbeat": "Set to `1` to receive an empty line every 2 seconds after the initial items, so "
+    "that the client can detect a paused node sooner.",
     "Raftkv-Route": "How a follower handles the request: `forward`, `redirect` or `local`.",
     "Raftkv-Snapshot-Format": (
         "Newest snapshot format that the client supports (5 if omitted). A newer snapshot is converted, "
@@ -108,6 +112,8 @@ def of_success(route: Route, status: int) -> tuple[str, ...]:
         names += ["Raftkv-Consistency", "Raftkv-Applied-Revision"]
     if "Idempotency-Key" in route.headers and not is_redirect:
         names.append("Raftkv-Replayed")
+    if route.name in ("get_key", "watch"):
+        names.append("Raftkv-Cluster")
     if route.name == "list_keys":
         names.append("Raftkv-Next-Cursor")
     if route.name == "get_key" and not is_unchanged:
