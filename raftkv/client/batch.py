@@ -191,6 +191,8 @@ class _BatchSender:
                 if body.has_response_timed_out:
                     self._buffered_until = clock() + BUFFERING_ASSUMED_S
                 step = await self._receive(opened.response, body, attempts)
+                if isinstance(step, Again):
+                    self._requests.connections.avoid(opened.response)
             else:
                 step = opened
                 attempt_timeout_s *= 2

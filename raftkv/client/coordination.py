@@ -29,15 +29,19 @@ from raftkv.client.iterators import PagedIterator, Pages
 from raftkv.client.responses import (
     NO_STATUS,
     BadRequest,
+    ClientError,
     LockHeld,
     LockLost,
+    NotARaftkv,
     NotFound,
     Problem,
     Response,
     Unavailable,
     integer_of,
+    is_proxy_outage,
     transient,
 )
+from raftkv.client.retry import BACKOFF_SECONDS_MAX
 from raftkv.client.transport.requests import (
     TIMEOUT_SECONDS_MAX,
     TIMEOUT_SECONDS_MIN,
@@ -55,7 +59,7 @@ WAIT_S: Final = 2.0  # the wait per lock request; shorter than the timeout after
 # Each lock request is a write. So if a client has many waiters, each waits longer, and together they send
 # about this many requests per second.
 LOCK_REQUESTS_PER_S: Final = 50
-WAIT_S_MAX: Final = 30.0  # Proxies commonly close an idle request after a minute.
+WAIT_S_MAX: Final = 20.0  # Proxies commonly give up on a silent request after 30 s or more.
 KEEPALIVES_PER_TTL: Final = 3
 RETRY_S: Final = 0.1  # The delay before a failed lease renewal is retried.
 # A cancelled task waits this long to revoke its lease, which is longer than an election.
@@ -463,14 +467,16 @@ class Lock:
         # The lease's TTL counts from the request, so a late response leaves less of it.
         wait_s_max = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
         late_since: float | None = None  # when a grant first arrived after its TTL
+        responded_at = now_s()  # when a node last said that the lock is held
         while True:
             if await self._wait_with_long_polls(deadline):
                 return
             sent_at = now_s()
             try:
-                response = await self._try_acquire(max(0.0, min(wait_s_max, deadline - sent_at)))
+                token = await self._try_acquire(max(0.0, min(wait_s_max, deadline - sent_at)))
             except LockHeld:
-                if now_s() >= deadline:
+                responded_at = now_s()
+                if responded_at >= deadline:
                     raise
                 continue
             except NotFound:  # The lease has expired, for example while a process was paused.
@@ -478,8 +484,15 @@ class Lock:
                 # the request was sent, handle this like a grant that arrived after its TTL (below).
                 if sent_at < deadline:
                     continue
+            except ClientError as error:
+                # A waiter outlasts the same outages behind a proxy as without one.
+                until = max(responded_at, self._client._long_poll_answered_at) + self._requests.timeout_s
+                if not is_proxy_outage(error) or now_s() >= min(until, deadline):
+                    raise
+                await asyncio.sleep(BACKOFF_SECONDS_MAX * self._requests.random.uniform(0.5, 1.0))
+                continue
             else:
-                self._note_grant(response, sent_at)
+                self._note_grant(token, sent_at)
                 if self._keepalive.held:
                     return
             # One late grant may be due to a pause or an election, but on a slow cluster every one is late.
@@ -491,8 +504,8 @@ class Lock:
                 raise Unavailable(transient("deadline", detail))
             log.warning("lock_granted_after_ttl name=%r reason=%s", self.name, detail)
 
-    def _note_grant(self, response: Json, sent_at: float) -> None:
-        self.token = integer_of(response, "token")
+    def _note_grant(self, token: int, sent_at: float) -> None:
+        self.token = token
         self._keepalive.confirm(sent_at)
 
     async def _wait_with_long_polls(self, deadline: float) -> bool:
@@ -510,7 +523,7 @@ class Lock:
                 return False
             sent_at = now_s()
             try:
-                response = await self._try_acquire(wait_s, is_long_poll=True)
+                token = await self._try_acquire(wait_s, is_long_poll=True)
             except (LockHeld, NotFound):
                 self._client._long_poll_answered_at = now_s()
                 continue
@@ -518,11 +531,11 @@ class Lock:
                 # If other waiters get responses, the cluster is only busy, and short requests add to that.
                 if now_s() - self._client._long_poll_answered_at < self._requests.timeout_s:
                     continue
-            except BadRequest:
-                pass  # The wait may exceed the node's `--timeout-seconds-max`.
+            except (BadRequest, NotARaftkv):
+                pass  # For example, the wait may exceed the node's `--timeout-seconds-max`.
             else:
                 if now_s() - sent_at <= self._ttl_s / KEEPALIVES_PER_TTL:
-                    self._note_grant(response, sent_at)
+                    self._note_grant(token, sent_at)
                     return True
             return False
 
@@ -532,8 +545,9 @@ class Lock:
             f"TTL of at least {KEEPALIVES_PER_TTL} times the write latency, unless an outage caused the delay"
         )
 
-    async def _try_acquire(self, wait_s: float, *, is_long_poll: bool = False) -> Json:
-        """Joins the lock's queue, or resumes this lease's place in it. Raises LockHeld after `wait_s`."""
+    async def _try_acquire(self, wait_s: float, *, is_long_poll: bool = False) -> int:
+        """Joins the lock's queue, or resumes this lease's place in it. Returns the fencing token, or raises
+        LockHeld after `wait_s`."""
         body = {
             "ttl": seconds_text(lease_ttl_s(self._client, self._ttl_s)),
             "wait": seconds_text(wait_s) if wait_s >= TIMEOUT_SECONDS_MIN else 0,
@@ -549,7 +563,7 @@ class Lock:
             request = replace(json_request("POST", path, body, query), wait_s=timeout_s or wait_s)
             return self._requests.send_to_leader(request, timeout_s)
 
-        return await _at_lock(self._kind, self.name, send)
+        return integer_of(await _at_lock(self._kind, self.name, send), "token")
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

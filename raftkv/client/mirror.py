@@ -19,7 +19,7 @@ from raftkv.client.durations import Duration
 from raftkv.client.iterators import LikeAsyncGenerator
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.transport.requests import Mixin, Requests
-from raftkv.client.watching import OpenWatch, Update, follow
+from raftkv.client.watching import Lineage, OpenWatch, Update, follow
 from raftkv.system.clock import now_s
 from raftkv.system.threads import FORKED, STALE_AFTER_FORK
 
@@ -219,10 +219,15 @@ class Mirror:
 
     async def _follow(self) -> None:
         """Applies updates until the block ends. After a ClientError it resumes from the last snapshot."""
+
+        def open_updates(after: int | None) -> AsyncGenerator[Update, None]:
+            return follow(self._requests, self.prefix, after, self._watch)
+
+        lineage = Lineage()
         while True:
             after = None if self._current is None else self._current.revision
             try:
-                async with aclosing(follow(self._requests, self.prefix, after, self._watch)) as updates:
+                async with aclosing(lineage.follow(open_updates, after)) as updates:
                     async for update in updates:
                         self._apply(update)
             except ClientError as error:

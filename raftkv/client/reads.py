@@ -389,13 +389,19 @@ class Reads(Mixin):
     async def _revalidate(self, cache: Cache, key: str, query: Query, timeout_s: Duration | None) -> Value:
         """Reads the key into the cache. The node sends the value only if the cached one is outdated."""
         with cache.reading(key) as read:
-            headers = {} if read.known is None else {"If-None-Match": f'"{read.known.revision}"'}
+            # No value has revision 0, but only a conditional read learns the cluster's ID.
+            revision = 0 if read.known is None else read.known.revision
+            headers = {"If-None-Match": f'"{revision}"'}
             try:
                 response = await self._read_key(key, query, headers=headers, timeout_s=timeout_s)
             except NotFound as error:
                 cache.absent(read, error.revision)
                 raise
-            if read.known is not None and response.status == HTTPStatus.NOT_MODIFIED:
+            if cluster := response.headers.get("raftkv-cluster"):
+                cache.note_cluster(read, cluster)
+            if revision and response.status == HTTPStatus.NOT_MODIFIED:
+                if read.known is None:
+                    return await self._get(key, query, timeout_s)
                 value = read.known
             else:
                 value = await self._value_of(key, query, response, timeout_s)

@@ -244,6 +244,12 @@ def not_a_raftkv(detail: str) -> NotARaftkv:
     return NotARaftkv(Problem(NO_STATUS, "not_raftkv", detail, "unknown", retryable=False))
 
 
+def is_proxy_outage(error: ClientError) -> bool:
+    """Whether a proxy has responded as it might while it has no healthy node. Traefik then returns 404, and
+    others show a maintenance page. A wrong address looks the same, so a single call reports this at once."""
+    return error.problem.code in ("not_raftkv", "http_404", "http_408", "http_429")
+
+
 def deadline_exceeded() -> Unavailable:
     return Unavailable(transient("deadline", DEADLINE_DETAIL))
 
@@ -270,6 +276,11 @@ class Response:
                 f"status {self.status} came with a JSON {type(document).__name__}, not an object"
             )
         return document
+
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether the status says that this server can't serve the request now, although another might."""
+        return HTTPStatus.BAD_GATEWAY <= self.status <= HTTPStatus.GATEWAY_TIMEOUT
 
     @property
     def replayed(self) -> bool:

@@ -26,7 +26,7 @@ import logging
 import math
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from typing import Any, Final, Literal, NamedTuple
@@ -41,7 +41,7 @@ from raftkv.client.iterators import PagedIterator, Pages
 from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.reads import PAGE_ITEMS
 from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
-from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_groups_of_lines, read_lines
+from raftkv.client.transport.connections import CLUSTER, PREDECESSORS, TRANSPORT_ERRORS, read_groups_of_lines
 from raftkv.client.transport.limits import PageSize
 from raftkv.client.transport.requests import (
     ANSWER_SECONDS,
@@ -55,6 +55,7 @@ from raftkv.client.transport.requests import (
 log = logging.getLogger("raftkv.client")
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
+HEARTBEAT_SILENCE_S: Final = 6.0  # A node that sends heartbeats does so every 2 s.
 RETRY_S: Final = 0.1  # The delay before reopening a watch whose request has exhausted its retries.
 _NDJSON: Final = "application/x-ndjson"
 _CURSOR: Final = re.compile(
@@ -95,6 +96,40 @@ class Update:
     revision: int
     changes: Sequence[Change]
     is_listing: bool = False
+    headers: Mapping[str, str] | None = None  # The response headers, for a listing or a reconnection.
+
+
+class Lineage:
+    """The cluster to which a reader's revision belongs.
+
+    An endpoint can be switched to another cluster, where the same revision stands for other data. A cluster
+    that was restored from this one is an exception, because it knows which revisions the two share."""
+
+    def __init__(self) -> None:
+        self._cluster = ""  # It stays unknown with nodes before 0.9.0.
+
+    def continues_in(self, headers: Mapping[str, str]) -> bool:
+        """Moves to the cluster of a watch with these headers, unless the revision is not valid there."""
+        cluster = headers.get(CLUSTER, self._cluster)
+        if self._cluster not in ("", cluster, *headers.get(PREDECESSORS, "").split()):
+            return False
+        self._cluster = cluster
+        return True
+
+    async def follow(
+        self, open_updates: Callable[[int | None], AsyncGenerator[Update, None]], after: int | None
+    ) -> AsyncGenerator[Update, None]:
+        """Yields the updates after a revision, and starts over with a listing if the cluster changes."""
+        while True:
+            async with aclosing(open_updates(after)) as updates:
+                async for update in updates:
+                    if update.headers is not None:
+                        if update.is_listing:
+                            self._cluster = ""
+                        if not self.continues_in(update.headers):
+                            break
+                    yield update
+            after = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,11 +141,12 @@ class Progress:
 
 
 class OpenWatch:
-    """The stream that `follow` is reading. A frozen node looks like an idle one for SILENCE_S, so a caller
+    """The stream that `follow` is reading. A frozen node looks like an idle one for a while, so a caller
     that expects an update can make the watch move on sooner."""
 
     def __init__(self) -> None:
         self.response: aiohttp.ClientResponse | None = None  # None until the first stream is open
+        self.heartbeats = 0  # Their bytes are no progress, because a partitioned node sends them too.
         self._stalled_at: Progress | None = None  # the `progress` at the latest timeout
         self._stalled_since = 0.0  # the time of the first timeout with that progress
 
@@ -119,7 +155,7 @@ class OpenWatch:
         """Changes with every byte that arrives, so a long update on a slow link is not silence."""
         if self.response is None:
             return None
-        return Progress(self.response, self.response.content.total_bytes)
+        return Progress(self.response, self.response.content.total_bytes - self.heartbeats)
 
     def leave_if_still_at(self, progress: Progress | None) -> None:
         """Closes the stream if nothing has arrived since `progress`. `follow` then tries the next node."""
@@ -173,7 +209,8 @@ class Watching(Mixin):
 
         To resume an earlier watch, pass the `cursor` of its last change as `after`. You can also pass a
         revision, but this skips all changes in that revision, and a transaction can produce several. If the
-        required history is no longer available, the watch raises Compacted and must be restarted.
+        required history is no longer available, or the endpoint is switched to another cluster, the watch
+        raises Compacted and must be restarted.
 
         Instead of a key, prefix or range, you can specify a `glob` pattern such as `services/*/leader`. With
         `initial=True`, the watch first yields the existing items as puts at the current revision. With
@@ -230,6 +267,7 @@ class Watching(Mixin):
                 return False
             self._silence = None
             if response.status != HTTPStatus.NOT_MODIFIED:
+                response.json()  # This raises if it is a proxy's maintenance page.
                 return True
             if clock() >= until:
                 return False
@@ -320,6 +358,7 @@ class _Position:
     listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
     listing_cursor: str = ""  # The cursor of the last item that the first listing delivered.
     reports_progress: bool = False
+    lineage: Lineage = field(default_factory=Lineage)
 
     @classmethod
     def at(cls, after: int | str | bytes | None) -> _Position:
@@ -439,6 +478,10 @@ async def _open(
     response, origin = await requests.open(
         "/v1/watch", parameters, accept=_NDJSON, waits=True, deadline=deadline, resumes=position.has_started
     )
+    if not position.lineage.continues_in(response.headers):
+        response.close()
+        detail = f"{origin} leads to another cluster than the one that this watch began on; start a new watch"
+        raise Compacted(_problem({"code": "compacted", "detail": detail}))
     position.has_started = True
     if position.after is None and not initial:
         position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
@@ -477,9 +520,9 @@ async def _rest_of_stream(
     other error only ends the stream: after an expired token, for example, the next request sends the new one.
     """
     with suppress(*TRANSPORT_ERRORS):
-        async for lines in read_groups_of_lines(response, SILENCE_S, bytes_max=math.inf):
+        async for lines in _lines(response):
             changes: list[Change] = []
-            for message in [msgspec.json.decode(line) for line in lines]:
+            for message in [msgspec.json.decode(line) for line in lines if line]:
                 if "code" in message or position.step_over_missing_revision(message):
                     yield changes
                     if message.get("code") == "compacted":
@@ -515,23 +558,38 @@ async def follow(
         async with response:
             if after is not None:
                 # This reports the reconnection now, because the node may say nothing for 10 s.
-                yield Update(after, changes=())
-            async for message in _messages(response):
+                yield Update(after, changes=(), headers=response.headers)
+            async for message in _messages(response, watch):
                 if "code" in message:  # the next request gets a listing, or the error
                     break
                 changes += _changes_in(message, items_before=len(changes))
                 if "items" not in message:  # a listing may have more pages, and ends with `ready`
                     after = message["revision"]
-                    yield Update(message["revision"], changes, is_listing="ready" in message)
+                    is_listing = "ready" in message
+                    yield Update(
+                        message["revision"], changes, is_listing, response.headers if is_listing else None
+                    )
                     changes = []
         requests.nodes.skip_node(origin)
 
 
-async def _messages(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
+async def _messages(
+    response: aiohttp.ClientResponse, watch: OpenWatch | None
+) -> AsyncIterator[dict[str, Any]]:
     """Yields messages until the stream ends in any way."""
     with suppress(*TRANSPORT_ERRORS):
-        async for line in read_lines(response, SILENCE_S, bytes_max=math.inf):
-            yield msgspec.json.decode(line)
+        async for lines in _lines(response):
+            for line in lines:
+                if line:
+                    yield msgspec.json.decode(line)
+                elif watch is not None:
+                    watch.heartbeats += 1
+
+
+def _lines(response: aiohttp.ClientResponse) -> AsyncIterator[list[bytes]]:
+    return read_groups_of_lines(
+        response, SILENCE_S, bytes_max=math.inf, heartbeat_silence_s=HEARTBEAT_SILENCE_S
+    )
 
 
 def _changes_in(message: Mapping[str, Any], *, items_before: int = 0) -> list[Change]:

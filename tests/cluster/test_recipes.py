@@ -146,7 +146,9 @@ def test_the_javascript_example_remembers_an_unknown_outcome(first, settled: boo
     guide = (Path(__file__).parents[2] / "docs/javascript.md").read_text()
     responses = [first, (403, json.dumps({"outcome": "not_applied", "settled": settled}))]
     program = f"""{re.search(r'(?s)title="example.mjs"(.*?)const revision =', guide)[1]}
-        const responses = {json.dumps(responses)}.map(([status, body]) => new Response(body, {{ status }}));
+        const headers = (body) => (body.startsWith("{{") ? {{ "Raftkv-Served-By": "n1" }} : {{}});
+        const responses = {json.dumps(responses)}.map(
+            ([status, body]) => new Response(body, {{ status, headers: headers(body) }}));
         const fetch = async () => responses.shift();
         await put("a", "b").catch((error) => console.log(error.cause.outcome));"""
     words = ["env", "RAFTKV_TOKEN_FILE=/dev/null", "node", "--input-type=module"]

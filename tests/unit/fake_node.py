@@ -102,13 +102,15 @@ CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 class FakeNode:
     """Records the requests in order in `requests`. The last step of the script repeats."""
 
-    def __init__(self, *script: Word | Callable[[Request], Word]) -> None:
+    def __init__(
+        self, *script: Word | Callable[[Request], Word], address: tuple[str, int] = ("127.0.0.1", 0)
+    ) -> None:
         self.script: Script = list(script)
         self.requests: list[Request] = []
         self.connections = 0
         self._server: asyncio.Server | None = None
         self._open: set[asyncio.StreamWriter] = set()
-        self._port = 0
+        self._host, self._port = address
 
     @property
     def open_connections(self) -> int:
@@ -116,11 +118,11 @@ class FakeNode:
 
     @property
     def url(self) -> str:
-        return f"http://127.0.0.1:{self._port}"
+        return f"http://{self._host}:{self._port}"
 
     async def __aenter__(self) -> Self:
         # With asyncio's default backlog, the kernel drops part of a connection burst for a second or more.
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0, backlog=1024)
+        self._server = await asyncio.start_server(self._serve, self._host, self._port, backlog=1024)
         self._port = self._server.sockets[0].getsockname()[1]
         return self
 

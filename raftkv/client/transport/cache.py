@@ -40,6 +40,7 @@ class PendingRead:
     key: str
     sent_at: float
     known: Value | None
+    cluster: str = ""  # the ID of the cluster that `known` came from, if it has named itself
     invalidated: bool = False  # a write of this client has overlapped it, so its result is not cached
 
 
@@ -52,6 +53,7 @@ class Cache:
         self._entries: OrderedDict[str, _CacheEntry] = OrderedDict()
         self._bytes = 0
         self._revision_seen = 0  # the newest revision that a read has returned
+        self._cluster = ""
         self._reads: set[PendingRead] = set()
         self._writing: Counter[str | None] = Counter()  # the writes in flight by key; None stands for any key
 
@@ -76,12 +78,22 @@ class Cache:
     def reading(self, key: str) -> Iterator[PendingRead]:
         """Wraps a linearizable read. Call `keep` or `absent` with the result."""
         entry = self._entries.get(key)
-        read = PendingRead(key, self._clock(), None if entry is None else entry.value)
+        read = PendingRead(key, self._clock(), None if entry is None else entry.value, self._cluster)
         self._reads.add(read)
         try:
             yield read
         finally:
             self._reads.discard(read)
+
+    def note_cluster(self, read: PendingRead, cluster: str) -> None:
+        """Records which cluster has responded. If it is another one, the same revisions stand for other
+        values there, so everything is forgotten, including `read.known`."""
+        if self._cluster not in ("", cluster):
+            self._invalidate(None)
+            self._revision_seen = 0
+        if read.cluster not in ("", cluster):
+            read.known = None
+        self._cluster = cluster
 
     def keep(self, read: PendingRead, value: Value, store_revision: int = 0) -> None:
         """Records that the key had this value at `store_revision`, no earlier than the read was sent.

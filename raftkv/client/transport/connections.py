@@ -22,6 +22,7 @@ from functools import cache
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import aiohttp
 from yarl import URL
@@ -33,13 +34,13 @@ from raftkv.client.transport.sessions import (
     Link,
     Pool,
     Purpose,
+    RankingResolver,
     close_session,
     current_link,
     is_instrumented,
     open_files_max,
     open_session,
 )
-from raftkv.net.resolver import Resolver
 from raftkv.net.tls.contexts import system_context
 from raftkv.system.threads import FORKED
 
@@ -58,6 +59,8 @@ TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
 # the request instead of serving outdated data.
 PREDECESSORS: Final = "Raftkv-Predecessors"
 PREDECESSORS_MAX: Final = 8  # more restores than a client lives through, and still a short header
+# Watches and conditional reads name their cluster, because a revision means nothing in another one.
+CLUSTER: Final = "Raftkv-Cluster"
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -83,11 +86,12 @@ class Connections:
         self._headers = headers
         self.credentials = CredentialSource(token, tls)
         self.has_credentials = token is not None or tls is not None or "Authorization" in headers
-        self._resolver = Resolver()
+        self._resolver = RankingResolver()
         self.is_instrumented = False  # whether a tracing library observes the requests
         # The increased timeouts for nodes whose latest connection has timed out.
         self._connect_s: dict[str, float] = {}
         self._sessions: dict[Pool, aiohttp.ClientSession] = {}
+        self._stream_links: WeakKeyDictionary[aiohttp.ClientResponse, Link] = WeakKeyDictionary()
         self._pid: int | None = None  # the process that has opened the sessions, if any
         self._loop: asyncio.AbstractEventLoop | None = None  # The sessions belong to this loop.
         self._loop_lock = threading.Lock()  # two threads may find the loop closed at once
@@ -179,10 +183,16 @@ class Connections:
             async with asyncio.timeout(min(timeout_s, STREAM_OPEN_SECONDS)):
                 response = await self._start(method, url, body, headers, link, Pool(True, purpose))
                 if response.status < 300:
+                    self._stream_links[response] = link
                     return Response(response.status, {}, b"", stream=response)
                 return await self._read_response(response, link)
         except TRANSPORT_ERRORS as error:
             raise _no_response(method, url, link, error) from error
+
+    def avoid(self, stream: aiohttp.ClientResponse) -> None:
+        """Like `Link.avoid`, for a stream from `open` that has failed after it began."""
+        if (link := self._stream_links.get(stream)) is not None:
+            link.avoid()
 
     async def _start(
         self, method: str, url: URL, data: object, headers: Mapping[str, str], link: Link, pool: Pool
@@ -201,8 +211,8 @@ class Connections:
                 headers=credentials.authorize(headers),
                 allow_redirects=False,
                 ssl=(credentials.tls or system_context()) if url.scheme == "https" else True,
-                # A lease renewal has no connect timeout. It is also sent to another node if this one is slow,
-                # so abandoning the handshake would gain nothing.
+                # A lease renewal has no connect timeout. It is also sent to another node or address if this
+                # one is slow, so abandoning the handshake would gain nothing.
                 timeout=_timeout(None if pool.purpose is Purpose.RENEWAL else connect_s),
             )
         except aiohttp.ServerTimeoutError:
@@ -266,7 +276,7 @@ class Connections:
                 self._loop = loop
                 self._pid = os.getpid()
                 self._sessions = {}
-                self._resolver = Resolver()
+                self._resolver = RankingResolver()
         return loop
 
     async def close(self) -> None:
@@ -307,8 +317,12 @@ async def read_groups_of_lines(
     *,
     bytes_max: float,
     is_idle: Callable[[], bool] = lambda: False,
+    heartbeat_silence_s: float | None = None,
 ) -> AsyncIterator[list[bytes]]:
-    """Like `read_lines`, but yields the lines that have arrived together as one list."""
+    """Like `read_lines`, but yields the lines that have arrived together as one list.
+
+    With `heartbeat_silence_s`, empty lines are heartbeats. That limit replaces `silence_s` after the first
+    one, since an older node sends none."""
     rest = b""
     while True:
         try:
@@ -317,12 +331,16 @@ async def read_groups_of_lines(
         except TimeoutError:
             if is_idle():
                 continue
-            raise
+            # If this process was blocked, the timer may fire although heartbeats have arrived.
+            if silence_s != heartbeat_silence_s or not (chunk := response.content.read_nowait()):
+                raise
         if not chunk:
             if rest:
                 raise aiohttp.ClientPayloadError("the last line is truncated")
             return
         *lines, rest = (rest + chunk).split(b"\n")
+        if heartbeat_silence_s is not None and not all(lines):
+            silence_s = min(silence_s, heartbeat_silence_s)
         yield lines
         if len(rest) > bytes_max:
             raise aiohttp.ClientPayloadError(f"the response has a line of more than {bytes_max} bytes")
@@ -339,6 +357,8 @@ def _timeout(connect_s: float | None) -> aiohttp.ClientTimeout:
 
 def _no_response(method: str, url: URL, link: Link, error: Exception) -> NoResponse:
     limit = _limit_reached(error)
+    if limit is None:
+        link.avoid()
     detail = f"{method} {url.origin()}: {limit or _reason(error)}"
     return NoResponse(detail, connected=link.established, at_limit=limit is not None)
 

@@ -166,6 +166,11 @@ class ValueReader:
         self._stream = stream = response.stream
         if stream is None or not response.headers.get("content-range", "").startswith(f"bytes {at}-"):
             raise _cut("stream_cut", f"the download cannot continue at byte {at}: a proxy ignores Range")
+        digest = _DIGEST.search(response.headers.get("repr-digest", ""))
+        if digest is not None and base64.b64decode(digest[1]).hex() != self.sha256:
+            raise _cut(
+                "stream_cut", f"revision {self.revision} now has another cluster's value; open it again"
+            )
         return stream
 
     async def _verify(self, block: bytes) -> None:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from raftkv.client.responses import OutcomeUnknown, Response, Unavailable
+from raftkv.client.responses import OutcomeUnknown, Response, Unavailable, is_proxy_outage
 from raftkv.client.retry import ATTEMPT_TIMED_OUT, REPEAT, Accept, Again, Attempts, Fail, Step
 from raftkv.client.transport.attempt import Attempt
 from raftkv.client.transport.connections import NoResponse
@@ -161,7 +161,10 @@ class Failover:
             if failure.at_limit and self._open:
                 self._drop(self._open[0])
         else:
-            if _is_result(step):
+            is_from_proxy = isinstance(step, Fail) and is_proxy_outage(step.error)
+            if is_from_proxy or response.is_unavailable:
+                attempt.link.avoid()
+            if _is_result(step) and not is_from_proxy:
                 self._supersede(earlier, attempt.origin)
             elif step is not REPEAT:
                 self._nodes.skip_node(attempt.origin)
@@ -187,6 +190,7 @@ class Failover:
 
     def _on_overdue(self, attempt: Attempt) -> None:
         now = self._loop.time()
+        attempt.link.avoid()
         if self._policy.hedges:
             step = self._attempts.overdue(self._describe(attempt), connected=attempt.link.established)
         else:
@@ -240,6 +244,8 @@ class Failover:
 
     def _out_of_time(self) -> Exception:
         while self._open:
+            if self._policy.pace is Pace.RELAXED:  # A long poll is never overdue before its deadline.
+                self._open[0].link.avoid()
             self._drop(self._open[0])
         return self._attempts.out_of_time()
 
@@ -260,6 +266,7 @@ def give_up(attempt: Attempt, nodes: Nodes, *, was_due: bool) -> None:
     if attempt.outcome is None and not attempt.waiter.get_loop().is_closed():
         now = attempt.waiter.get_loop().time()
         if nodes.note_unanswered(attempt.origin, attempt.link.active_at, now):
+            attempt.link.avoid()
             nodes.skip_node(attempt.origin)
             if was_due:
                 nodes.avoid(attempt.origin, now)

@@ -25,6 +25,7 @@ Two options of `Client` change this. With `patient=False`, `read` is not sent ag
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import re
 import sys
@@ -37,6 +38,7 @@ from random import Random
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 from uuid import UUID
+from weakref import WeakSet
 
 import aiohttp
 import msgspec
@@ -53,6 +55,7 @@ from raftkv.client.responses import (
     Unavailable,
     deadline_exceeded,
     error_of,
+    is_proxy_outage,
     not_a_raftkv,
     problem_of,
     transient,
@@ -80,9 +83,14 @@ from raftkv.client.transport.pipelining import Batcher, Call
 from raftkv.client.transport.sessions import Link, Purpose
 from raftkv.client.transport.slots import Slots
 
+log = logging.getLogger("raftkv.client")
+
 BRIEF_REQUESTS_MAX: Final = 512  # Without a limit, a burst could open a connection for each call.
 # If thousands of watches started at once, each would time out behind the others, and all would start again.
 STARTING_WATCHES_MAX: Final = 128
+# Further watches do without heartbeats, so that thousands of idle ones stay cheap.
+MONITORED_WATCHES_MAX: Final = 64
+_HEARTBEAT: Final = "Raftkv-Heartbeat"
 # A timeout must be positive, so a request whose time has run out gets this one.
 TIMEOUT_SECONDS_MIN: Final = 0.001
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
@@ -256,6 +264,7 @@ class Requests:
         self._read_mode = _READ if patient else _READ_ONCE
         self.has_reached_a_node = False  # Until then, silence may mean that the endpoints are wrong.
         self._stream_opened_at = -math.inf  # when `open` last succeeded
+        self._monitored: WeakSet[aiohttp.ClientResponse] = WeakSet()  # the watches that get heartbeats
         self._pipelining = pipelining
         self._state: _LoopState | None = None
         self._limits = NodeLimits()
@@ -295,8 +304,13 @@ class Requests:
         return await self.send(request, self.deadline(timeout_s), to_leader=True)
 
     async def renew(self, request: Request, timeout_s: Duration | None) -> Response:
-        """Like `send_to_leader`, for a request that is harmless even if two attempts run at once."""
-        return await self._call(request, self.deadline(timeout_s), _RENEW)
+        """Like `send_to_leader`, for a lease renewal, which is harmless even if two attempts run at once."""
+        response = await self._call(request, self.deadline(timeout_s), _RENEW)
+        # If a proxy's maintenance page counted as a renewal, a lock could have two holders.
+        if "raftkv-served-by" not in response.headers and b'"ttl_ms"' not in response.body:
+            self.nodes.skip_node(self.nodes.choose(to_leader=True))
+            raise not_a_raftkv(f"a renewal got status {response.status} from a proxy or another server")
+        return response
 
     async def poll(self, request: Request, deadline: float) -> Response:
         """Makes one attempt at a long poll, preferably at the leader. After a transient failure it raises
@@ -342,10 +356,11 @@ class Requests:
 
         The watch quota applies per node, so it raises OverQuota only if no node accepts the watch. A watch
         that `resumes` keeps retrying for the client's timeout first, since the node that it was on may be
-        restarting.
+        restarting. It also outlasts a proxy's responses, since it has shown that the address is right.
         """
         attempts = Attempts(write=False, keyed=False, random=self.random)
-        request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
+        headers = {} if accept is None else {"Accept": accept}
+        request = Request("GET", path, query, headers=headers)
         deadline = math.inf if deadline is None else deadline
         policy = Policy(deadline=deadline, pace=Pace.PROMPT, attempt_s=ATTEMPT_SECONDS_FIRST)
         state = self._loop_state()
@@ -354,6 +369,7 @@ class Requests:
         called_at = clock()
         over_quota: OverQuota | None = None
         untried: set[str] = set()  # The nodes that have not been tried since the first quota error.
+        has_warned = False
 
         async def send(origin: str, link: Link) -> Response:
             untried.discard(origin)
@@ -361,9 +377,18 @@ class Requests:
             return await self.connections.open("GET", url, None, request.headers, purpose=purpose, link=link)
 
         async def on_response(attempt: Attempt, response: Response) -> Step:
-            nonlocal over_quota
+            nonlocal over_quota, has_warned
             self._note_response(response)
             step = attempts.responded(response)
+            if waits and response.stream is not None and not _is_watch(response.stream):
+                response.stream.close()
+                step = Fail(not_a_raftkv(f"a watch was requested, but {attempt.origin} sent something else"))
+            if resumes and isinstance(step, Fail) and is_proxy_outage(step.error):
+                if deadline == math.inf and not has_warned:  # Otherwise the caller gets the error.
+                    has_warned = True
+                    log.warning("watch_interrupted reason=%s", step.error)
+                attempt.link.avoid()
+                return attempts.refused(transient(step.error.problem.code, step.error.problem.detail), {})
             if not (isinstance(step, Fail) and isinstance(step.error, OverQuota)):
                 return step
             if over_quota is None:
@@ -376,6 +401,8 @@ class Requests:
 
         acquired_at = await slots.acquire(deadline)
         try:
+            if waits and sum(not each.closed for each in self._monitored) < MONITORED_WATCHES_MAX:
+                headers[_HEARTBEAT] = "1"
             # Time spent waiting for a slot doesn't count while other streams are still being opened.
             if deadline == math.inf:
                 policy.limit_deadline = max(called_at, self._stream_opened_at) + self.timeout_s
@@ -388,6 +415,8 @@ class Requests:
         if response.stream is None:
             raise not_a_raftkv(f"a stream was requested, but the response has status {response.status}")
         self._stream_opened_at = clock()
+        if _HEARTBEAT in headers:
+            self._monitored.add(response.stream)
         return Stream(response.stream, origin)
 
     async def open_once(
@@ -401,6 +430,7 @@ class Requests:
         pinned: Credentials | None = None,
     ) -> Stream | Again | Fail:
         """Makes one attempt at a streaming request. Only the caller can retry, with a new body."""
+        link = Link(pinned)
         try:
             response = await self.connections.open(
                 request.method,
@@ -408,11 +438,13 @@ class Requests:
                 body,
                 request.headers,
                 timeout_s=timeout_s,
-                link=Link(pinned),
+                link=link,
             )
         except NoResponse as failure:
             return note_no_response(failure, origin, attempts, self.nodes)
         self._note_response(response)
+        if response.is_unavailable:
+            link.avoid()
         return attempts.unsuccessful(response) if response.stream is None else Stream(response.stream, origin)
 
     def writing(self, key: str | None) -> AbstractContextManager[None]:
@@ -472,7 +504,8 @@ class Requests:
                         self._note_attempt(request, first, response)
                     if response.status < 400:
                         return response
-                    if not (problem := problem_of(response, write=mode.writes)).retryable:
+                    problem = problem_of(response, write=mode.writes)
+                    if not problem.retryable and problem.code != "http_404":  # That is not a node's result.
                         raise error_of(problem, response.headers)
                 is_unsent = isinstance(response, NoResponse) and response.at_limit and not response.connected
                 if is_unsent and state.loop.time() >= deadline and now - called_at > deadline - now:
@@ -556,6 +589,11 @@ def requests_of(client: Mixin) -> Requests:
     """Returns a client's `Requests`, for what is built on a client, such as locks, queues and replicas.
     As an attribute, it would be part of the client's public API."""
     return client._requests
+
+
+def _is_watch(response: aiohttp.ClientResponse) -> bool:
+    """A proxy's maintenance page can have status 200 too."""
+    return "Raftkv-Revision" in response.headers or "ndjson" in response.headers.get("Content-Type", "")
 
 
 def _is_result(response: Response) -> bool:

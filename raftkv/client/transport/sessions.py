@@ -6,6 +6,7 @@ aiohttp's defaults don't suit requests whose outcome must be known. A session fr
 - records whether a request got a connection (`Link`);
 - opens new connections one after another, and has no connection limit, so a request never waits for a free
   one;
+- leaves a server that has failed, even if the endpoint stands for several (`Link.avoid`);
 - leaks no socket when it is closed, and leaves its sockets alone in a forked child (`_Connector`).
 """
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import socket
 import ssl
@@ -22,6 +24,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
+from time import monotonic
 from typing import Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -29,13 +32,14 @@ import aiohttp
 from aiohttp.abc import AbstractResolver
 
 from raftkv.client.credentials import Credentials
-from raftkv.net.resolver import Resolver
+from raftkv.net.resolver import Address, Resolver
 
 # asyncio allocates 256 KiB for each read, for which glibc maps and unmaps memory every time.
 READ_BYTES_MAX: Final = 96 << 10
 SPARE_FILES_MAX: Final = 64  # the file descriptors that long waits leave to the rest of the process
 SPARE_FILES_DIVISOR: Final = 16  # Under a low limit on open files, they leave this fraction instead.
 RENEWAL_FILES_DIVISOR: Final = 4  # Other calls leave this fraction of the spare descriptors to renewals.
+RECONNECT_S: Final = 1.0  # During an outage, failures replace a pool's connections at most this often.
 
 
 class Purpose(Enum):
@@ -54,8 +58,40 @@ class Pool(NamedTuple):
     purpose: Purpose
 
 
+class RankingResolver(Resolver):
+    """Lists the addresses that have failed last. aiohttp uses the first address that accepts a connection,
+    which a paused or partitioned node still does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.failed_at: dict[tuple[str, int], float] = {}
+
+    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_UNSPEC) -> list[Address]:
+        addresses = await super().resolve(host, port, family)
+        addresses.sort(key=lambda address: self.failed_at.get((address["host"], port), -math.inf))
+        if addresses and (link := current_link.get()) is not None:
+            link.peer = _Peer(self, (addresses[0]["host"], port))  # It is blamed if no connection follows.
+        return addresses
+
+
+class _Peer:
+    """The address to which a pool has opened some connections. Once it `is_retired`, they are not reused."""
+
+    def __init__(
+        self, resolver: RankingResolver, address: tuple[str, int], kept_until: float = -math.inf
+    ) -> None:
+        self.address = address
+        self.is_retired = False
+        self._resolver = resolver
+        self._kept_until = kept_until
+
+    def avoid(self) -> None:
+        self._resolver.failed_at[self.address] = now = monotonic()
+        self.is_retired = now >= self._kept_until
+
+
 def open_session(
-    headers: Mapping[str, str], tls: ssl.SSLContext | None, resolver: Resolver, pool: Pool
+    headers: Mapping[str, str], tls: ssl.SSLContext | None, resolver: RankingResolver, pool: Pool
 ) -> aiohttp.ClientSession:
     """Returns a session on the running loop."""
     return aiohttp.ClientSession(
@@ -125,6 +161,7 @@ class Link:
 
     is_reused = False  # whether its connection came from the pool
     established = False  # Until it has a connection, no node can have received the request.
+    peer: _Peer | None = None
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         # The token and TLS context that the request was sent with. Before it is sent, these are the
@@ -141,6 +178,14 @@ class Link:
     def note_progress(self) -> None:
         """Records that a part of the response has arrived."""
         self.active_at = self._clock()
+
+    def avoid(self) -> None:
+        """Steers later requests away from the server that has failed this one.
+
+        One endpoint can hide several nodes. If its name has other addresses, new connections prefer those. If
+        it is a load balancer, any pooled connection may lead to the same node, so they are all replaced."""
+        if self.peer is not None:
+            self.peer.avoid()
 
 
 # The link of the request that this task is making. aiohttp connects within the caller's task.
@@ -183,7 +228,7 @@ class _Connector(aiohttp.TCPConnector):
     is closed meanwhile, their sockets leak.
     """
 
-    def __init__(self, resolver: Resolver, pool: Pool, *, ssl: ssl.SSLContext | bool) -> None:
+    def __init__(self, resolver: RankingResolver, pool: Pool, *, ssl: ssl.SSLContext | bool) -> None:
         self._pid = os.getpid()
         super().__init__(
             limit=0,
@@ -195,6 +240,9 @@ class _Connector(aiohttp.TCPConnector):
         )
         # Maps each asyncio protocol to its transport.
         self._transports: WeakKeyDictionary[Any, asyncio.Transport] = WeakKeyDictionary()
+        self._ranking = resolver
+        self._peer_of_protocol: WeakKeyDictionary[Any, _Peer] = WeakKeyDictionary()
+        self._newest_peers: dict[tuple[str, int], _Peer] = {}
         self._own_loop = asyncio.get_running_loop()
         self._connect_lock = asyncio.Lock()
         _connectors.add(self)
@@ -211,13 +259,30 @@ class _Connector(aiohttp.TCPConnector):
 
     async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*arguments, **options)
-        if (link := current_link.get()) is not None:
-            link.established, link.is_reused = True, connection.protocol in self._transports
-        if connection.transport is not None:
-            self._transports[connection.protocol] = connection.transport
-            if hasattr(connection.transport, "max_size"):
-                connection.transport.max_size = READ_BYTES_MAX
+        while (peer := self._peer_of_protocol.get(connection.protocol)) is not None and peer.is_retired:
+            connection.close()
+            connection = await super().connect(*arguments, **options)
+        link, is_reused = current_link.get(), peer is not None
+        if peer is None and connection.transport is not None:
+            peer = self._adopt(connection.protocol, connection.transport)
+            if link is not None and link.peer is not None and link.peer.address != peer.address:
+                link.avoid()  # The preferred address has not accepted the connection.
+        if link is not None:
+            link.established, link.is_reused, link.peer = True, is_reused, peer
         return connection
+
+    def _adopt(self, protocol: Any, transport: asyncio.Transport) -> _Peer:
+        """Sets up a new connection."""
+        self._transports[protocol] = transport
+        if hasattr(transport, "max_size"):
+            transport.max_size = READ_BYTES_MAX
+        address = (transport.get_extra_info("peername") or ("", 0))[:2]  # It has none after a reset.
+        peer = self._newest_peers.get(address)
+        if peer is None or peer.is_retired:
+            kept_until = -math.inf if peer is None else monotonic() + RECONNECT_S
+            peer = self._newest_peers[address] = _Peer(self._ranking, address, kept_until)
+        self._peer_of_protocol[protocol] = peer
+        return peer
 
     async def _create_connection(self, *arguments: Any, **options: Any) -> Any:
         """Starts one connection per loop iteration. If hundreds started at once, each would wait for all the

@@ -121,6 +121,7 @@ async def upload(
         if isinstance(step, Fail):
             raise step.error
         progress = attempt.progress()
+        link.avoid()
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
         await asyncio.sleep(min(step.delay_s, progress.deadline - loop.time()))

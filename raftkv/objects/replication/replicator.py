@@ -24,9 +24,9 @@ from typing import Final, NamedTuple
 
 from raftkv.client import BadRequest, ClientError
 from raftkv.client.headroom import is_out_of_space
-from raftkv.client.responses import Unavailable, transient
+from raftkv.client.responses import Unavailable, is_proxy_outage, transient
 from raftkv.client.transport.requests import Requests
-from raftkv.client.watching import Update
+from raftkv.client.watching import Lineage, Update
 from raftkv.objects.calls import Call
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.log import NO_SEGMENT, Entry, Log, LogParser, ReplicaError, Sizes, Swap, entry_id
@@ -292,11 +292,10 @@ class Replicator:
                 may_be_appended = True
                 timeout_s = await self._watch.expect(is_settled, timeout_s)
             except ClientError as error:
-                if not may_be_appended and (
-                    is_out_of_space(error) or (swap and isinstance(error, BadRequest))
-                ):
+                is_rejected = isinstance(error, BadRequest) and not is_proxy_outage(error)
+                if not may_be_appended and (is_out_of_space(error) or (swap and is_rejected)):
                     return error
-                if isinstance(error, BadRequest):
+                if is_rejected:
                     self._outbox.fail_batch(
                         UNKNOWN_OUTCOME if may_be_appended else REQUEST_DENIED, str(error)
                     )
@@ -347,6 +346,7 @@ class _LogWatch:
     ) -> None:
         self._prefix = prefix
         self._open_updates = open_updates
+        self._lineage = Lineage()
         self._player = player
         self._tasks = tasks
         self._monitor = monitor
@@ -384,7 +384,7 @@ class _LogWatch:
         """Applies the log for ever. An outage is an error only until the objects have been loaded."""
         while True:
             try:
-                updates = self._open_updates(self._player.revision)
+                updates = self._lineage.follow(self._open_updates, self._player.revision)
                 async with aclosing(updates):
                     async for update in updates:
                         self._player.play(update)

@@ -36,7 +36,7 @@ class Cluster:
             link.established = True
         await asyncio.sleep(self.read_s if method == "GET" else self.write_s)
         body = {"id": "1", "token": 1, "deleted": 0, "revision": 1, "items": [], "name": "n1"}
-        body |= {"job": None, "dead_letters": [], "waiters": 0}
+        body |= {"job": None, "dead_letters": [], "waiters": 0, "ttl_ms": 1}
         return Response(200, {}, json.dumps(body).encode())
 
 

@@ -251,7 +251,7 @@ async def test_a_long_wait_is_split_into_short_requests() -> None:
 
         async def read(self, path: str, query: dict[str, Any]) -> Response:
             requests.append(dict(query))
-            return Response(statuses.pop(0), {}, b"")
+            return Response(statuses.pop(0), {}, b"{}")
 
     assert await FakeClient().changed("a/", after=7, timeout_s=60)
     assert [(request["after"], request["timeout"]) for request in requests] == [(7, "2.000s")] * 3

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client import LockHeld, LockLost
+from raftkv.client import ClientError, LockHeld, LockLost
 from raftkv.client.responses import Response
 from tests.unit.client.virtual import Attempt, Nodes, in_virtual_time, now_s, ok, refusal
 
@@ -114,3 +114,14 @@ async def test_leases_are_listed_to_the_last_page() -> None:
     nodes = Nodes(ok(leases=[{"id": "1"}], next_cursor="1"), ok(leases=[{"id": "2"}]))
     assert await nodes.client.leases() == ({"id": "1"}, {"id": "2"})
     assert [dict(attempt.url.query) for attempt in nodes.attempts] == [{}, {"cursor": "1"}]
+
+
+@pytest.mark.parametrize("page", [Response(404, {}, b"not found"), Response(200, {}, b'{"status": "down"}')])
+@in_virtual_time
+async def test_a_waiter_outlasts_a_proxy_without_nodes_until_the_client_timeout(page: Response) -> None:
+    async with Cluster(grants=(HELD, *[page] * 20) * 3).client.lock("a") as lock:
+        assert lock.token == 7
+    began = now_s()
+    with pytest.raises(ClientError):
+        await Cluster(grants=(page,) * 100).client.lock("a").__aenter__()
+    assert 15 <= now_s() - began < 16

@@ -70,7 +70,7 @@ REQUESTS: dict[str, tuple[str, Fields]] = {
     "history": ("GET /v1/history", {"?key": "k", "?limit": "1000"}),
     "export": ("GET /v1/export", {}),
     "export_lines": ("GET /v1/export", {}),
-    "watch": ("GET /v1/watch", {"Accept": "application/x-ndjson"}),
+    "watch": ("GET /v1/watch", {"Accept": "application/x-ndjson", "Raftkv-Heartbeat": "1"}),
     "changed": ("GET /v1/kv", {"?prefix": "p", "?after": "4", "?limit": "1", "?timeout": "1.000s"}),
     "revision": ("GET /v1/kv", {"?limit": "1", "?keys_only": "true"}),
     "put": ("PUT /v1/kv/k", BINARY | KEYED),
@@ -232,6 +232,8 @@ async def sent_by(method: str, options: dict[str, Any], **client_options: Any) -
         fields["body"] = sent.body if isinstance(sent.body, bytes) else "streamed"
     if fields.get("Idempotency-Key", "").startswith((nodes.client.client_id, "upload-")):
         fields |= KEYED
+    if fields.get("If-None-Match") == '"0"':  # A cache sends this for a key that it doesn't have.
+        del fields["If-None-Match"]
     return fields
 
 

@@ -63,7 +63,7 @@ def now_s() -> float:
 
 
 def ok(headers: dict[str, str] | None = None, **document: object) -> Response:
-    return Response(200, headers or {}, json.dumps(document).encode())
+    return Response(200, {"raftkv-served-by": "n1", **(headers or {})}, json.dumps(document).encode())
 
 
 def refusal(status: int, code: str, *, retryable: bool = False, **headers: str) -> Response:

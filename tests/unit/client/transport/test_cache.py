@@ -76,7 +76,7 @@ async def test_cached_value_is_revalidated_without_transferring_it() -> None:
         assert await client.get("k") == await client.get("k") == Value(b"v", "text/plain", 7)
         assert (await client.get("k")).value == b"w"
         conditions = [request.headers.get("if-none-match") for request in node.requests]
-        assert conditions == [None, '"7"', '"7"']
+        assert conditions == ['"0"', '"7"', '"7"']
         assert all("consistency" not in request.target for request in node.requests)
 
 

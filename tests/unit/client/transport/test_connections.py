@@ -100,7 +100,7 @@ async def test_a_pooled_connection_says_nothing_about_the_time_to_connect(monkey
 
 async def test_renewals_have_their_own_connection_and_no_connect_timeout(monkeypatch) -> None:
     monkeypatch.setattr(connections, "_timeout", timeout := mock.Mock(wraps=connections._timeout))
-    async with FakeNode(Reply()) as node, Client(node.url) as client:
+    async with FakeNode(Reply(body=b'{"ttl_ms": 1}')) as node, Client(node.url) as client:
         await client.status()
         await client.keep_lease("1")
     assert node.requests[0].connection != node.requests[-1].connection

@@ -95,3 +95,10 @@ async def test_a_read_that_was_interrupted_within_a_block_skips_no_bytes() -> No
         with pytest.raises(KeyError):
             await file.read()
         assert await file.read() == VALUE
+
+
+async def test_a_download_does_not_resume_in_another_value_with_the_same_revision() -> None:
+    other = stream(b"CD", at=2, **{"repr-digest": f"sha-256=:{'A' * 43}=:"})
+    async with Nodes(stream(b"ab"), other).client.open("a") as file:
+        with pytest.raises(StreamCut, match="another cluster"):
+            await file.read(4)

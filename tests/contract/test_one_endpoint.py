@@ -1,0 +1,210 @@
+"""One endpoint can lead to several nodes, to a proxy that has none, or to another cluster."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from dataclasses import replace
+
+import pytest
+from h2.events import PingReceived, ResponseReceived
+
+from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, watching
+from raftkv.client.transport import requests
+from raftkv.config.limits import Limits
+from raftkv.http import app, http2
+from raftkv.net.resolver import Address, Resolver
+from raftkv.objects import ReplCounter, Replica
+from tests.contract import http2 as h2
+from tests.contract.conftest import Node, start_node
+from tests.contract.plain import request
+from tests.unit.fake_node import FakeNode, Raw, Reply, Silence, problem, written
+
+BLUE, GREEN = "b" * 32, "e" * 32
+NO_BACKEND = Reply(404, b"404 page not found\n")
+MAINTENANCE = [Reply(200, b"<p>Back soon</p>\n"), Reply(200, b'{"status": "maintenance"}\n')]
+OUTAGES = [NO_BACKEND, Reply(429, b""), Reply(302, b"", {"Location": "/later"}), *MAINTENANCE]
+RENEWED = Reply(200, b'{"ttl_ms": 1}')
+
+
+def url_of(node: Node) -> str:
+    return f"http://127.0.0.1:{node.api.port}"
+
+
+def stream(revision: int, tail: bytes = b"", *, silent: bool = False) -> Raw:
+    head = b"HTTP/1.1 200 OK\r\nRaftkv-Revision: 1\r\n\r\n"
+    return Raw(head + b'{"revision": %d, "ready": true}\n' % revision + tail, silent)
+
+
+async def test_a_node_that_is_cut_off_closes_after_the_last_pipelined_response(node: Node) -> None:
+    node.consensus.follow(None, None)
+    async with node.http.connect() as connection:
+        connection.send(request("PUT", "/v1/kv/k", body=b"v") * 2)
+        replies = [await connection.reply() for _ in range(2)]
+        assert [reply.status for reply in replies] == [503, 503]
+        assert replies[1].headers.get("connection") == "close"
+        assert await connection.closed()
+
+
+@pytest.mark.parametrize("is_ready", [True, False])
+async def test_only_a_node_that_stays_unready_asks_its_clients_to_reconnect(node: Node, is_ready) -> None:
+    read = request("GET", "/v1/kv?consistency=stale")
+    async with node.http.connect() as plain, h2.Client("127.0.0.1", node.api.port) as grpc:
+        plain.send(read)
+        await plain.reply()
+        await grpc.grpc("/unknown")
+        for check in range(2 * app.UNREADY_CHECKS if is_ready else app.UNREADY_CHECKS):
+            node.consensus.ready = is_ready and check % 2 == 1  # Brief elections don't add up.
+            node.api.check_timeouts()
+        plain.send(read)
+        reply = await plain.reply()
+        assert (reply.status, reply.headers.get("connection")) == (200, None if is_ready else "close")
+        if is_ready:
+            await grpc.grpc("/unknown")
+        else:
+            assert await grpc.closed() == 0
+
+
+async def test_a_waiting_http2_call_is_kept_alive_for_proxies(node: Node) -> None:
+    async with h2.Client("127.0.0.1", node.api.port) as client:
+        fields = {":method": "GET", ":scheme": "http", ":authority": "localhost", ":path": "/v1/watch?key=k"}
+        await client.event(ResponseReceived, client.open(list(fields.items()), ends=True))
+        for connection in list(node.api.connections):
+            connection.check_timeouts(time.monotonic() + http2.KEEPALIVE_S + 1)
+        assert await client.event(PingReceived)
+
+
+@pytest.mark.parametrize(("status", "connections"), [(503, [1, 2]), (429, [1, 1])])
+async def test_a_retry_gets_a_new_connection_if_the_node_cannot_serve(status, connections) -> None:
+    async with (
+        FakeNode(problem(status, "any", retryable=True), written()) as node,
+        Client(node.url) as client,
+    ):
+        await client.put("k", "v")
+    assert [each.connection for each in node.requests][:2] == connections
+
+
+@pytest.mark.needs("linux")  # Other systems have only one loopback address.
+@pytest.mark.parametrize("fault", [Silence(), problem(503, "no_leader", retryable=True)])
+async def test_a_renewal_moves_to_another_address_of_the_name(monkeypatch, fault) -> None:
+    async def addresses(_: Resolver, name: str) -> list[Address]:
+        common = {"hostname": name, "port": 0, "family": socket.AF_INET, "proto": 0, "flags": 0}
+        return [Address(host=host, **common) for host in ("127.0.0.1", "127.0.0.2")]
+
+    monkeypatch.setattr(Resolver, "_addresses", addresses)
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 0.05)
+    async with FakeNode(fault) as first:
+        port = int(first.url.rpartition(":")[2])
+        async with (
+            FakeNode(RENEWED, address=("127.0.0.2", port)) as second,
+            Client(f"kv.test:{port}") as client,
+        ):
+            await client.keep_lease("1")
+    assert second.requests
+
+
+@pytest.mark.parametrize("page", OUTAGES)
+async def test_a_proxy_renews_no_lease_and_the_next_renewal_goes_elsewhere(page: Reply) -> None:
+    async with FakeNode(page) as proxy, FakeNode(RENEWED) as node, Client([proxy.url, node.url]) as client:
+        with pytest.raises(ClientError):
+            await client.keep_lease("1")
+        await client.keep_lease("1")
+
+
+@pytest.mark.parametrize("page", OUTAGES)
+async def test_watches_and_mirrors_outlast_a_proxy_without_nodes(page: Reply) -> None:
+    script = (stream(2), page, stream(3, silent=True))
+    async with FakeNode(*script) as node, Client(node.url) as client:
+        async with aclosing(client.watch("k", progress=True)) as changes:
+            assert [(await anext(changes)).revision for _ in range(2)] == [2, 3]
+        node.script = list(script)
+        async with client.mirror("") as mirror:
+            assert (await mirror.wait(3)).revision == 3
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [([NO_BACKEND], BadRequest), (MAINTENANCE, NotARaftkv), ([stream(2), Reply(403, b"")], BadRequest)],
+)
+async def test_a_watch_reports_a_wrong_address_and_a_denial(script, error) -> None:
+    async with FakeNode(*script) as node, Client(node.url) as client:
+        with pytest.raises(error):
+            await anext(client.watch("k"))
+
+
+async def test_a_watch_leaves_a_node_whose_heartbeats_stop(monkeypatch) -> None:
+    monkeypatch.setattr(watching, "SILENCE_S", 3600)
+    monkeypatch.setattr(watching, "HEARTBEAT_SILENCE_S", 0.01)
+    async with (
+        FakeNode(stream(2, b"\n", silent=True), stream(3, silent=True)) as node,
+        Client(node.url) as client,
+        aclosing(client.watch("k", progress=True)) as changes,
+    ):
+        assert [(await anext(changes)).revision for _ in range(2)] == [2, 3]
+    assert node.requests[0].headers["raftkv-heartbeat"] == "1"
+
+
+@pytest.mark.parametrize("watches_max", [0, 1])
+async def test_only_a_watch_that_asks_gets_heartbeats(node: Node, monkeypatch, watches_max: int) -> None:
+    monkeypatch.setattr(requests, "MONITORED_WATCHES_MAX", watches_max)
+    async with Client(url_of(node)) as client:
+        response, _ = await requests.requests_of(client).open(
+            "/v1/watch", {"key": "k"}, accept="application/x-ndjson", waits=True
+        )
+        async with response:
+            await client.put("k", "v")
+            assert (await response.content.readline() == b"\n") == bool(watches_max)
+
+
+@pytest.fixture
+async def green(node: Node) -> AsyncIterator[Node]:
+    """Provides a second cluster. In both, `k` has the same revision."""
+    other = await start_node(Limits())
+    for each, cluster in ((node, BLUE), (other, GREEN)):
+        each.consensus.leadership = replace(each.consensus.leadership, cluster=cluster)
+        await each.http("PUT", "/v1/kv/k", cluster.encode())
+    yield other
+    await other.close()
+
+
+async def test_a_mirror_and_a_cache_forget_the_values_of_another_cluster(node: Node, green: Node) -> None:
+    async with (
+        Client([url_of(node), url_of(green)], cache_bytes_max=1 << 20) as client,
+        client.mirror("") as mirror,
+    ):
+        assert (await client.get("k")).value == mirror.current["k"] == BLUE.encode()
+        node.api.abort()
+        await mirror.wait((await client.put("later", "")).revision)
+        assert (await client.get("k")).value == mirror.current["k"] == GREEN.encode()
+
+
+async def test_a_replica_loads_the_objects_of_another_cluster(node: Node, green: Node) -> None:
+    theirs, ours = ReplCounter(), ReplCounter()
+    async with Client(url_of(green)) as client, Replica(client, "app", {"n": theirs}, hooks="declared"):
+        await theirs.add(100)
+    async with (
+        Client([url_of(node), url_of(green)]) as client,
+        Replica(client, "app", {"n": ours}, hooks="declared"),
+    ):
+        await ours.add(1)
+        node.api.abort()
+        assert await ours.add(10) == 110
+
+
+@pytest.mark.parametrize("predecessors", [(), (BLUE,)])
+async def test_a_watch_continues_only_in_a_restored_cluster(node: Node, green: Node, predecessors) -> None:
+    green.consensus.leadership = replace(green.consensus.leadership, predecessors=predecessors)
+    async with (
+        Client([url_of(node), url_of(green)]) as client,
+        aclosing(client.watch(prefix="", after=0)) as changes,
+    ):
+        await anext(changes)
+        node.api.abort()
+        await client.put("later", "")
+        if predecessors:
+            assert (await anext(changes)).key == "later"
+        else:
+            with pytest.raises(Compacted, match="another cluster"):
+                await anext(changes)
