@@ -9,7 +9,8 @@ import secrets
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -37,7 +38,7 @@ class Instance:
     """One example, in its own directory and its own session of processes."""
 
     def __init__(self, application: Application, deployment: Deployment, port: int) -> None:
-        self.application, self.port, self.admin = application, port, deployment.admin
+        self.application, self.port = application, port
         self._deployment = deployment
         self.directory = deployment.directory / application.name
         self.directory.mkdir()
@@ -52,6 +53,10 @@ class Instance:
         (self.directory / "data_out").symlink_to("data_in")
 
     @property
+    def admin(self) -> SyncClient:
+        return self._deployment.admin
+
+    @property
     def marker(self) -> str:
         return self._deployment.marker
 
@@ -59,7 +64,7 @@ class Instance:
         command = re.sub(r"\b(8000|8430)\b", str(self.port), self.application.command)
         with (self.directory / "output").open("ab") as output:
             self.process = subprocess.Popen(
-                ["sh", "-c", f"exec env {command}"],
+                [*self._deployment.command_prefix, "sh", "-c", f"exec env {command}"],
                 cwd=self.directory,
                 env={**self._deployment.environment, "name": self.application.name},
                 stdin=subprocess.DEVNULL,
@@ -107,7 +112,17 @@ class Instance:
 
 
 class Deployment:
-    def __init__(self, directory: Path, cluster: DeployedCluster, admin: SyncClient) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        cluster: DeployedCluster,
+        admin: SyncClient,
+        applications: Sequence[Application] = APPLICATIONS,
+        endpoint: str | None = None,
+        command_prefix: Sequence[str] = (),
+    ) -> None:
+        """Without an `endpoint`, the examples connect to the nodes directly."""
+        self._endpoint, self.command_prefix = endpoint, command_prefix
         self.directory, self.cluster, self.admin = directory, cluster, admin
         self.base_port = find_base_port(4 + len(APPLICATIONS) // 5)  # Each block has five even ports.
         self.embedded_secret = secrets.token_hex(32)
@@ -121,17 +136,17 @@ class Deployment:
             "PYTHONUNBUFFERED": "1",
             "AWS_EC2_METADATA_DISABLED": "true",
             "CELERY_BROKER_URL": "filesystem://",
-            "RAFTKV_ENDPOINTS": ",".join(cluster.api_urls()),
+            "RAFTKV_ENDPOINTS": endpoint or ",".join(cluster.api_urls()),
             "RAFTKV_TOKEN_FILE": str(directory / "token"),
             "RAFTKV_CA_FILE": str(cluster.tls_dir / "ca.pem"),
             "RAFTKV_CERT_FILE": str(cluster.tls_dir / "client.pem"),
             "RAFTKV_KEY_FILE": str(cluster.tls_dir / "client.key"),
-            "api": f"{cluster.api_url('n1')}/v1",
+            "api": f"{endpoint or cluster.api_url('n1')}/v1",
         }
         offsets = {name: 10 * number + 2 for number, name in enumerate(EMBEDDED_MEMBERS)}
         self.instances = {
             each.name: Instance(each, self, self.base_port + offsets.get(each.name, offset))
-            for offset, each in zip(itertools.count(30, 2), APPLICATIONS)
+            for offset, each in zip(itertools.count(30, 2), applications)
         }
 
     def install_token(self, token: str) -> None:
@@ -143,8 +158,9 @@ class Deployment:
         options = {
             "header": f"Authorization: Bearer {(self.directory / 'token').read_text()}",
             "cacert": self.cluster.tls_dir / "ca.pem",
-            "connect-to": f"::127.0.0.1:{self.cluster.api_port(self.cluster.running()[0])}",
         }
+        if self._endpoint is None:
+            options["connect-to"] = f"::127.0.0.1:{self.cluster.api_port(self.cluster.running()[0])}"
         text = "".join(f'{name} = "{value}"\n' for name, value in options.items())
         replace_file(self.directory / ".curlrc", text)
 
@@ -180,23 +196,32 @@ class Deployment:
         """Returns how many seconds each example took to process new work."""
         began = time.monotonic()
         self.submit_work()
-        took_s: dict[Application, float] = {}
-        while waiting := [each for each in self.instances.values() if each.application not in took_s]:
-            for instance in waiting:
+
+        def wait_for(instance: Instance) -> tuple[Application, float]:
+            while True:
                 assert instance.process.poll() is None, instance.describe("has exited")
                 assert time.monotonic() - began < HANG_S, instance.describe("has not recovered")
                 if instance.application.works(instance):
-                    took_s[instance.application] = time.monotonic() - began
-            time.sleep(0.25)
-        return took_s
+                    return instance.application, time.monotonic() - began
+                time.sleep(0.25)
+
+        # A request to one example may block, which must not count against the others.
+        with ThreadPoolExecutor(len(self.instances)) as threads:
+            return dict(threads.map(wait_for, self.instances.values()))
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for instance in self.instances.values():
+                instance.start()
+                stack.callback(instance.kill)
+            self.wait_working()
+            yield
 
 
 @contextmanager
 def running_examples(directory: Path) -> Iterator[Deployment]:
-    with deployed(directory / "cluster") as cluster, cluster.client() as admin, ExitStack() as stack:
+    with deployed(directory / "cluster") as cluster, cluster.client() as admin:
         deployment = Deployment(directory, cluster, admin)
-        for instance in deployment.instances.values():
-            instance.start()
-            stack.callback(instance.kill)
-        deployment.wait_working()
-        yield deployment
+        with deployment.running():
+            yield deployment
