@@ -30,28 +30,41 @@ def lease() -> None:
 
 @lease.command(epilog="Example: raftkv lease grant 30s")
 @click.argument("ttl_s", metavar="DURATION", type=Duration(0.1))
+@output_option
 @with_client
-def grant(ttl_s: float, client: SyncClient) -> None:
+def grant(ttl_s: float, output: str, client: SyncClient) -> None:
     """Grant a lease and print its ID. The lease expires after DURATION unless it is renewed."""
-    click.echo(client.grant_lease(ttl_s))
+    id = client.grant_lease(ttl_s)
+    if output == "json":
+        print_json({"id": id, "ttl_ms": round(ttl_s * 1000)})
+    else:
+        click.echo(id)
 
 
 @lease.command(epilog="Example: raftkv lease keep 6d2f10000")
 @click.argument("id")
+@output_option
 @with_client
-def keep(id: str, client: SyncClient) -> None:
+def keep(id: str, output: str, client: SyncClient) -> None:
     """Renew a lease, which resets its TTL."""
     client.keep_lease(id)
+    if output == "json":
+        print_json({"id": id})
 
 
 @lease.command(epilog="Example: raftkv lease end 6d2f10000")
 @click.argument("id")
 @yes_option
+@output_option
 @with_client
-def end(id: str, yes: bool, client: SyncClient) -> None:
+def end(id: str, yes: bool, output: str, client: SyncClient) -> None:
     """Revoke a lease and delete the keys attached to it. Prompts for confirmation on a terminal."""
     confirm(f"Revoke lease {id} and delete its keys?", yes=yes)
-    click.echo(f"deleted {client.end_lease(id)}")
+    deleted = client.end_lease(id)
+    if output == "json":
+        print_json({"deleted": deleted})
+    else:
+        click.echo(f"deleted {deleted}")
 
 
 @lease.command(name="list", epilog="Example: raftkv lease list 6d2f10000")
