@@ -26,9 +26,9 @@ RAFTKV = """
 import sys
 from cluster import cli
 from cluster.commands.coordination import supervisor
-from raftkv.client import coordination
-coordination.KEEPALIVES_PER_TTL = 3000
-supervisor.KILL_AFTER_S = float(sys.argv.pop(1))
+from raftkv.client import coordination, queues
+coordination.KEEPALIVES_PER_TTL = queues.KEEPALIVES_PER_TTL = 3000
+supervisor.KILL_AFTER_S = supervisor.FINISH_S = float(sys.argv.pop(1))
 cli.main()
 """
 # Runs a script on the terminal in argv[1]. It shares its process group with raftkv, and must survive.
@@ -44,8 +44,23 @@ trap 'echo >> terminated; until [ -e finish ]; do sleep 0.05; done; exit' TERM
 echo $$ > new; mv new child
 while true; do sleep 0.05; done
 """
+SLEEPER = 'import os, time; print(os.getpid(), file=open("child", "w"), flush=True); time.sleep(600)'
 AWAIT_CHILD = "until [ -e child ]; do sleep 0.05; done"
 WORK = "queue work --count 1"
+# This logger writes only after its input has ended, and takes its time.
+LOGGER = """exec > >(echo > logging; text=$(cat); sleep 0.3; echo "$text" > log) 2>&1
+until [ -e logging ]; do sleep 0.05; done"""
+# Once the child runs, the latest renewal is older than --ttl by the holder's clock.
+OUTAGE = """
+import os
+from raftkv.system.clock import now_s
+coordination.now_s = lambda: now_s() + 301 * os.path.exists("child")
+"""
+# As with hidepid, /proc lists none of the command's processes.
+HIDDEN = """
+from cluster.commands.coordination import process_tree
+process_tree._has_proc = lambda: False
+"""
 
 
 class Holder:
@@ -64,11 +79,18 @@ class Holder:
         terminal: bool = False,
         grace_s: float = HANG_S,
         renews: bool = True,
+        setup: str = "",
+        shell: str = "sh",
+        caller: str = "",
     ) -> None:
+        """`setup` is Python code for the raftkv process. `caller` is a bash script that runs it as "$@"."""
         self.client.queue("name").put(b"x" * 200_000)  # This exceeds the capacity of a pipe.
         program = RAFTKV if renews else RAFTKV.replace("= 3000", "= 1")
+        program = program.replace("cli.main()", f"{setup}\ncli.main()")
         words = [sys.executable, "-c", program, str(grace_s), *command.split(), "name", "--ttl=300"]
-        words += ["--timeout=100", "--", "sh", "-c", f"echo $PPID > raftkv.pid; {script}"]
+        words += ["--timeout=100", "--", shell, "-c", f"echo $PPID > raftkv.pid; {script}"]
+        if caller:
+            words = ["bash", "-c", caller, "bash", *words]
         if terminal:
             words = [sys.executable, "-c", ON_TERMINAL, str(self.terminal), *words]
         self.process = subprocess.Popen(
@@ -227,6 +249,156 @@ def test_retry_forever_does_not_restart_a_command_that_is_shutting_down(holder: 
     holder.read("terminated")
     holder.revoke()
     assert holder.process.wait(HANG_S) == 6
+
+
+@pytest.mark.parametrize(("command", "code"), [("lock", 6), (WORK, 0)])
+def test_in_an_outage_the_lease_covers_the_time_to_stop(holder: Holder, command: str, code: int) -> None:
+    holder.start(command, "exec sh child.sh", setup=OUTAGE, grace_s=200)
+    holder.read("terminated")
+    assert holder.client.lease(holder.claims()[0])["ttl_ms"] > (300 + 200) * 1000
+    (holder.directory / "finish").touch()
+    assert holder.process.wait(HANG_S) == code
+
+
+def test_after_an_outage_a_candidate_does_not_wait_for_its_own_lease(holder: Holder) -> None:
+    holder.start("elect --retry-forever", "[ -e child ] && exit 42; sh child.sh", setup=OUTAGE, grace_s=0)
+    assert holder.process.wait(HANG_S) == 42
+
+
+@pytest.mark.parametrize(("command", "code"), [("lock", 6), (WORK, 0)])
+def test_a_command_runs_until_the_key_of_its_claim_is_deleted(holder, command, code) -> None:
+    setup = """
+from raftkv.client import SyncClient
+supervisor.KEEPALIVES_PER_TTL, ask = 3000, SyncClient.lock_holder
+def counted(*arguments):
+    with open("checks", "a") as file:
+        file.write(".")
+    return ask(*arguments)
+SyncClient.lock_holder = counted
+"""
+    holder.start(command, "sh child.sh", setup=setup, grace_s=0)
+    wait_until(lambda: len(holder.read("checks")) > 2, "several checks")
+    assert holder.child_runs()
+    holder.client.delete_prefix("name/")
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (code, False)
+
+
+@pytest.mark.parametrize(
+    ("command", "script"),
+    [("lock", "sh child.sh; true"), ("lock", "setsid sh child.sh; true"), (WORK, "sh child.sh; true")],
+)
+def test_a_hidden_process_is_terminated_once_and_awaited(holder: Holder, command: str, script: str) -> None:
+    holder.start(command, script, setup=HIDDEN)
+    holder.revoke()
+    holder.read("terminated")
+    (holder.directory / "finish").touch()
+    holder.process.wait(HANG_S)
+    assert (holder.child_runs(), holder.read("terminated")) == (False, "\n")
+
+
+@pytest.mark.parametrize(("command", "code"), [("lock", 3), ("lock", 0), (f"{WORK} --stop-children", 0)])
+def test_a_logger_outlasts_its_script(holder: Holder, command: str, code: int, capfd) -> None:
+    holder.start(command, f"{LOGGER}; echo last; exit {code}", shell="bash")
+    assert (holder.process.wait(HANG_S), holder.read("log")) == (code, "last\n")
+    assert "left" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("command", "is_lost"), [("lock", False), (WORK, True)])
+def test_a_script_can_log_while_it_is_stopped(holder: Holder, command: str, is_lost: bool) -> None:
+    holder.start(command, f"{LOGGER}; trap 'echo last; exit 1' TERM; touch finish; sh child.sh", shell="bash")
+    if is_lost:
+        holder.revoke()
+    else:
+        holder.signal(signal.SIGTERM)
+    holder.process.wait(HANG_S)
+    assert (holder.directory / "log").read_text().endswith("last\n")
+
+
+def test_the_reader_of_a_data_pipe_is_not_spared_as_a_logger(holder: Holder) -> None:
+    holder.start("lock", f"{LOGGER}; touch finish; sleep 600 | sh child.sh", shell="bash")
+    holder.revoke()
+    assert (holder.process.wait(HANG_S), holder.read("terminated")) == (6, "\n")
+
+
+def test_a_loss_ends_the_time_to_finish(holder: Holder) -> None:
+    holder.start("lock", f"touch finish; sh child.sh & {AWAIT_CHILD}; exit 3", grace_s=10 * HANG_S)
+    holder.revoke()
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (6, False)
+
+
+def test_a_failure_is_not_blamed_on_an_earlier_reload(holder: Holder) -> None:
+    holder.start("lock", "trap : USR1; setsid sh child.sh & wait; exit 3", grace_s=0)
+    holder.signal(signal.SIGUSR1)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (3, True)
+
+
+def test_a_failed_job_does_not_stop_what_an_earlier_one_starts_meanwhile(holder: Holder) -> None:
+    holder.client.queue("name").put("")
+    first = "(until [ -e second ]; do sleep 0.05; done; (sh child.sh &); touch orphaned) &"
+    second = f"touch second; until [ -e orphaned ]; do sleep 0.05; done; {AWAIT_CHILD}; exit 1"
+    holder.start(
+        "queue work --count 2", f"if [ $RAFTKV_JOB_ID = 1 ]; then {first} else {second}; fi", grace_s=0
+    )
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, True)
+
+
+def test_a_command_inherits_the_files_of_the_caller_but_no_others(holder: Holder) -> None:
+    holder.start(
+        "lock", 'cat "$0" > copy; ls -l /proc/$$/fd > files', caller='"$@" <(echo text) &>out </dev/null'
+    )
+    assert (holder.process.wait(HANG_S), holder.read("copy")) == (0, "text\n")
+    assert "socket:" not in holder.read("files")
+
+
+def test_a_failure_is_reported_even_if_the_caller_ignores_sigchld(holder: Holder) -> None:
+    holder.start("lock", "exit 3", setup="import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN)")
+    assert holder.process.wait(HANG_S) == 3
+
+
+@pytest.mark.parametrize(("command", "waits"), [("lock", False), ("lock", True), (WORK, False)])
+def test_ctrl_c_ends_the_calling_script(holder: Holder, command: str, waits: bool) -> None:
+    if waits:
+        holder.client.put("name/other", "", ttl_s=600)
+    # The terminal must stay open until raftkv has exited, so bash is its only shell.
+    caller = f'exec setsid --ctty --wait bash -c \'"$@"; touch continued\' bash "$@" <&{holder.terminal}'
+    holder.start(command, f"exec {sys.executable} -c '{SLEEPER}'", caller=caller)
+    wait_until(lambda: len(holder.claims()) == 2 if waits else holder.read("child"), "the claim")
+    os.write(holder.keyboard, b"\x03")
+    holder.process.wait(HANG_S)
+    assert ((holder.directory / "continued").exists(), len(holder.claims())) == (False, waits)
+
+
+@pytest.mark.parametrize(
+    ("command", "terminal", "survives"),
+    [
+        ("elect", False, True),
+        ("lock --retry-forever", False, True),
+        ("lock", False, False),
+        ("elect", True, False),
+    ],
+)
+def test_only_the_standby_of_a_service_ignores_reload_signals(holder, command, terminal, survives) -> None:
+    with holder.client.lock("name", ttl_s=300):
+        holder.start(command, "kill -USR1 $$", terminal=terminal)
+        (waiter,) = wait_until(lambda: holder.client.lock_holder("name")["waiting"], "the standby")
+        for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2) if survives else (signal.SIGHUP,):
+            os.kill(int(waiter["value"].rpartition(":")[2]), number)
+    assert holder.process.wait(HANG_S) == 128 + (signal.SIGUSR1 if survives else signal.SIGHUP)
+
+
+def test_a_reused_pid_is_another_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    def process(pid: int, parent: int, started: bytes) -> process_tree.Process:
+        return process_tree.Process(pid, parent, pid, pid, started)
+
+    earlier, worker, orphan = range(5_000_000, 5_000_003)
+    table = [process(earlier, os.getpid(), b"1")]
+    monkeypatch.setattr(process_tree, "_IS_LINUX", False)
+    monkeypatch.setattr(process_tree, "_run_ps", lambda: table)
+    with process_tree.ProcessTree() as tree:
+        table += [process(worker, os.getpid(), b"2"), process(orphan, worker, b"2")]
+        assert [each.pid for each in tree.running(None)] == [worker, orphan]
+        table[:] = [process(earlier, os.getpid(), b"3"), process(worker, 1, b"3"), process(orphan, 1, b"2")]
+        assert [each.pid for each in tree.running(None)] == [earlier, orphan]
 
 
 @pytest.mark.skipif(not Path("/bin/ps").exists(), reason="needs ps")

@@ -5,27 +5,32 @@ from __future__ import annotations
 import signal
 import sys
 import time
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
 
 import click
 
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import with_client
-from cluster.commands.coordination.supervisor import POLL_INTERVAL_S, STOP_SIGNALS, Supervisor
+from cluster.commands.coordination.supervisor import KEY_DELETED, POLL_INTERVAL_S, STOP_SIGNALS, Supervisor
 from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_code_for_signal,
     exit_on_signal,
+    foreground_group,
     handling_signals,
+    pass_on_ctrl_c,
     stop_children_option,
     ttl_option,
 )
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND, EXIT_UNKNOWN
 from cluster.commands.output import escaped, print_text
 from cluster.commands.retrying import Retries, retry_forever_option
-from raftkv.client import Lock, LockLost, SyncClient
+from raftkv.client import BadRequest, Lock, LockLost, NotFound, SyncClient
 from raftkv.client.coordination import LEASE_GONE
 from raftkv.client.responses import transient
+from raftkv.client.wrappers import SyncBlock, asynchronous_of, thread_of
 
 _wait_option = click.option(
     "--wait",
@@ -75,8 +80,10 @@ def lock(
     if name in ("list", "ls") and not command:
         hint = "To list lock holders and waiters, run `raftkv locks`, or `raftkv kv list NAME/`"
         click.echo(f"raftkv: taking the lock {name!r}. {hint}", err=True)
-    block = client.lock(name, ttl_s=ttl_s, wait_s=wait_s)
-    sys.exit(_hold(block, command, _retries(retry_forever, wait_s), stop_children=stop_children))
+    claim = asynchronous_of(client).lock(name, ttl_s=ttl_s, wait_s=wait_s)
+    supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
+    with _signals_while_waiting(is_standby=bool(command) and retry_forever):
+        sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
 @click.command(
@@ -118,55 +125,91 @@ def elect(
             sys.exit(EXIT_NOT_FOUND)
         print_text(leader)
         return
-    block = client.election(name, value, ttl_s=ttl_s, wait_s=wait_s)
-    sys.exit(_hold(block, command, _retries(retry_forever, wait_s), stop_children=stop_children))
+    claim = asynchronous_of(client).election(name, value, ttl_s=ttl_s, wait_s=wait_s)
+    supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
+    with _signals_while_waiting(is_standby=bool(command)):
+        sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
-def _retries(retry_forever: bool, wait_s: float | None) -> Retries:
-    if retry_forever and wait_s is not None:
-        raise click.UsageError("--retry-forever cannot be combined with --wait")
-    return Retries(forever=retry_forever)
+@contextmanager
+def _signals_while_waiting(*, is_standby: bool) -> Iterator[None]:
+    """Handles signals while no command is running. A reload signal goes to every instance of a service, and a
+    standby has nothing to reload. It gets a handler, because the command would inherit SIG_IGN."""
+    ignored = [signal.SIGUSR1, signal.SIGUSR2] if is_standby else []
+    if is_standby and foreground_group() is None:  # On a terminal, SIGHUP means that the user has left.
+        ignored.append(signal.SIGHUP)
+    with (
+        handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP),
+        handling_signals(lambda *_: None, *ignored),
+    ):
+        try:
+            yield
+        except KeyboardInterrupt:
+            pass_on_ctrl_c()
+            raise
 
 
 def _hold(
-    block: AbstractContextManager[Lock], command: tuple[str, ...], retries: Retries, *, stop_children: bool
+    client: SyncClient, claim: Lock, supervisor: Supervisor, wait_s: float | None, *, retry_forever: bool
 ) -> int:
     """Runs the command under the lock and returns its exit code, or EXIT_UNKNOWN if the lock was lost."""
-    supervisor = Supervisor(command, stop_children=stop_children)
+    if retry_forever and wait_s is not None:
+        raise click.UsageError("--retry-forever cannot be combined with --wait")
+    retries = Retries(forever=retry_forever)
+    run = _run if supervisor.command else _wait_for_interrupt
 
     def should_restart(code: int | None) -> bool:
         """Whether to run the command again after the lock was lost. A failure may only mean that the cluster
         rejected the command's fencing token before this process noticed the loss."""
         return retries.forever and code != 0 and STOP_SIGNALS.isdisjoint(supervisor.signals)
 
-    with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP):
-        while True:
-            with retries.attempt():
-                code = None
-                try:
-                    with block as acquired:
-                        code = _run(supervisor, acquired) if command else _wait_for_interrupt(acquired)
-                except LockLost as error:
-                    if should_restart(code):
-                        raise
-                    click.echo(escaped(f"raftkv: {error.problem.detail}"), err=True)
-                    return EXIT_UNKNOWN
-                if acquired.lost and should_restart(code):  # Only the release has revealed the loss.
-                    raise LockLost(transient("lock_lost", f"the lock {acquired.name} was lost: {LEASE_GONE}"))
-                return EXIT_UNKNOWN if code is None else code
+    while True:
+        with retries.attempt():
+            _revoke_previous_lease(client, claim)
+            code = None
+            try:
+                with SyncBlock(lambda: claim, thread_of(client), wait_s):
+                    code = run(supervisor, claim)
+                if code is None or (claim.lost and should_restart(code)):  # No renewal has revealed the loss.
+                    cause = LEASE_GONE if claim.lost else KEY_DELETED
+                    raise LockLost(
+                        transient("lock_lost", f"the lock {claim.name} was lost while it was in use: {cause}")
+                    )
+            except LockLost as error:
+                if should_restart(code):
+                    raise
+                click.echo(escaped(f"raftkv: {error.problem.detail}"), err=True)
+                return EXIT_UNKNOWN
+            return code
 
 
-def _run(supervisor: Supervisor, acquired: Lock) -> int | None:
-    variables = {"RAFTKV_LOCK": acquired.name, "RAFTKV_LOCK_TOKEN": str(acquired.token)}
-    code = supervisor.run(lambda: acquired.held, variables)
-    return exit_code_for_signal(-code) if code is not None and code < 0 else code
+def _revoke_previous_lease(client: SyncClient, claim: Lock) -> None:
+    """A lease that was given up during an outage can survive it, and would block every candidate."""
+    if claim.lease:
+        with suppress(NotFound):
+            try:
+                client.end_lease(claim.lease)
+            except BadRequest as error:
+                if (
+                    error.problem.status != HTTPStatus.FORBIDDEN
+                ):  # It may belong to a token that was replaced.
+                    raise
 
 
-def _wait_for_interrupt(acquired: Lock) -> int | None:
+def _run(supervisor: Supervisor, claim: Lock) -> int | None:
+    code = supervisor.run(claim, {"RAFTKV_LOCK": claim.name, "RAFTKV_LOCK_TOKEN": str(claim.token)})
+    if code is not None and code < 0:
+        code = exit_code_for_signal(-code)
+    if signal.SIGINT in supervisor.signals and code == exit_code_for_signal(signal.SIGINT):
+        pass_on_ctrl_c()
+    return code
+
+
+def _wait_for_interrupt(supervisor: Supervisor, claim: Lock) -> int | None:
     """Returns 0 after Ctrl-C, or None if the lock is lost."""
-    with suppress(KeyboardInterrupt):
-        click.echo(f"{acquired.name} is held with token {acquired.token}; Ctrl-C releases it")
-        while acquired.held:
+    with suppress(KeyboardInterrupt), supervisor.watching(claim) as is_held:
+        click.echo(f"{claim.name} is held with token {claim.token}; Ctrl-C releases it")
+        while is_held():
             time.sleep(POLL_INTERVAL_S)
         return None
     return 0

@@ -4,22 +4,31 @@ A process group is not enough: `timeout` and interactive shells create their own
 command shares ours. So this follows parent links. On Linux, this process adopts orphaned descendants, which
 keeps those links intact. Elsewhere, an orphan is found only if it is still in the command's own process
 group, or was seen before its parent exited.
+
+A PID is reused once its process is gone, so a process is remembered only together with its start time.
+
+The process table may be incomplete. With `hidepid`, /proc omits even our own children if they are setgid or
+protect their memory. System calls still reveal them, and each descendant becomes our child in the end.
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
+import stat
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple, Self
 
 _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
 _IS_LINUX = sys.platform == "linux"
+_PID_MAX = 1 << 22  # the highest value of kernel.pid_max
+_PROBED_PIDS = 1 << 15  # A search for hidden children tries at least this many PIDs.
 
 
 class Process(NamedTuple):
@@ -27,49 +36,107 @@ class Process(NamedTuple):
     parent: int
     group: int
     session: int
+    started: bytes | None  # This is None for a child that the process table hides.
+
+    @property
+    def identity(self) -> tuple[int, bytes | None]:
+        return self.pid, self.started
 
 
 class ProcessTree:
-    """The descendants of this process that start during a `with` block."""
+    """The descendants of this process that start during a `with` block. It can be entered repeatedly."""
 
     def __init__(self) -> None:
         self._adopts_orphans = False
-        self._unrelated: set[int] = set()
-        self._seen: set[int] = set()
+        self._earlier: set[tuple[int, bytes | None]] = set()
+        self._seen: set[tuple[int, bytes | None]] = set()
+        self._children: set[int] = set()  # A child keeps its PID until this process reaps it.
+        self._command_pid = os.getpid()
+        self._variables: Mapping[str, str] = {}
 
     def __enter__(self) -> Self:
         self._adopts_orphans = _set_subreaper(True)
         # Ignore descendants that already exist, such as a daemon that an earlier job has started.
-        self._unrelated = {process.pid for process in self.running(own_group=None)}
+        self._earlier = set()
+        self._earlier = {process.identity for process in self.running(own_group=None)}
         self._seen = set()
         return self
 
     def __exit__(self, *_: object) -> None:
         _set_subreaper(False)
 
+    def add_command(self, pid: int, variables: Mapping[str, str]) -> None:
+        """`variables` are the part of the command's environment that identifies its claim."""
+        self._command_pid, self._variables = pid, variables
+        self._children.add(pid)
+
     def running(self, own_group: int | None) -> list[Process]:
-        """`own_group` is a process group that was created for the command."""
+        """`own_group` is a process group that was created for the command, and still exists."""
         if self._adopts_orphans and not _has_children():
             return []  # This saves reading the process table for each job.
+        table = list(_read_proc() if _IS_LINUX else _run_ps())
+        table += self._hidden_children(table)
+        earlier_groups = {each.group for each in table if each.identity in self._earlier} - {os.getpgrp()}
         children: dict[int, list[Process]] = defaultdict(list)
         found = []
-        for process in _read_proc() if _IS_LINUX else _run_ps():
-            if process.pid in self._unrelated:
+        for process in table:
+            if process.identity in self._earlier or process.group in earlier_groups:
                 continue
-            if process.parent == os.getpid() or process.group == own_group or process.pid in self._seen:
+            is_child = process.parent == os.getpid() and not self._is_orphan_of_earlier_run(process)
+            if is_child or process.group == own_group or process.identity in self._seen:
                 found.append(process)
             else:
                 children[process.parent].append(process)
         for process in found:
             found += children.pop(process.pid, ())
-        self._seen = {process.pid for process in found}
+        self._seen = {process.identity for process in found}
         return found
 
-    def reap_orphans(self, command_pid: int) -> None:
-        """Removes adopted zombies, but leaves the exit status of the command to its `Popen`."""
+    def reap_orphans(self, command_pid: int | None) -> None:
+        """Removes adopted zombies, but leaves the exit status of a running command to its `Popen`."""
+        if command_pid is None:
+            self._children.discard(self._command_pid)
         with suppress(ChildProcessError):
             while self._adopts_orphans and (pid := _exited_child()) and pid != command_pid:
                 os.waitpid(pid, 0)
+                self._children.discard(pid)
+                self._earlier.discard((pid, None))
+
+    def _is_orphan_of_earlier_run(self, child: Process) -> bool:
+        """What an earlier job has left running can have orphans too. They have inherited its variables."""
+        if self._earlier and child.pid != self._command_pid:
+            with suppress(OSError):
+                entries = os.fsdecode(Path(f"/proc/{child.pid}/environ").read_bytes()).split("\0")
+                pairs = (entry.partition("=") for entry in entries)
+                return any(self._variables.get(name, value) != value for name, _, value in pairs)
+        return False
+
+    def _hidden_children(self, table: list[Process]) -> list[Process]:
+        listed = {process.pid for process in table if process.parent == os.getpid()}
+        if self._adopts_orphans and may_hide_processes():
+            # No system call lists children, so this tries PIDs in the order in which they are allocated.
+            # Trying all takes seconds, and is worthwhile only while some child is known to be missing.
+            pids = chain(range(self._command_pid + 1, _PID_MAX), range(1, self._command_pid))
+            for tried, pid in enumerate(pids):
+                if tried >= _PROBED_PIDS and (listed or self._children):
+                    break
+                if _is_child(pid):
+                    self._children.add(pid)
+        hidden = []
+        for pid in self._children - listed:
+            with suppress(OSError):  # The process has exited.
+                hidden.append(Process(pid, os.getpid(), os.getpgid(pid), os.getsid(pid), None))
+        return hidden
+
+
+def pipe_of(pid: int, descriptor: int) -> tuple[int, int] | None:
+    """Identifies the pipe that a process has open as `descriptor`. Returns None if that is not a pipe, or if
+    the system does not tell."""
+    try:
+        status = Path(f"/proc/{pid}/fd/{descriptor}").stat()
+    except OSError:
+        return None
+    return (status.st_dev, status.st_ino) if stat.S_ISFIFO(status.st_mode) else None
 
 
 def _set_subreaper(enabled: bool) -> bool:
@@ -92,18 +159,44 @@ def _has_children() -> bool:
     return True
 
 
+def _is_child(pid: int) -> bool:
+    if sys.platform != "linux":
+        return False
+    try:
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
+def _has_proc() -> bool:
+    """A chroot may have no /proc, and after `unshare --pid` it shows the PIDs of another namespace."""
+    return Path("/proc/self").resolve().name == str(os.getpid())
+
+
+def may_hide_processes() -> bool:
+    return not _has_proc() or b"hidepid=" in Path("/proc/self/mounts").read_bytes()
+
+
 def _read_proc() -> Iterator[Process]:
-    """Includes zombies. A process may have forked and exited after /proc was listed. Reporting its zombie
-    makes the caller scan again, and find the child."""
-    for directory in Path("/proc").glob("[0-9]*"):
+    """Includes our own zombies. A process may have forked and exited after /proc was listed. Reporting its
+    zombie makes the caller scan again, and find the child. Other parents may never reap theirs."""
+    for directory in Path("/proc").glob("[0-9]*") if _has_proc() else ():
         with suppress(OSError, ValueError):  # The process has exited.
-            _state, parent, group, session = (directory / "stat").read_bytes().rpartition(b")")[2].split()[:4]
-            yield Process(int(directory.name), int(parent), int(group), int(session))
+            fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()
+            state, parent, group, session, *_, threads, _timer, started = fields[:20]
+            if (state, threads) != (b"Z", b"1") or int(parent) == os.getpid():
+                yield Process(int(directory.name), int(parent), int(group), int(session), started)
 
 
 def _run_ps() -> Iterator[Process]:
-    table = subprocess.check_output(["/bin/ps", "-A", "-o", "pid,ppid,pgid,stat"], start_new_session=True)
-    for pid, parent, group, state in map(bytes.split, table.splitlines()[1:]):
+    command = ["/bin/ps", "-A", "-o", "pid,ppid,pgid,stat,lstart"]
+    try:
+        table = subprocess.check_output(command, start_new_session=True)
+    except (OSError, subprocess.CalledProcessError):
+        return  # The command and its group must still be stopped.
+    for line in table.splitlines()[1:]:
+        pid, parent, group, state, started = line.strip().split(maxsplit=4)
         if not state.startswith(b"Z"):
             with suppress(OSError):  # The process has exited, as `ps` itself has.
-                yield Process(int(pid), int(parent), int(group), os.getsid(int(pid)))
+                yield Process(int(pid), int(parent), int(group), os.getsid(int(pid)), started)

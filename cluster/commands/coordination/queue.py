@@ -15,11 +15,12 @@ from click.core import ParameterSource
 from cluster.commands.arguments import Duration, Number
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
-from cluster.commands.coordination.supervisor import CommandNotStarted, Supervisor
+from cluster.commands.coordination.supervisor import KEY_DELETED, CommandNotStarted, Supervisor
 from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_on_signal,
     handling_signals,
+    pass_on_ctrl_c,
     stop_children_option,
     ttl_option,
 )
@@ -61,10 +62,15 @@ def queue() -> None:
 @queue.command(epilog="Example: raftkv queue put mail 'a letter'")
 @click.argument("name")
 @click.argument("value")
+@output_option
 @with_client
-def put(name: str, value: str, client: SyncClient) -> None:
-    """Add a job to the queue NAME. If VALUE is -, the job is read from stdin."""
-    client.queue(name).put(sys.stdin.buffer.read() if value == "-" else os.fsencode(value))
+def put(name: str, value: str, output: str, client: SyncClient) -> None:
+    """Add a job to the queue NAME. If VALUE is -, the job is read from stdin. With -o json, the ID of the
+    job is printed.
+    """
+    job_id = client.queue(name).put(sys.stdin.buffer.read() if value == "-" else os.fsencode(value))
+    if output == "json":
+        print_json({"id": job_id})
 
 
 @queue.command(cls=RunsUserCommand, epilog="Example: raftkv queue work mail --retry-forever -- ./send.sh")
@@ -116,6 +122,7 @@ def work(
         raise click.UsageError("specify a COMMAND after --")
     if which(command[0]) is None:  # Otherwise a missing command would go unnoticed until a job arrives.
         raise click.UsageError(f"{command[0]}: no such command")
+    supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children, is_worker=True)
     jobs = client.queue(
         name,
         ttl_s=ttl_s,
@@ -123,7 +130,6 @@ def work(
         backoff_s=backoff_s,
         backoff_s_max=max(backoff_s, BACKOFF_S_MAX),
     )
-    supervisor = Supervisor(command, stop_children=stop_children, is_worker=True)
     retries = Retries(forever=retry_forever)
     started = 0
     with handling_signals(exit_on_signal, signal.SIGTERM, signal.SIGHUP), suppress(KeyboardInterrupt):
@@ -139,6 +145,9 @@ def work(
                     message = f"raftkv: attempt {job.attempt} at {job.key} failed: {error}"
                     click.echo(escaped(message), err=True)
             _exit_if_signaled(supervisor)
+        return
+    if count is not None:  # Otherwise, Ctrl-C is the normal way to end a worker.
+        pass_on_ctrl_c()
 
 
 def _exit_if_signaled(supervisor: Supervisor) -> None:
@@ -161,16 +170,17 @@ def _run(supervisor: Supervisor, job: Job) -> None:
     variables = {"RAFTKV_JOB_ID": str(job.id), "RAFTKV_JOB_ATTEMPT": str(job.attempt)}
     variables |= {"RAFTKV_JOB_LOCK": job.name, "RAFTKV_JOB_TOKEN": str(job.token)}
     try:
-        code = supervisor.run(lambda: job.held, variables, job.value)
+        code = supervisor.run(job, variables, job.value)
     except CommandNotStarted as error:
         raise JobNotStarted(error.message) from None
     # A script with a trap can exit with 0 although the signal has killed its work.
     # Exiting inside the caller's `take` block requeues the job without a backoff.
-    _exit_if_signaled(supervisor)
+    if supervisor.was_interrupted:
+        _exit_if_signaled(supervisor)
     if code == 0:
         return
     if code is None:
-        raise CommandFailed(f"the job was lost: {job.cause}")
+        raise CommandFailed(f"the job was lost: {job.cause or KEY_DELETED}")
     raise CommandFailed(f"exit code {code}" if code > 0 else f"killed by signal {-code}")
 
 
@@ -197,8 +207,9 @@ def list_(name: str, state: JobState | None, output: str, client: SyncClient) ->
 @click.argument("name")
 @click.argument("ids", metavar="[ID]...", nargs=-1, type=_ID)
 @click.option("--all", "everything", is_flag=True, help="Retry every dead letter.")
+@output_option
 @with_client
-def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient) -> None:
+def retry(name: str, ids: tuple[int, ...], everything: bool, output: str, client: SyncClient) -> None:
     """Requeue dead letters and reset their attempt counts."""
     if bool(ids) == everything:
         raise click.UsageError("specify either IDs or --all")
@@ -208,7 +219,7 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient)
         _check_capacity(client, name, set(chosen))
     for job_id in chosen:
         jobs.retry(job_id)
-    click.echo(f"retried {len(chosen)}")
+    _print_count("retried", len(chosen), output)
 
 
 def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:
@@ -229,10 +240,18 @@ def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:
 @click.argument("name")
 @click.argument("ids", metavar="ID...", nargs=-1, required=True, type=_ID)
 @yes_option
+@output_option
 @with_client
-def delete(name: str, ids: tuple[int, ...], yes: bool, client: SyncClient) -> None:
+def delete(name: str, ids: tuple[int, ...], yes: bool, output: str, client: SyncClient) -> None:
     """Delete jobs or dead letters. Prompts for confirmation on a terminal."""
     confirm(f"Delete {len(ids)} of the jobs in {name}?", yes=yes)
     for job_id in ids:
         client.queue(name).delete(job_id)
-    click.echo(f"deleted {len(ids)}")
+    _print_count("deleted", len(ids), output)
+
+
+def _print_count(action: str, count: int, output: str) -> None:
+    if output == "json":
+        print_json({action: count})
+    else:
+        click.echo(f"{action} {count}")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import FrameType
 
 import click
@@ -21,7 +23,8 @@ ttl_option = click.option(
     default="10s",
     show_default=True,
     metavar="DURATION",
-    help="Lease TTL, which determines how long other clients wait if this process crashes.",
+    help="How long the lock is held without a renewal. If this process crashes, other clients wait this "
+    "long, plus the 6 seconds that are reserved for stopping a COMMAND.",
 )
 stop_children_option = click.option(
     "--stop-children",
@@ -60,6 +63,31 @@ def handling_signals(
 def exit_on_signal(number: int, _: FrameType | None) -> None:
     """Raises SystemExit, so that locks are released instead of being left to expire."""
     sys.exit(exit_code_for_signal(number))
+
+
+def pass_on_ctrl_c() -> None:
+    """On a terminal, makes this process die of SIGINT once it has cleaned up. If it exited instead, even with
+    code 130, bash would assume that Ctrl-C was ordinary input, and continue its loop or script."""
+
+    def die() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+
+    if is_in_foreground():
+        click.get_current_context().call_on_close(die)
+
+
+def is_in_foreground() -> bool:
+    return foreground_group() == os.getpgrp()
+
+
+def foreground_group() -> int | None:
+    """Returns the process group that gets the keyboard's input, or None if this process has no terminal."""
+    try:
+        with Path("/dev/tty").open() as terminal:
+            return os.tcgetpgrp(terminal.fileno())
+    except OSError:
+        return None
 
 
 def exit_code_for_signal(number: int) -> int:

@@ -170,7 +170,11 @@ SECTIONS = {
         "When the lease limit is reached, teams with fewer than 100,000 keys share a reserve of 100,000 "
         "additional leases. A further 100,000 are reserved for locks and explicitly created leases. For "
         "this purpose, a key belongs to the team identified by the longest matching prefix that has a "
-        "quota, or by its top-level prefix if no quota applies.",
+        "quota, or by its top-level prefix if no quota applies.\n\n"
+        "Lock names are hierarchical, as in etcd. The oldest expiring key under `NAME/` holds the lock "
+        "`NAME`. For example, `shop` waits for a lock or an expiring key named `shop/1`, but not `shop-1`. "
+        "Deleting the holder's key passes the lock on without revoking its lease. The Python client "
+        "follows only the lease, so it learns of this from its next fenced write.",
     ),
     "Idempotency keys": Section(
         [
