@@ -8,6 +8,7 @@ parsed in memory.
     records.py       what all readers and writers share
     source.py        opens a file, a pipe or a directory
     documents.py     detects the format of anything but NDJSON, and calls its reader
+    checkout.py      recognizes an incomplete Git checkout
     streams.py       gzip, encodings and lines
     ndjson.py        raftkv's own format, with its checksum
     other_stores.py  the records of Consul and etcd

@@ -18,7 +18,17 @@ from dataclasses import dataclass
 from itertools import islice
 from textwrap import shorten
 
-from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, decode_base64, put
+from cluster.formats.records import (
+    Entry,
+    FormatError,
+    Omitted,
+    Record,
+    Unusable,
+    Warn,
+    as_text,
+    decode_base64,
+    put,
+)
 from cluster.formats.streams import DOCUMENT_BYTES_MAX
 from raftkv.client.encoding import key_bytes, key_text
 
@@ -44,6 +54,10 @@ class Header:
     columns: list[str]  # They are in lower case, with "_" for spaces and hyphens, and may be empty.
     key_column: str
     padded: bool  # The file has a space after each delimiter.
+
+    @property
+    def is_exported(self) -> bool:
+        return set(self.columns) >= set(_EXPORT_HEADER)
 
 
 def find_header(text: str) -> Header | None:
@@ -87,17 +101,41 @@ def read(text: str, warn: Warn) -> Iterator[Record]:
         raise FormatError(f"the CSV header in line {header.line} has a duplicate column")
     if ignored := [name for name in named if name not in used]:
         warn(f"these CSV columns are not imported: {', '.join(ignored)}")
-    exported = set(named) >= set(_EXPORT_HEADER)
+    csv.field_size_limit(DOCUMENT_BYTES_MAX)
+    _check_titles(text, header, warn)
     for location, cells in _rows(text, header):
         row = dict(zip(header.columns, cells, strict=False))
-        if exported:
+        if header.is_exported:
             row = {name: cell.removeprefix("'") for name, cell in row.items()}
         yield _record(location, row[header.key_column], row)
 
 
+def _check_titles(text: str, header: Header, warn: Warn) -> None:
+    """Sorting a file moves its header down, so the rows above it may be data.
+
+    A row that reads like prose, has no value or is set off by an empty row passes as a title. Even then, a
+    sync does not delete a key of that name.
+    """
+    lines = islice(io.StringIO(text, newline=""), header.line - 1)
+    rows = list(csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded))
+    for number, cells in enumerate(rows, 1):
+        row = dict(zip(header.columns, cells, strict=False))
+        key, value = row.get(header.key_column), row.get("value")
+        if not key or value is None:
+            continue
+        warning = (
+            f"row {number} ({key!r}) is above the CSV header in line {header.line}, so it is not imported; "
+            "move the header to the top, or remove the row"
+        )
+        if (value or row.get("content_type") or re.fullmatch(r"\S+/\S+", key)) and not key.startswith("#"):
+            is_prose = " " in key or key.endswith(":") or value.startswith(" ")
+            is_set_off = not all(map(any, rows[number:]))
+            warn(warning if is_prose or is_set_off else Unusable(warning))
+        warn(Omitted(warning, key.removeprefix("'") if header.is_exported else key))
+
+
 def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
     """Yields each row's location and cells. Skips empty rows, comments and repetitions of the header."""
-    csv.field_size_limit(DOCUMENT_BYTES_MAX)
     lines = islice(io.StringIO(text, newline=""), header.line, None)
     reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded, strict=True)
     key_at, value_at = header.columns.index(header.key_column), header.columns.index("value")

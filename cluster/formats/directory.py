@@ -7,7 +7,9 @@ an export nor an import ever leaves the directory.
 
 from __future__ import annotations
 
+import hashlib
 import json
+import mmap
 import os
 import re
 import shutil
@@ -15,11 +17,23 @@ import tempfile
 import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from cluster.formats.records import FILE_BYTES_MAX, Entry, FormatError, IncompleteInput, Record, Warn, put
+from cluster.formats import checkout
+from cluster.formats.records import (
+    FILE_BYTES_MAX,
+    EmptyFolder,
+    Entry,
+    FormatError,
+    IncompleteInput,
+    Record,
+    Unusable,
+    Warn,
+    put,
+)
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.system.text_files import read_text
@@ -39,6 +53,7 @@ class _Original(msgspec.Struct):
 
     key: str
     content_type: str = DEFAULT_CONTENT_TYPE
+    sha256: str = ""  # It is set if the stored value itself looks like a file of a broken checkout.
 
 
 def read(root: Path, warn: Warn) -> Iterator[Record]:
@@ -53,9 +68,33 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
             # The import streams such a large file later.
             if os.fstat(file.fileno()).st_size > FILE_BYTES_MAX:
                 record = put(location, original.key, b"", original.content_type)._replace(file=path)
+                problem = _file_problem(path)
             else:
                 record = put(location, original.key, file.read(), original.content_type)
+                problem = _problem(record.operation["value"])
+        if problem and _digest(path) != original.sha256:
+            warn(Unusable(f"{location} {problem}", original.key))
         yield record
+
+
+def _problem(data: bytes | mmap.mmap) -> str | None:
+    return checkout.CONFLICT if checkout.has_conflict(data) else checkout.placeholder_problem(data)
+
+
+def _file_problem(path: Path) -> str | None:
+    """Examines a file that may exceed the memory. Not every file system can map one."""
+    with (
+        suppress(OSError),
+        path.open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data,
+    ):
+        return _problem(data)
+    return None
+
+
+def _digest(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _read_manifest(path: Path) -> dict[str, _Original]:
@@ -83,6 +122,11 @@ def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) ->
         if target in ancestors or not path.exists():
             raise FormatError(f"{name!r} is a broken or circular symbolic link")
         if path.is_dir():
+            if all(_is_metadata(child.name) for child in path.iterdir()):
+                if checkout.is_submodule(target):
+                    warn(Unusable(f"{name!r} {checkout.UNFETCHED}"))
+                else:
+                    warn(EmptyFolder(f"the directory {name!r} is empty", key_text(os.fsencode(name)) + "/"))
             yield from _files(root, path, (*ancestors, target), warn)
         elif path.is_file():
             yield path
@@ -111,8 +155,11 @@ def write(entries: Sequence[Entry], root: Path) -> None:
                     file.write(entry.value)
                 else:
                     entry.copy_to(file)
-            if name != entry.key or entry.content_type != DEFAULT_CONTENT_TYPE:
+            problem = _problem(entry.value) if entry.copy_to is None else _file_problem(path)
+            if problem or name != entry.key or entry.content_type != DEFAULT_CONTENT_TYPE:
                 manifest[name] = {"key": entry.key, "content_type": entry.content_type}
+            if problem:
+                manifest[name]["sha256"] = _digest(path)
         if manifest:
             (partial / MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n")
         partial.replace(root)

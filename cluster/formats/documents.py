@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cluster.formats import (
+    checkout,
     csv_file,
     env_file,
     json_file,
@@ -19,8 +20,9 @@ from cluster.formats import (
     toml_file,
     yaml_file,
 )
-from cluster.formats.records import Ambiguity, FormatError, Record, Warn, unique
+from cluster.formats.records import Ambiguity, FormatError, Record, Unusable, Warn, unique
 from cluster.formats.streams import check_size
+from raftkv.client.encoding import bytes_of
 from raftkv.system.text_files import NotText, normalize_newlines
 
 # What a first line suggests. The first pattern that matches decides.
@@ -72,8 +74,20 @@ def read_document(
     for record in records:
         if record.key != record.key.strip():
             warn(f"the key {record.key!r} begins or ends with whitespace")
+    if checkout.has_conflict(text.encode()):
+        _warn_of_conflicts(text, records, warn)
     description = _describe(format, text, records, choices)
     return Document(records, description if encoding == "UTF-8" else f"{description}, encoded in {encoding}")
+
+
+def _warn_of_conflicts(text: str, records: list[Record], warn: Warn) -> None:
+    """A conflict within a multiline value is valid syntax. In an export, it may be the stored value."""
+    header = csv_file.find_header(text)
+    is_export = text.startswith(env_file.HEADER) or (header is not None and header.is_exported)
+    for record in records:
+        if "<<<<<<<" in record.key or b"<<<<<<<" in bytes_of(record.operation.get("value", "")):
+            warning = f"{record.location} {checkout.CONFLICT}"
+            warn(warning if is_export else Unusable(warning, record.key))
 
 
 def _describe(format: str, text: str, records: list[Record], choices: Choices) -> str:
@@ -92,6 +106,8 @@ def _decode(chunks: Iterator[bytes], *, allow_latin_1: bool) -> tuple[str, str]:
     for chunk in chunks:
         data += chunk
         check_size(len(data))
+    if problem := checkout.placeholder_problem(data):
+        raise FormatError(f"it {problem}")
     try:
         return data.decode(), "UTF-8"
     except UnicodeDecodeError as error:

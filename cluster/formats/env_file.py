@@ -17,6 +17,7 @@ import io
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 
 from dotenv.parser import parse_stream
 
@@ -65,7 +66,7 @@ def read(text: str, warn: Warn, dialect: str | None) -> Iterator[Record]:
 
 def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator[Record]:
     """If `dialect_is_guessed`, it also warns of values that another dialect would read differently."""
-    original_key = None  # It is set if the line before was an export's comment.
+    entries: list[Record | str | None] = []
     commented = []  # The lines whose unquoted value ends at a comment.
     for binding in parse_stream(io.StringIO(text, newline="")):
         # A binding begins with the blank lines before it, and so does its line number.
@@ -74,7 +75,7 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
         if binding.error or (binding.key is not None and binding.value is None):
             raise _not_an_assignment(line)
         if binding.key is None or binding.value is None:  # a comment
-            original_key = _original_key(source, line)
+            entries.append(_original_key(source, line))
             continue
         written = source.partition("=")[2].lstrip()
         if dialect_is_guessed:
@@ -83,12 +84,39 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
             warn(f"line {line}: $… in the value of {binding.key} is imported as written, not expanded")
         if dialect_is_guessed and _UNQUOTED_WITH_COMMENT.match(written):
             commented.append(line)
-        key = binding.key if original_key is None else original_key
-        yield put(f"line {line}", key, _value(binding.value, written))
-        original_key = None
+        entries.append(put(f"line {line}", binding.key, _value(binding.value, written)))
+    yield from _with_original_keys(entries, warn)
     if commented:
         others = f" and {len(commented) - 1} more" if len(commented) > 1 else ""
         warn(f'line {commented[0]}{others}: " #" begins a comment; quote the value if it is part of it')
+
+
+def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Iterator[Record]:
+    """Each entry is a variable, the key in an export's comment, or None for any other comment.
+
+    Lines get deleted, inserted and sorted, so a comment belongs to the variable that its key converts to,
+    wherever that is. Concatenated exports can repeat a name, so the closest comment above it is preferred.
+    """
+    unused: dict[str, str] = {}  # Maps variable names to keys.
+    keys: dict[int, str] = {}  # Maps positions in `entries` to keys.
+    for position, entry in enumerate(entries):
+        if isinstance(entry, str):
+            unused[_variable_name(entry)] = entry
+        elif entry is not None and entry.key in unused:
+            keys[position] = unused.pop(entry.key)
+    names = {entry.key for entry in entries if isinstance(entry, Record)}
+    for position, (above, entry) in enumerate(pairwise([None, *entries])):
+        if not isinstance(entry, Record):
+            continue
+        key = keys.get(position, unused.get(entry.key))
+        if key is None and isinstance(above, str) and _variable_name(above) not in names:
+            warn(
+                Ambiguity(
+                    f"{entry.location}: the comment above {entry.key} is ignored, because it names the key "
+                    f"{above!r}; remove the comment, or name the variable {_variable_name(above)}"
+                )
+            )
+        yield entry if key is None else put(entry.location, key, entry.operation["value"])
 
 
 def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:

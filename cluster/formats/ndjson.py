@@ -5,6 +5,11 @@
 
 The end line is optional. It covers the records since the previous one, so exports can be concatenated. The
 checksum is computed over UTF-8 lines that end with a newline, so re-saving the file doesn't invalidate it.
+
+`kv export --with-end` announces its end line, so that a reader can tell a truncated export from one that
+never had any: the first record has `"op":"put"` directly before `create_revision`. That field is redundant,
+and every released reader accepts it. They would reject a new field, and scripts would take a header line for
+a key. Any export that fails while it can still write ends with `FAILURE_LINE`.
 """
 
 from __future__ import annotations
@@ -25,6 +30,11 @@ END_PREFIX = b'{"_end"'
 # Marks a line whose value was too large to be exported. It cannot occur inside a JSON string, where quotes
 # are escaped.
 LARGE_FIELD = b',"sha256":"'
+# The null checksum makes released readers reject it too.
+FAILURE_LINE = b'{"_end":false,"error":"the export failed","sha256":null}\n'
+_METADATA_START = b',"create_revision":'
+_ANNOUNCEMENT = b',"op":"put"' + _METADATA_START
+_UNCHECKED_END = '{"_end":true}'
 _COMMENT = (b"#", b"//")
 
 
@@ -60,11 +70,12 @@ class Parser:
         self._warn = warn
         self._line = 0  # The number of the last line that was read, counted from 1.
         self._keys_with_consul_flags = 0
-        # These three describe the records since the last end line. An end line is expected only after records
+        # These describe the records since the last end line. An end line is expected only after records
         # that come from an export, since nobody computes a checksum for a file that was written by hand.
         self._count = 0
         self._checksum = hashlib.sha256()
         self._expects_end_line = False
+        self._requires_end_line = False
 
     def parse_lines(self, chunk: bytes) -> Iterator[Record]:
         for raw in chunk.splitlines(keepends=True):
@@ -88,6 +99,8 @@ class Parser:
         if "_end" in document:
             self._verify(document, location)
             return None
+        if "op" in document and _ANNOUNCEMENT in line:
+            self._requires_end_line = True
         self._count += 1
         self._checksum.update(line + b"\n")
         self._store = self._store or store_of(document)
@@ -100,7 +113,12 @@ class Parser:
         return self._own_record(document, location)
 
     def finish(self) -> None:
-        """Call it at the end of the file, for the warnings that concern all of it."""
+        """Call it at the end of the file, for the warnings that concern all of it. Raises Damaged."""
+        if self._requires_end_line:
+            raise Damaged(
+                "the export is truncated: it was made with --with-end, but has no end line; if it was edited "
+                f"on purpose, append the line {_UNCHECKED_END}"
+            )
         if self._keys_with_consul_flags:
             keys = counted(self._keys_with_consul_flags, "key has", "keys have")
             self._warn(phrase("Consul's flags are not imported; ", keys, " some"))
@@ -129,10 +147,12 @@ class Parser:
 
     def _verify(self, end: dict[str, Any], location: str) -> None:
         """Checks the records since the previous end line against this one. Raises Damaged."""
+        if end["_end"] is False and "error" in end:
+            raise Damaged(f"{location} says that the export failed, so it is incomplete; export it again")
         count, checksum = end.get("count", self._count), self._checksum.hexdigest()
         if not isinstance(count, int):
             raise Damaged(f"the count in {location} is not a number")
-        advice = f"if the export was edited on purpose, remove {location}"
+        advice = f"if the export was edited on purpose, replace {location} with {_UNCHECKED_END}"
         if count > self._count:
             lines = counted(count - self._count, "line")
             raise Damaged(phrase("the file lacks ", lines, f" that its end line counts; {advice}"))
@@ -141,6 +161,7 @@ class Parser:
                 f"the checksum differs from the one in {location}, so the file is damaged; {advice}"
             )
         self._count, self._checksum, self._expects_end_line = 0, hashlib.sha256(), False
+        self._requires_end_line = False
 
 
 def store_of(document: dict[str, Any]) -> str:
@@ -149,17 +170,24 @@ def store_of(document: dict[str, Any]) -> str:
     return "etcd" if other_stores.is_etcd_record(document) else "raftkv"
 
 
-def strip_prefix(lines: Iterable[bytes], prefix_bytes: int) -> Iterator[bytes]:
-    """Removes the start of each key from the lines of an export, and updates the checksum."""
+def announcing_end(lines: Iterable[bytes]) -> Iterator[bytes]:
+    """Marks the first record of an export, and computes the checksum of the lines as they now are."""
     checksum = hashlib.sha256()
+    for number, line in enumerate(lines):
+        if line.startswith(END_PREFIX):
+            line = msgspec.json.encode(msgspec.json.decode(line) | {"sha256": checksum.hexdigest()}) + b"\n"
+        elif number == 0:
+            line = line.replace(_METADATA_START, _ANNOUNCEMENT, 1)
+        checksum.update(line)
+        yield line
+
+
+def strip_prefix(lines: Iterable[bytes], prefix_bytes: int) -> Iterator[bytes]:
+    """Removes the start of each key from the lines of an export. `announcing_end` updates the checksum."""
     for line in lines:
         document = msgspec.json.decode(line)
-        if "_end" in document:
-            document["sha256"] = checksum.hexdigest()
-        else:
+        if "_end" not in document:
             key = key_text(key_bytes(key_of(document))[prefix_bytes:])
             rest = {name: value for name, value in document.items() if name not in ("key", "key_base64")}
             document = fields_of_key(key) | rest
-        line = msgspec.json.encode(document) + b"\n"
-        checksum.update(line)
-        yield line
+        yield msgspec.json.encode(document) + b"\n"

@@ -7,7 +7,7 @@ import base64
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple, Self, TypeVar
 
 from raftkv.client.encoding import key_bytes, key_of
 from raftkv.model import DEFAULT_CONTENT_TYPE
@@ -47,6 +47,31 @@ class Unverified(str):
     `--strict`, or with `--prune`, which deletes the keys that a truncated file lacks."""
 
     __slots__ = ()
+
+
+class KeyWarning(str):
+    """A warning about one key, or about a folder if `key` ends with a slash. It stops a sync only if that
+    would change those keys. Without a `key`, it concerns the whole input."""
+
+    key: str | None
+
+    def __new__(cls, text: str, key: str | None = None) -> Self:
+        warning = super().__new__(cls, text)
+        warning.key = key
+        return warning
+
+
+class Unusable(KeyWarning):
+    """The input does not hold the real data. A plain import fails too, unless `--partial` is given."""
+
+
+class Omitted(KeyWarning):
+    """The input lacks the key, although its author has not removed it. Only a sync reports this."""
+
+
+class EmptyFolder(KeyWarning):
+    """The files may have been removed on purpose, or be on a volume that is not mounted. Only a sync reports
+    this, and fails only with `--strict`."""
 
 
 class Record(NamedTuple):

@@ -20,6 +20,7 @@ from typing import BinaryIO
 import msgspec
 
 from cluster.formats import (
+    checkout,
     directory,
     format_of_name,
     ndjson,
@@ -89,6 +90,7 @@ def _read_directory(root: Path, warn: Warn) -> Source:
     long = sorted(
         (record for record in directory.read(root, warn) if record.file), key=_file_size, reverse=True
     )
+    checkout.check_index(root.resolve(), warn)
     keys = {record.key for record in long}
 
     def batches() -> Iterator[list[Record]]:

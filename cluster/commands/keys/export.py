@@ -9,11 +9,10 @@ its own, and other responses have only its size and SHA-256.
 
 from __future__ import annotations
 
-import hashlib
 import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -61,7 +60,7 @@ Examples:
 @click.option(
     "--with-end",
     is_flag=True,
-    help="Append a checksum line to NDJSON output. The checksum is verified on import.",
+    help="Append a checksum line to NDJSON output. An import then rejects a damaged or truncated copy.",
 )
 @with_client
 def export(
@@ -102,15 +101,12 @@ def export(
 
 
 def _lines_at(client: SyncClient, prefix: str, revision: int) -> Iterator[bytes]:
-    """Yields the lines that `export_lines` would have at that revision."""
-    checksum, count = hashlib.sha256(), 0
+    """Yields the lines that `export_lines` would have at that revision, but without the checksum."""
+    count = 0
     for item in client.list(prefix, revision=revision):
-        line = msgspec.json.encode(item_json(item)) + b"\n"
-        checksum.update(line)
         count += 1
-        yield line
-    end = {"_end": True, "count": count, "revision": revision, "sha256": checksum.hexdigest()}
-    yield msgspec.json.encode(end) + b"\n"
+        yield msgspec.json.encode(item_json(item)) + b"\n"
+    yield msgspec.json.encode({"_end": True, "count": count, "revision": revision}) + b"\n"
 
 
 def _fail(reason: str) -> NoReturn:
@@ -172,12 +168,13 @@ def _entries(
     leases, so an import couldn't recognize a claim, and would restore it as a key that never expires.
     """
     entries = []
-    claims = 0
+    claims = leased = 0
     with Progress("export", "keys") as progress:
         for item in client.export(prefix) if revision is None else client.list(prefix, revision=revision):
             if is_claim(item.key, item.lease):
                 claims += 1
                 continue
+            leased += item.lease is not None
             key = key_text(key_bytes(item.key)[stripped_bytes:])
             if item.is_large and not accepts_large:
                 raise FormatError(_too_large(item))
@@ -186,6 +183,9 @@ def _entries(
             progress.show(len(entries))
     if claims:
         report(phrase("raftkv: skipped ", counted(claims, "claim"), " on locks and queue jobs"), err=True)
+    if leased:
+        keys = counted(leased, "key has", "keys have")
+        report(phrase("raftkv: ", keys, " a TTL or lease, which this format does not record"), err=True)
     return entries
 
 
@@ -252,14 +252,21 @@ def save_ndjson(lines: Iterable[bytes], path: Path | None, *, with_end: bool = F
         )
     count = 0
     with Progress("export") as progress, _output(path) as write:
-        for line in lines:
-            if line.startswith(ndjson.END_PREFIX):
-                if with_end:
-                    write(line)
-                break
-            if ndjson.LARGE_FIELD in line:
-                _fail(f"the export is incomplete: {_too_large(item_of(msgspec.json.decode(line)))}")
-            write(line)
-            count += 1
-            progress.show(count)
+        try:
+            for line in ndjson.announcing_end(lines) if with_end else lines:
+                if line.startswith(ndjson.END_PREFIX):
+                    if with_end:
+                        write(line)
+                    break
+                if ndjson.LARGE_FIELD in line:
+                    _fail(f"the export is incomplete: {_too_large(item_of(msgspec.json.decode(line)))}")
+                write(line)
+                count += 1
+                progress.show(count)
+        except BaseException:
+            # The reader of a pipe can't see the exit code, and would take the lines so far for all keys.
+            if count or with_end:
+                with suppress(OSError):
+                    write(ndjson.FAILURE_LINE)
+            raise
     click.echo(f"{count} exported", err=True)

@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 import click
 
+from cluster.commands.arguments import Number
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.keys.import_file import FileImport, ImportOptions
 from cluster.commands.keys.import_prune import import_and_prune
@@ -35,7 +36,7 @@ def _document(ctx: click.Context, option: click.Parameter, value: str | None) ->
 Examples:
   raftkv kv import backup.ndjson.gz
   raftkv kv import config.yaml --prefix app/ --dry-run
-  raftkv kv import config.yaml --prefix app/ --prune
+  raftkv kv import config.yaml --prefix app/ --prune --strict --max-deletes 10
   consul kv export | raftkv kv import -
   raftkv kv import --from-etcd 10.0.0.1:2379,10.0.0.2:2379""",
 )
@@ -59,7 +60,11 @@ Examples:
     default=None,
     help="Import the remaining keys if the cluster rejects some. [default: only for NDJSON]",
 )
-@click.option("--strict", is_flag=True, help="Reject ambiguous input instead of printing a warning.")
+@click.option(
+    "--strict",
+    is_flag=True,
+    help="Reject ambiguous input and suspicious deletions instead of printing a warning.",
+)
 @click.option(
     "--prefix", help="Prefix to add to every key. With --from-etcd, copy only the keys with this prefix."
 )
@@ -67,6 +72,12 @@ Examples:
     "--prune",
     is_flag=True,
     help="Make --prefix match FILE: write only the differences, and delete the keys that FILE does not have.",
+)
+@click.option(
+    "--max-deletes",
+    type=Number(0),
+    metavar="N",
+    help="With --prune, change nothing if more than N keys would be deleted.",
 )
 @click.option("--dry-run", is_flag=True, help="Preview the changes without applying them.")
 @click.option("--exit-code", is_flag=True, help="With --dry-run, exit with code 4 if there are changes.")
@@ -95,6 +106,7 @@ def import_(
     strict: bool,
     prefix: str | None,
     prune: bool,
+    max_deletes: int | None,
     dry_run: bool,
     exit_code: bool,
     from_etcd: str | None,
@@ -114,9 +126,9 @@ def import_(
     once, even if nodes fail during the import. Leases are not imported from files.
 
     With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
-    skipped. Empty, malformed or ambiguous input is rejected, but a truncated file can still be valid, and
-    the keys that it lacks are deleted. If another client writes one of the keys concurrently, its write is
-    kept and the command exits with code 4.
+    skipped. Empty, malformed, ambiguous or demonstrably incomplete input is rejected. Use --max-deletes and
+    --strict to guard against input that only looks valid. If another client writes one of the keys
+    concurrently, its write is kept and the command exits with code 4.
 
     With --from-etcd, the command copies keys and leases, and then replicates changes continuously. When you
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,
@@ -125,6 +137,8 @@ def import_(
     as_json = output == "json"
     if exit_code and not dry_run:
         raise click.UsageError("--exit-code needs --dry-run")
+    if max_deletes is not None and not prune:
+        raise click.UsageError("--max-deletes needs --prune")
     if prune and (from_etcd is not None or partial):
         raise click.UsageError("--prune cannot be combined with --partial or --from-etcd")
     if prune and not (prefix or "").endswith("/"):
@@ -157,7 +171,12 @@ def import_(
             return read(source, file, format, warn, dialect=dialect, document=document, once=prune)
 
         options = ImportOptions(
-            prefix=prefix or "", partial=partial, strict=strict, as_json=as_json, reports_drift=exit_code
+            prefix=prefix or "",
+            partial=partial,
+            strict=strict,
+            as_json=as_json,
+            reports_drift=exit_code,
+            deletes_max=max_deletes,
         )
         if prune:
             request = Revert(

@@ -39,7 +39,9 @@ from cluster.formats.records import (
     Damaged,
     FormatError,
     IncompleteInput,
+    KeyWarning,
     Record,
+    Unusable,
     Unverified,
     Warn,
 )
@@ -81,6 +83,7 @@ class ImportOptions:
     strict: bool  # A warning that the file is ambiguous fails the import.
     as_json: bool
     reports_drift: bool  # A dry run that finds differences has its own exit code.
+    deletes_max: int | None = None  # A sync that would delete more keys is rejected.
 
     def is_partial(self, source: Source) -> bool:
         if self.partial is not None:
@@ -151,7 +154,7 @@ class FileImport:
         """Yields the file's records, and shows the progress. Expected errors become ImportFailed."""
         try:
             with self._progress, report_retries():
-                source = self._read(Warnings(self._progress, strict=self._options.strict).warn)
+                source = self._read(Warnings(self._progress, self._options).warn)
                 if source.description:
                     self._progress.report(
                         escaped(f"raftkv: reading {self._file_name} as {source.description}")
@@ -455,14 +458,27 @@ class Counts:
 class Warnings:
     """Shows the first warnings of a file's reader."""
 
-    def __init__(self, progress: Progress, *, strict: bool, prunes: bool = False) -> None:
+    def __init__(self, progress: Progress, options: ImportOptions, *, prunes: bool = False) -> None:
         self._prunes = prunes
         self._progress = progress
-        self._strict = strict
+        self._strict = options.strict
+        self._accepts_unusable = options.partial and not options.strict
+        self.by_key: dict[str, KeyWarning] = {}  # A sync checks its changes against these.
         self._count = 0
 
     def warn(self, warning: str) -> None:
-        """Raises FormatError for the warnings that `--strict` or `--prune` turns into errors."""
+        """Raises FormatError for the warnings that are errors with the given options."""
+        if isinstance(warning, KeyWarning):
+            if self._prunes and warning.key is not None:
+                self.by_key[warning.key] = warning
+                return
+            if not isinstance(warning, Unusable):
+                return
+            if not self._accepts_unusable:
+                is_optional = not (self._prunes or self._strict)
+                raise FormatError(
+                    f"{warning}. To import it as it is, pass --partial" if is_optional else warning
+                )
         if self._prunes and isinstance(warning, Ambiguity | IncompleteInput):
             raise FormatError(f"--prune needs complete and unambiguous input: {warning}")
         if self._strict and isinstance(warning, Ambiguity):

@@ -2,7 +2,8 @@
 as the state to revert to.
 
 A key that the reader overlooks would be deleted. So the whole input is read before anything is written, and
-whatever makes it ambiguous or incomplete is an error, even if a plain import would only warn.
+whatever makes it ambiguous or incomplete is an error, even if a plain import would only warn. Input can also
+be valid but wrong, such as a saved error page. That shows only in what it would delete (`_check_deletions`).
 """
 
 from __future__ import annotations
@@ -10,11 +11,13 @@ from __future__ import annotations
 import asyncio
 import gc
 import hashlib
+import re
+import sys
 import time
 import unicodedata
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import chain
+from itertools import accumulate, chain
 from typing import TYPE_CHECKING
 
 import click
@@ -26,20 +29,24 @@ from cluster.commands.keys.import_dry_run import DryRun, content_of
 from cluster.commands.keys.import_file import ImportOptions, Warnings
 from cluster.commands.keys.reverting import Revert, current_items, print_skipped
 from cluster.commands.keys.selection import Keys
-from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits
+from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits, write_plan
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, Progress
 from cluster.commands.wording import readable
-from cluster.formats.records import Damaged, FormatError, Record, Warn
+from cluster.formats.records import Damaged, EmptyFolder, FormatError, KeyWarning, Record, Unusable, Warn
 from raftkv.client import ClientError, StreamCut
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.errors import ValueLost
 from raftkv.kv.record import Key
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference
+from raftkv.system.phrases import counted, phrase
 from raftkv.wire.headers import media_type
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source
+
+_QUEUE_KEY = re.compile(rb"/(jobs|attempts|errors|dead)/[0-9]{12,}\Z")
+_OBJECT_KEY = re.compile(rb"/log/0[0-9]{11}\Z|/checkpoints/[0-9]{12}/[0-9]+-of-[0-9]+\Z")
 
 
 def import_and_prune(
@@ -53,12 +60,13 @@ def import_and_prune(
     started_at = time.monotonic()
     try:
         with exit_on_error(), _without_garbage_collection():
-            source = read(Warnings(Progress("import"), strict=options.strict, prunes=True).warn)
+            warnings = Warnings(Progress("import"), options, prunes=True)
+            source = read(warnings.warn)
             if source.description:
                 click.echo(escaped(f"raftkv: reading {name} as {source.description}"), err=True)
-            job = _Prune(request, options.prefix, source)
+            job = _Prune(request, options, source, warnings.by_key)
             if request.dry_run:
-                return job.dry_run(reports_drift=options.reports_drift)
+                return job.dry_run()
             return job.run(on_commit, started_at)
     except FormatError as error:
         click.echo(
@@ -86,9 +94,17 @@ class _Prune:
     All methods raise FormatError if the input is not safe to apply.
     """
 
-    def __init__(self, request: Revert, prefix: str, batches: Iterable[Iterable[Record]]) -> None:
+    def __init__(
+        self,
+        request: Revert,
+        options: ImportOptions,
+        batches: Iterable[Iterable[Record]],
+        warnings: Mapping[str, KeyWarning],
+    ) -> None:
         self._request = request
-        self._prefix = prefix
+        self._options = options
+        self._warnings = warnings
+        self._prefix = options.prefix
         self._records: dict[str, Record] = {}  # These are indexed by key, including the prefix.
         self._items: dict[Key, Item] = {}  # Only the records that may differ are converted to items.
         for record in chain.from_iterable(batches):
@@ -97,7 +113,7 @@ class _Prune:
                     f"{record.location} is not a plain key and value. --prune does not support other "
                     "operations, conditions, TTLs or unknown fields"
                 )
-            self._records[prefix + record.key] = record
+            self._records[self._prefix + record.key] = record
         if all(record.lease or _is_placeholder(key) for key, record in self._records.items()):
             raise FormatError(
                 "it has no keys to import, so --prune would delete the whole prefix. If that is intended, "
@@ -106,9 +122,15 @@ class _Prune:
 
     def run(self, on_commit: Callable[[int], None], started_at: float) -> int:
         """Prints the result, and returns the exit code. Raises ClientError."""
-        plan, _, unchanged = self._plan()
+        plan, changes, unchanged = self._plan()
         outcome = Outcome(on_commit, progress=Progress("import", "keys"))
-        self._request.apply(plan, self, outcome)
+        self._request.preview(plan, self)
+        self._check_deletions(plan, changes)
+        if self._request.confirm(plan, self):
+            if sys.stdin.isatty() and not self._request.yes and self._is_outdated(plan):
+                outcome.abandon(plan)
+            else:
+                asyncio.run(write_plan(self._request.connect, plan, self, outcome))
         sentence = (
             f"{outcome.written - outcome.deleted} written, {outcome.deleted} deleted, {unchanged} unchanged"
         )
@@ -125,7 +147,7 @@ class _Prune:
         )
         return outcome.exit_code
 
-    def dry_run(self, *, reports_drift: bool) -> int:
+    def dry_run(self) -> int:
         """Like `run`, but only shows the differences."""
         plan, changes, unchanged = self._plan()
         preview = DryRun(unchanged)
@@ -133,10 +155,11 @@ class _Prune:
             preview.add_difference(difference)
         print_skipped(plan, limit=None)
         preview.show(as_json=self._request.output == "json")
+        self._check_deletions(plan, changes)
         asyncio.run(check_capacity(self._request.connect, plan, self))
         if not asyncio.run(is_valid(self._request.connect, plan, self)):
             return EXIT_USAGE
-        return EXIT_PRECONDITION if reports_drift and plan.writes else 0
+        return EXIT_PRECONDITION if self._options.reports_drift and plan.writes else 0
 
     def get(self, key: Key) -> Item | None:
         return self._items.get(key)
@@ -159,6 +182,7 @@ class _Prune:
         found = list(differences(current, (self._items[key] for key in sorted(self._items))))
         changes = [difference for difference in found if plan.consider(difference)]
         self._check_names(changes)
+        self._check_warnings(changes)
         return plan, changes, len(self._records) - sum(each.new is not None for each in found)
 
     async def _compare(self) -> list[Item]:
@@ -181,9 +205,63 @@ class _Prune:
                 remaining = self._records
                 current = [each async for each in current_items(client, Keys(prefix=self._prefix))]
             type_bytes_max = (await read_limits(client))["content_type_bytes_max"]
+        self._items = {}
         for key, record in remaining.items():
             self._items[key_bytes(key)] = _item_of(key, record.with_type_that_fits(type_bytes_max))
         return current
+
+    def _is_outdated(self, plan: RevertPlan) -> bool:
+        """Whether a key that matched the input was changed while the prompt was open, as by another sync.
+        The writes guard only their own keys."""
+        items, planned = self._items, {write.key for write in plan.writes}
+        writes = self._plan()[0].writes
+        self._items = items
+        return any(write.key not in planned and not write.is_deletion for write in writes)
+
+    def _warnings_about(self, changes: list[Difference]) -> Iterator[tuple[str, KeyWarning]]:
+        """Yields each key that would be changed because of a fault in the input, with that fault."""
+        for change in changes if self._warnings else ():
+            key = key_text(change.key)
+            name = key.removeprefix(self._prefix)
+            folders = accumulate(f"{part}/" for part in name.split("/")[:-1])
+            for warning in filter(None, map(self._warnings.get, (name, *folders))):
+                if change.new is None or isinstance(warning, Unusable):
+                    yield key, warning
+
+    def _check_warnings(self, changes: list[Difference]) -> None:
+        for key, warning in self._warnings_about(changes):
+            if isinstance(warning, Unusable):
+                raise FormatError(
+                    f"{warning}. If this is the real value, first store it with `raftkv kv put`"
+                )
+            if not isinstance(warning, EmptyFolder):
+                raise FormatError(f"it would delete {key!r}, but {warning}")
+
+    def _check_deletions(self, plan: RevertPlan, changes: list[Difference]) -> None:
+        count, limit = plan.counts["deleted"], self._options.deletes_max
+        if limit is not None and count > limit:
+            advice = "Check the input and --prefix, and raise the limit if this is intended"
+            raise FormatError(
+                phrase("it would delete ", counted(count, "key"), f", but --max-deletes is {limit}. {advice}")
+            )
+        for suspicion in self._suspicions(plan, changes) if count else ():
+            if self._options.strict:
+                raise FormatError(
+                    f"{suspicion}. Check the input and --prefix, or omit --strict if this is intended"
+                )
+            click.echo(escaped(f"raftkv: warning: {suspicion}. Check the input and --prefix"), err=True)
+
+    def _suspicions(self, plan: RevertPlan, changes: list[Difference]) -> Iterator[str]:
+        """Yields the signs that deletions are a mistake. A correct sync can show them too."""
+        not_kept = {*plan.leased_keys, *(each.key for each in changes if each.old is None)}
+        if all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records):
+            yield f"this sync keeps none of the existing keys under {self._prefix!r}"
+        owners = {_owner(old): key_text(old.key) for old, new in reversed(changes) if old and new is None}
+        for owner, key in owners.items():
+            if owner:
+                yield f"this sync deletes keys of {owner}, such as {key!r}"
+        for warning in dict.fromkeys(warning for _, warning in self._warnings_about(changes)):
+            yield f"{warning}, so this sync deletes all of its keys"
 
     def _check_names(self, changes: list[Difference]) -> None:
         """Rejects input that would delete a key and recreate it under a mistaken name, such as app/app/x for
@@ -201,6 +279,15 @@ class _Prune:
                 f"{key!a} would replace {old!a}, because {cause}, or import the file once without --prune "
                 "if this is intended"
             )
+
+
+def _owner(item: Item) -> str | None:
+    """Recognizes the keys that applications write through the client, and that no configuration file has."""
+    # A drained queue has only its counter, which each write increments. Without it, job IDs would repeat.
+    is_counter = item.key.endswith(b"/last") and item.value == b"%d" % item.version
+    if is_counter or _QUEUE_KEY.search(item.key):
+        return "a queue"
+    return "a replicated object" if _OBJECT_KEY.search(item.key) else None
 
 
 def _is_placeholder(key: str) -> bool:

@@ -73,21 +73,27 @@ class Revert:
     def run_plan(self, plan: RevertPlan, values: Values) -> None:
         with suggesting_undo(self.endpoints, self.selections) as on_commit:
             outcome = Outcome(on_commit)
-            self.apply(plan, values, outcome)
+            self.preview(plan, values)
+            if self.confirm(plan, values):
+                asyncio.run(write_plan(self.connect, plan, values, outcome))
             left_alone = outcome.skipped + len(plan.skipped)
             print_done(self.output, written=outcome.written, left_alone=left_alone, refused=outcome.rejected)
         if outcome.exit_code:
             sys.exit(outcome.exit_code)
 
-    def apply(self, plan: RevertPlan, values: Values, outcome: Outcome) -> None:
-        """Shows the plan, and writes it if the user agrees. Raises ClientError."""
+    def preview(self, plan: RevertPlan, values: Values) -> None:
+        """Shows the plan. Raises ClientError if it would exceed a quota."""
         print_skipped(plan, limit=None if self.dry_run else SKIPPED_KEYS_MAX)
         _print_plan(plan)
         asyncio.run(check_capacity(self.connect, plan, values))
-        if plan.writes and not self.dry_run:
-            values.prepare(plan)
-            confirm(f"Write this to the cluster at {', '.join(self.endpoints)}?", yes=self.yes)
-            asyncio.run(write_plan(self.connect, plan, values, outcome))
+
+    def confirm(self, plan: RevertPlan, values: Values) -> bool:
+        """Returns whether there is anything to write. Exits if the user declines."""
+        if self.dry_run or not plan.writes:
+            return False
+        values.prepare(plan)
+        confirm(f"Write this to the cluster at {', '.join(self.endpoints)}?", yes=self.yes)
+        return True
 
 
 def revert_options(command: Callable[..., None], *, has_undo: bool = False) -> Callable[..., None]:

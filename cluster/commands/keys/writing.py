@@ -105,6 +105,10 @@ class Outcome:
         self.skipped += 1
         self._report(write, self.skipped, "left alone: it was written meanwhile")
 
+    def abandon(self, plan: RevertPlan) -> None:
+        self.skipped = len(plan.writes)
+        self.progress.report("raftkv: nothing was written, because of a concurrent write. Run this again")
+
     def _report(self, write: Write, count: int, text: str) -> None:
         if count <= REPORTED_KEYS_MAX:
             self.progress.report(f"{escaped(key_text(write.key))}: {text}")
@@ -219,8 +223,7 @@ async def _write_transaction(client: Client, plan: RevertPlan, values: Values, o
     for write in plan.writes:
         if not (await client.txn([has_revision(key_text(write.key), write.revision)])).succeeded:
             outcome.record_conflict(write)
-    outcome.skipped = len(plan.writes)
-    outcome.progress.report("raftkv: nothing was written, because of a concurrent write. Run this again")
+    outcome.abandon(plan)
     return True
 
 
