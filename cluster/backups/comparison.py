@@ -14,7 +14,7 @@ and other responses have only its size and SHA-256.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple
 
@@ -120,7 +120,7 @@ class Write(NamedTuple):
     key: Key
     revision: int  # The key had this revision when it was compared. It is 0 if the key was missing.
     growth: Size
-    has_lease: bool = False
+    detached_lease: int = 0  # The lease that the key has, if the write removes the key from it.
 
     @property
     def is_deletion(self) -> bool:
@@ -142,6 +142,8 @@ class RevertPlan:
     examples: list[Difference] = field(default_factory=list)  # The first few are shown to the user.
     skipped: list[tuple[Key, str]] = field(default_factory=list)  # Each key comes with the reason.
     leased_keys: list[Key] = field(default_factory=list)  # These are skipped too, but counted separately.
+    attached_leases: set[int] = field(default_factory=set)  # The puts need these leases.
+    renames: dict[Key, Key] = field(default_factory=dict)  # Maps the source of a rename to its destination.
 
     @property
     def leased(self) -> int:
@@ -167,8 +169,11 @@ class RevertPlan:
     def include(self, difference: Difference) -> None:
         old, new = difference
         revision = 0 if old is None else old.mod_revision
-        has_lease = any(item is not None and item.lease for item in difference)
-        self.writes.append(Write(difference.key, revision, _size_of(new) - _size_of(old), has_lease))
+        old_lease, new_lease = (0 if item is None else item.lease for item in difference)
+        detached = 0 if old_lease == new_lease else old_lease
+        self.writes.append(Write(difference.key, revision, _size_of(new) - _size_of(old), detached))
+        if new_lease:
+            self.attached_leases.add(new_lease)
         self.counts[difference.kind] += 1
         if len(self.examples) < EXAMPLES_MAX:
             self.examples.append(difference)
@@ -176,24 +181,51 @@ class RevertPlan:
     def skip(self, key: Key, reason: str) -> None:
         self.skipped.append((key, reason))
 
-    def phases(self) -> list[list[Write]]:
-        """Returns the writes that need no space, and then the others. In that order, a revert fits into every
-        quota that its result fits into.
+    def keep(self, destinations: Iterable[Key], reason: str) -> None:
+        """Withdraws the writes to these destinations of renames, and the writes that depend on them."""
+        kept = {key for first in destinations for key in _take_chain(self.renames, first)}
+        for write in self.writes:
+            if write.key in kept:
+                self.counts["deleted" if write.is_deletion else "changed"] -= 1
+                self.skip(write.key, reason)
+        self.writes = [write for write in self.writes if write.key not in kept]
+        self.examples = [each for each in self.examples if each.key not in kept]
 
-        Keys with a lease are deleted last. A lease that was created for a key's TTL is removed together with
-        its last key, and a put in this plan may still need to attach a key to it.
+    def phases(self, *, deleting_last: bool) -> Phases:
+        """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.
+
+        A lease that was created for a key's TTL is removed together with its last key. So keys always leave
+        a lease only after the puts that need it.
         """
-        return self._phases(lambda write: write.is_deletion and write.has_lease)
+        phases, renames = Phases([], [], [], []), dict(self.renames)
+        unlinked, destinations = {write.key: write for write in self.writes}, set(renames.values())
+        for source in sorted(renames, key=destinations.__contains__):
+            if linked := [unlinked.pop(key) for key in _take_chain(renames, source) if key in unlinked]:
+                phases.linked.append(linked)
+        phases.linked.sort(key=lambda writes: sum(write.growth.bytes for write in writes))
+        for write in unlinked.values():
+            if write.detached_lease in self.attached_leases or (deleting_last and write.is_deletion):
+                phases.last.append(write)
+            else:
+                (phases.growing if write.growth.needs_space else phases.first).append(write)
+        return phases
 
-    def phases_deleting_last(self) -> list[list[Write]]:
-        return self._phases(lambda write: write.is_deletion)
 
-    def _phases(self, is_last: Callable[[Write], bool]) -> list[list[Write]]:
-        return [
-            [write for write in self.writes if not write.growth.needs_space and not is_last(write)],
-            [write for write in self.writes if write.growth.needs_space],
-            [write for write in self.writes if is_last(write)],
-        ]
+class Phases(NamedTuple):
+    """The writes of a plan, in the order in which they are applied."""
+
+    first: list[Write]  # They need no space.
+    linked: list[list[Write]]  # In each list, a write removes the value that the one before has restored.
+    growing: list[Write]
+    last: list[Write]
+
+
+def _take_chain(renames: dict[Key, Key], key: Key) -> Iterator[Key]:
+    """Yields the key, its destination, and so on: a destination may have been the source of another rename."""
+    yield key
+    while key in renames:
+        key = renames.pop(key)
+        yield key
 
 
 def _size_of(item: Item | None) -> Size:

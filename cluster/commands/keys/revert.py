@@ -2,9 +2,6 @@
 
 The history is bounded, so the revert's own writes may push the requested revision out of it. All values are
 therefore saved to a temporary file before the first write.
-
-A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
-its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
@@ -14,7 +11,7 @@ import os
 import sys
 import tempfile
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -28,14 +25,16 @@ from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.revert_advice import advice, warn_of_partial_rename
+from cluster.commands.keys.renames import Rename, link_renames
+from cluster.commands.keys.revert_advice import advice
 from cluster.commands.keys.reverting import Revert, revert_options
-from cluster.commands.keys.selection import Keys, readable_parts
+from cluster.commands.keys.selection import Keys, enclosing, readable_parts, selection_arguments
 from cluster.commands.keys.undo import plan_undo
 from cluster.commands.keys.undo_command import Revisions, backup_advice, revert_command
-from cluster.commands.output import output_option
+from cluster.commands.keys.writing import ONLY_COPY
+from cluster.commands.output import output_option, shell_command
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
-from raftkv.client import ClientError, Compacted, SyncClient
+from raftkv.client import BadRequest, ClientError, Compacted, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
@@ -70,14 +69,20 @@ writes."""
     help="Undo only the writes in these revisions, such as 58-60,63 or @FILE. Accepts several keys and "
     "prefixes.",
 )
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Revert the destination of a move even if that deletes the only copy of its value.",
+)
 @yes_option
 @output_option
 @connection_options
-def revert(request: Revert, revision: int | None, undo: Revisions | None) -> None:
+def revert(request: Revert, revision: int | None, undo: Revisions | None, force: bool) -> None:
     """Revert keys to an earlier revision to undo a deletion or other changes.
 
-    --undo reverses specific revisions, and skips keys that have been written since. On a terminal, `cp`,
-    `mv`, `del --prefix`, `import` and `revert` print the command that undoes them.
+    --undo reverses specific revisions, and skips keys that have been written since. `cp`, `mv`,
+    `del --prefix`, `import` and `revert` print the command that undoes them. The destination of a move is
+    reverted only if its source is restored.
 
     --to-revision resets the keys to their state at that revision, whoever has written them since. Newer keys
     are deleted unless you set --only-missing. Keys that have or had a TTL or a lease are skipped.
@@ -93,24 +98,28 @@ def revert(request: Revert, revision: int | None, undo: Revisions | None) -> Non
         click.echo("raftkv: KEY must match exactly. To revert multiple keys, use --prefix PREFIX", err=True)
     with exit_on_error(), request.client() as client, tempfile.TemporaryFile() as file:
         if undo is not None:
-            _undo(request, undo, _History(client, file, undo.first - 1))
+            _undo(request, undo, _History(client, file, undo.first - 1), force=force)
         elif revision is not None:
-            _revert_to(request, revision, _History(client, file, revision))
+            _revert_to(request, revision, _History(client, file, revision), force=force)
         else:
             readable = readable_parts(client, Keys())
             text = asyncio.run(advice(request.connect, request.keys, readable, _flags(request)))
             raise click.UsageError(f"pass --to-revision or --undo. {text}")
 
 
-def _undo(request: Revert, revisions: Revisions, history: _History) -> None:
+def _undo(request: Revert, revisions: Revisions, history: _History, *, force: bool) -> None:
     selections, only_missing = request.selections, request.only_missing
     try:
         planning = plan_undo(request.connect, selections, revisions, history.save, only_missing=only_missing)
         plan = asyncio.run(planning)
-        if plan.counts["deleted"] or plan.counts["changed"]:
-            with suppress(ClientError), request.client() as client:  # A warning must not prevent the undo.
-                readable = readable_parts(client, Keys())
-                asyncio.run(warn_of_partial_rename(request.connect, selections, readable, revisions.first))
+        if not force and any(write.revision for write in plan.writes):
+            lost = asyncio.run(link_renames(request.connect, _scope(request), revisions, plan, history))
+            if sources := _unselected_sources(request, lost):
+                raise click.UsageError(
+                    "this would delete the only copy of a moved value, so nothing was changed. Also select "
+                    f"the source of the move, such as {sources}, or pass --force"
+                )
+            plan.keep((each.destination.key for each in lost), f"{ONLY_COPY}; --force reverts it anyway")
         request.run_plan(plan, history)
     except Compacted:
         before = revisions.first - 1
@@ -119,14 +128,47 @@ def _undo(request: Revert, revisions: Revisions, history: _History) -> None:
         )
 
 
-def _revert_to(request: Revert, revision: int, history: _History) -> None:
+def _revert_to(request: Revert, revision: int, history: _History, *, force: bool) -> None:
     try:
         if not history.load(request.keys):
             click.echo(f"raftkv: {_nothing_at(request.keys, revision)}", err=True)
-        request.run(history)
+        plan = request.compare(history)
+        if not force:
+            _check_renames(request, plan, history)
+        request.run_plan(plan, history)
     except Compacted:
         command = revert_command("backup", ["--to-revision", str(revision), *_flags(request)], [request.keys])
         _exit_compacted(revision, f"If the cluster has a backup store, run:\n  {command}")
+
+
+def _check_renames(request: Revert, plan: RevertPlan, history: _History) -> None:
+    """`--to-revision` is meant to discard later values, so this only warns. It must not prevent the revert,
+    which may be the repair for a value that the history can no longer supply."""
+    written = [(write.revision, write.revision) for write in plan.writes if write.revision]
+    if not written:
+        return
+    with suppress(ClientError, TimeoutError):
+        linking = link_renames(request.connect, _scope(request), Revisions(written), plan, history)
+        if sources := _unselected_sources(request, asyncio.run(asyncio.wait_for(linking, request.timeout_s))):
+            click.echo(
+                "raftkv: warning: this deletes the only copy of a moved value. To keep it, also revert the "
+                f"source of the move, such as {sources}",
+                err=True,
+            )
+
+
+def _scope(request: Revert) -> Sequence[Keys]:
+    """Returns where to look for the sources of renames: wherever the token may read."""
+    with suppress(BadRequest), request.client() as client:
+        return readable_parts(client, Keys()) or request.selections
+    return request.selections
+
+
+def _unselected_sources(request: Revert, renames: Iterable[Rename]) -> str:
+    """Returns the arguments that would select the sources which the request omits, if there are any."""
+    sources = (key_text(each.source.key) for each in renames)
+    names = [name for name in sources if not any(keys.contains(Keys(name)) for keys in request.selections)]
+    return shell_command(selection_arguments([enclosing(names)])) if names else ""
 
 
 def _exit_compacted(revision: int, alternative: str) -> None:

@@ -1,4 +1,4 @@
-"""What `raftkv kv revert` prints if it is given no revision, or only one side of a rename.
+"""What `raftkv kv revert` prints if it is given no revision.
 
 The history does not record which revisions belong to one command. The advice therefore covers one revision,
 and no command is offered if that revision looks like the last step of a larger operation.
@@ -10,18 +10,16 @@ from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
-import click
-
-from cluster.commands.keys.selection import Keys, selection_arguments
+from cluster.commands.keys.selection import Keys, enclosing
 from cluster.commands.keys.undo import replay
 from cluster.commands.keys.undo_command import revert_command
-from cluster.commands.output import shell_command
 from raftkv.client import Client
 from raftkv.client.encoding import Json, key_of
 from raftkv.client.transport.limits import PageSize
 from raftkv.client.transport.requests import requests_of
 
 LISTED_REVISIONS_MAX: Final = 10
+BATCH_INTERVAL_MAX: Final = timedelta(seconds=10)
 STEP_INTERVAL_MAX: Final = timedelta(seconds=100)  # The longest that a command retries one of its writes.
 
 
@@ -59,19 +57,6 @@ async def advice(
     return "\n".join([*lines, f"To undo revision {revision}, run:", f"  {command}"])
 
 
-async def warn_of_partial_rename(
-    connect: Callable[[], Client], selections: Sequence[Keys], readable: Sequence[Keys], revision: int
-) -> None:
-    async with connect() as client:
-        others = await _rest_of_rename(client, selections, readable, revision)
-    if others:
-        click.echo(
-            f"raftkv: warning: revision {revision} may be a rename, so this may delete the only copy of a "
-            f"value. Also select its other keys, such as {shell_command(selection_arguments(others))}",
-            err=True,
-        )
-
-
 async def _latest_revisions(client: Client, keys: Keys) -> list[list[Json]]:
     """Returns up to two changes from each of the latest revisions that changed the keys, newest first."""
     latest, query = list[list[Json]](), keys.query
@@ -86,20 +71,26 @@ async def _latest_revisions(client: Client, keys: Keys) -> list[list[Json]]:
 
 
 def _may_be_one_step(latest: list[list[Json]]) -> bool:
-    """Guesses whether the latest revision is only one step of a bulk command. There are two signs.
+    """Guesses whether the latest revision is only one step of a bulk command. There are three signs.
 
     It has created a value that is too large for a transaction (only those have a "sha256"), which `kv mv`
     copies and deletes in separate revisions. Or it closely follows a revision that made the same kind of
-    change to several keys.
+    change to several keys. Or each listed revision changed a different key, all within a moment, as the lines
+    of a batch do.
     """
     last = latest[0][0]
     if "sha256" in last and last["version"] == 1:
         return True
+    if len({key_of(changes[0]) for changes in latest if len(changes) == 1}) == LISTED_REVISIONS_MAX:
+        return _interval(latest[-1][0], last) < BATCH_INTERVAL_MAX
     if len(latest) == 1 or len(latest[1]) == 1:
         return False
     previous = latest[1][0]
-    interval = datetime.fromisoformat(last["time"]) - datetime.fromisoformat(previous["time"])
-    return previous["type"] == last["type"] and interval < STEP_INTERVAL_MAX
+    return previous["type"] == last["type"] and _interval(previous, last) < STEP_INTERVAL_MAX
+
+
+def _interval(earlier: Json, later: Json) -> timedelta:
+    return datetime.fromisoformat(later["time"]) - datetime.fromisoformat(earlier["time"])
 
 
 async def _rest_of_rename(
@@ -115,12 +106,5 @@ async def _rest_of_rename(
             each.key for each in changes if not any(keys.contains(Keys(each.key)) for keys in selections)
         ]
         if names:
-            others.append(Keys(names[0]) if len(names) == 1 else Keys(prefix=_common_prefix(names)))
+            others.append(enclosing(names))
     return others if len(types) > 1 else []
-
-
-def _common_prefix(names: Sequence[str]) -> str:
-    prefix, last = min(names), max(names)
-    while not last.startswith(prefix):
-        prefix = prefix[:-1]
-    return prefix

@@ -62,6 +62,16 @@ def selection_arguments(selections: Sequence[Keys]) -> list[str]:
     return [*options, *(["--"] if any(name.startswith("-") for name in names) else []), *names]
 
 
+def enclosing(names: Sequence[str]) -> Keys:
+    """Returns the smallest selection that has all of these keys."""
+    prefix, last = min(names), max(names)
+    if prefix == last:
+        return Keys(last)
+    while not last.startswith(prefix):
+        prefix = prefix[:-1]
+    return Keys(prefix=prefix)
+
+
 def readable_parts(client: SyncClient, keys: Keys) -> list[Keys]:
     """Returns the keys and prefixes within `keys` that the client's token may read. Raises ClientError."""
     granted = [

@@ -75,15 +75,8 @@ async def plan_undo(
             )
         else:
             plan.include(Difference(each.current, each.before))
-    # If the undo deletes keys, write nothing unless the cluster accepts every put. Otherwise undoing a move
-    # could delete the only copy of a value.
+    # The keys that an undo deletes may have replaced those that it restores, so it must be able to do both.
     plan.validates = plan.counts["deleted"] > 0
-    if plan.counts["deleted"] and any(written[key_text(key)].before for key, _ in plan.skipped):
-        click.echo(
-            "raftkv: warning: if a key that is left alone was the source of a move, its destination is still "
-            "deleted, and the moved value remains only in the revision history",
-            err=True,
-        )
     return plan
 
 
@@ -110,12 +103,14 @@ async def _written_keys(
     return written
 
 
-async def replay(client: Client, keys: Keys, first: int, last: int) -> AsyncIterator[Change]:
+async def replay(client: Client, keys: Keys, first: int, last: int | None) -> AsyncIterator[Change]:
     """Yields the changes in an inclusive range of revisions. Raises ClientError.
 
     It uses a watch, because `/v1/history` can't paginate within one revision."""
     requests, after = requests_of(client), first - 1
-    query = {**keys.query, "limit": "1", "after": str(after), "before": str(last + 1)}
+    query = {**keys.query, "limit": "1", "after": str(after)}
+    if last is not None:
+        query["before"] = str(last + 1)
     latest = (await requests.read("/v1/history", query)).json()["changes"]
     if not latest:
         return

@@ -5,11 +5,8 @@ Each write is conditional on the revision that the plan saw, so a concurrent wri
 Nothing is written if the result would exceed a quota.
 
 A plan that `prefers_atomic` is one transaction if it fits. Otherwise its deletions come last, and only if no
-put was rejected, so that a failed rename never deletes the only copy of a value. If a quota requires the
-deletions to come first, the puts have at least been validated.
-
-A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
-its own, and other responses have only its size and SHA-256.
+put was rejected. If a quota requires the deletions to come first, the puts have at least been validated. The
+writes that revert one rename (`renames.py`) share a transaction in any plan.
 """
 
 from __future__ import annotations
@@ -18,13 +15,14 @@ import asyncio
 import os
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, BinaryIO, Final, Protocol
 
 import click
 
-from cluster.backups.comparison import RevertPlan, Write, batch_line, put_fields
+from cluster.backups.comparison import Phases, RevertPlan, Write, batch_line, put_fields
 from cluster.commands.exit_codes import EXIT_PRECONDITION, EXIT_USAGE
 from cluster.commands.failures import describe
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
@@ -45,6 +43,7 @@ from raftkv.system.phrases import counted, phrase
 REPORTED_KEYS_MAX: Final = 10
 # No key has this revision, so a write that requires it changes nothing.
 UNREACHABLE_REVISION: Final = 2**53 - 1
+ONLY_COPY: Final = "the source of a move is not restored, so this is the only copy of its value"
 
 _Error = ClientError | ValueLost
 
@@ -90,8 +89,7 @@ class Outcome:
             case PreconditionFailed():
                 self.record_conflict(write)
             case NotFound():
-                self.skipped += 1
-                self._report(write, self.skipped, "left alone: its TTL or lease no longer exists")
+                self.record_skipped(write, "its TTL or lease no longer exists")
             case BadRequest():
                 self.rejected += 1
                 self._report(write, self.rejected, describe(result))
@@ -102,8 +100,11 @@ class Outcome:
                 raise result
 
     def record_conflict(self, write: Write) -> None:
+        self.record_skipped(write, "it was written meanwhile")
+
+    def record_skipped(self, write: Write, reason: str) -> None:
         self.skipped += 1
-        self._report(write, self.skipped, "left alone: it was written meanwhile")
+        self._report(write, self.skipped, f"left alone: {reason}")
 
     def abandon(self, plan: RevertPlan) -> None:
         self.skipped = len(plan.writes)
@@ -153,15 +154,14 @@ async def write_plan(
                     "raftkv: the changes don't fit into one transaction, so they are not atomic"
                 )
             try:
-                for writes in phases:
-                    if (
-                        plan.prefers_atomic
-                        and outcome.rejected
-                        and all(write.is_deletion for write in writes)
-                    ):
-                        outcome.progress.report("raftkv: deletions were skipped, because a key was rejected")
-                    else:
-                        await _write_phase(client, writes, values, outcome)
+                await _write_phase(client, phases.first, values, outcome)
+                if phases.linked:
+                    await _write_linked(client, await read_limits(client), phases.linked, values, outcome)
+                await _write_phase(client, phases.growing, values, outcome)
+                if plan.prefers_atomic and outcome.rejected and phases.last:
+                    outcome.progress.report("raftkv: deletions were skipped, because a key was rejected")
+                else:
+                    await _write_phase(client, phases.last, values, outcome)
             except (ClientError, RaftkvError, OSError, click.Abort, asyncio.CancelledError):
                 keys = counted(outcome.written, "key was", "keys were")
                 report(phrase(keys, " written. Run this again for the remaining keys"), err=True)
@@ -192,34 +192,28 @@ async def put_file(client: Client, key: str, file: BinaryIO, if_revision: int | 
 
 
 async def _fits_transaction(client: Client, plan: RevertPlan, values: Values) -> bool:
-    """Whether the plan may be written as one transaction, in which each write needs a comparison and an
-    operation. Only the cluster checks the exact size in bytes."""
-    if not plan.prefers_atomic:
+    return plan.prefers_atomic and _fits(await read_limits(client), plan.writes, values)
+
+
+def _fits(limits: Mapping[str, int], writes: Sequence[Write], values: Values) -> bool:
+    """Whether the writes may be one transaction, in which each needs a comparison and an operation. Only the
+    cluster checks the exact size in bytes."""
+    if 2 * len(writes) > limits["transaction_operations_max"]:
         return False
-    limits = await read_limits(client)
-    if 2 * len(plan.writes) > limits["transaction_operations_max"]:
-        return False
-    items = [item for write in plan.writes if (item := values.get(write.key))]
-    return not any(map(_is_large, items)) and sum(item.size for item in items) <= limits["body_bytes_max"]
+    items = [item for write in writes if (item := values.get(write.key))]
+    return not any(map(is_large, items)) and sum(item.size for item in items) <= limits["body_bytes_max"]
 
 
 async def _write_transaction(client: Client, plan: RevertPlan, values: Values, outcome: Outcome) -> bool:
     """Returns False if the cluster rejects the transaction, for its size or because of one of its keys."""
-    compare, operations = [], []
-    for write in chain(*plan.phases_deleting_last()):
-        line = dict(_line(write, values))
-        compare.append(has_revision(line["key"], line.pop("if_revision")))
-        operations.append({line.pop("op"): line})
+    first, linked, growing, last = plan.phases(deleting_last=True)
     try:
-        result = await client.txn(compare, operations)
+        if await _commit(client, [*chain(first, *linked, growing, last)], values, outcome):
+            return True
     except (BadRequest, NotFound) as error:
         if is_out_of_space(error):
             raise
         return False
-    if result.succeeded:
-        for write in plan.writes:
-            outcome.record(write, result.revision)
-        return True
     for write in plan.writes:
         if not (await client.txn([has_revision(key_text(write.key), write.revision)])).succeeded:
             outcome.record_conflict(write)
@@ -227,25 +221,67 @@ async def _write_transaction(client: Client, plan: RevertPlan, values: Values, o
     return True
 
 
-async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> list[list[Write]]:
+async def _commit(client: Client, writes: Sequence[Write], values: Values, outcome: Outcome) -> bool:
+    """Writes one transaction. Returns False if one of its keys has changed. Raises ClientError."""
+    check_interrupt()
+    compare, operations = [], []
+    for write in writes:
+        line = dict(_line(write, values))
+        compare.append(has_revision(line["key"], line.pop("if_revision")))
+        operations.append({line.pop("op"): line})
+    result = await client.txn(compare, operations)
+    if result.succeeded:
+        for write in writes:
+            outcome.record(write, result.revision)
+    return result.succeeded
+
+
+async def _write_linked(
+    client: Client, limits: Mapping[str, int], groups: list[list[Write]], values: Values, outcome: Outcome
+) -> None:
+    """Halves the groups until they succeed as a transaction. If a single group doesn't, as with a large
+    value, it is written key by key up to its first failure."""
+    writes = [*chain(*groups)]
+    with suppress(BadRequest, NotFound):
+        if _fits(limits, writes, values) and await _commit(client, writes, values, outcome):
+            return
+    if middle := len(groups) // 2:
+        await _write_linked(client, limits, groups[:middle], values, outcome)
+        await _write_linked(client, limits, groups[middle:], values, outcome)
+        return
+    for expected, write in enumerate(writes, outcome.written):
+        if outcome.written == expected:
+            await _write_phase(client, [write], values, outcome)
+        else:
+            outcome.record_skipped(write, ONLY_COPY)
+
+
+async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> Phases:
     """Returns the safest order of the writes that fits into the quotas. Raises ClientError if none does."""
-    orders = [plan.phases_deleting_last()] if plan.prefers_atomic else []
+    orders = [plan.phases(deleting_last=True)] if plan.prefers_atomic else []
     # Deletions must not come first if the plan has a large value that the cluster has never stored. Such a
     # value can't be validated in advance, so its upload could be rejected after the deletions.
     items = (values.get(write.key) for write in plan.writes)
-    if not (
-        plan.prefers_atomic and any(item and _is_large(item) and not item.mod_revision for item in items)
-    ):
-        orders.append(plan.phases())
+    if not (plan.prefers_atomic and any(item and is_large(item) and not item.mod_revision for item in items)):
+        orders.append(plan.phases(deleting_last=False))
+    limits = await read_limits(client) if plan.renames else {}
     for phases in orders:
         headroom = await Headroom.read(client)
-        for write in chain(*phases):
-            headroom.charge(key_text(write.key), write.growth)
+        for writes in _requests(phases, limits, values) if headroom.is_limited else ():
+            headroom.charge_transaction((key_text(write.key), write.growth) for write in writes)
         if (error := headroom.shortage()) is None:
-            return [writes for writes in phases if writes]
+            return phases
     click.echo("nothing was written", err=True)
     assert error is not None
     raise error
+
+
+def _requests(phases: Phases, limits: Mapping[str, int], values: Values) -> Iterator[Sequence[Write]]:
+    """Yields the writes in the groups whose net effect a quota checks."""
+    yield from ([write] for write in phases.first)
+    for group in phases.linked:
+        yield from [group] if _fits(limits, group, values) else ([write] for write in group)
+    yield from ([write] for write in chain(phases.growing, phases.last))
 
 
 async def _validate(
@@ -268,7 +304,7 @@ async def _validate(
 
 async def _write_phase(client: Client, writes: list[Write], values: Values, outcome: Outcome) -> None:
     """Writes in one batch. Large values don't fit into a batch, so they follow one by one."""
-    large = {write: item for write in writes if (item := values.get(write.key)) and _is_large(item)}
+    large = {write: item for write in writes if (item := values.get(write.key)) and is_large(item)}
     await _send_batch(client, [write for write in writes if write not in large], values, outcome.record)
     for write, item in large.items():
         check_interrupt()
@@ -300,7 +336,7 @@ async def _send_batch(
 
 def _line(write: Write, values: Values) -> Mapping[str, Any]:
     item = values.get(write.key)
-    if item is not None and not _is_large(item):
+    if item is not None and not is_large(item):
         item = replace(item, value=b"".join(values.read(item)))
     return batch_line(write, item)
 
@@ -316,5 +352,5 @@ async def _upload(client: Client, item: Item, revision: int, values: Values) -> 
             return error
 
 
-def _is_large(item: Item) -> bool:
+def is_large(item: Item) -> bool:
     return item.reference is not None and item.reference.large
