@@ -221,7 +221,7 @@ class Phases(NamedTuple):
 
 
 def _take_chain(renames: dict[Key, Key], key: Key) -> Iterator[Key]:
-    """Yields the key, its destination, and so on: a destination may have been the source of another rename."""
+    """Yields the key, its destination, and so on: a destination may be the source of another rename."""
     yield key
     while key in renames:
         key = renames.pop(key)

@@ -18,7 +18,7 @@ from cluster.commands.keys.copy_names import confirmed_destination, into_folder
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.key_completion import complete_key
 from cluster.commands.keys.selection import Keys
-from cluster.commands.keys.undo_command import suggesting_undo
+from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
 from cluster.commands.output import escaped, output_option, print_done
 from cluster.commands.progress import Progress
 from cluster.commands.wording import readable
@@ -138,7 +138,7 @@ def _run(
     names = [name for pair in pairs for name in (pair if verb == "move" else pair[1:])]
     selections = [Keys(prefix=name) if prefix else Keys(name) for name in names]
     report, results = _Report(verb, lists_keys=dry_run), list[Copied]()
-    with suggesting_undo(client.endpoints, selections) as on_commit, deferring_interrupt():
+    with suggesting_undo(client.endpoints, selections) as undo, deferring_interrupt():
         with _explaining_errors(verb, existing, prefix=prefix), report:
             if len(pairs) > 1 and not dry_run:
                 for old, new in pairs:
@@ -151,12 +151,12 @@ def _run(
                         dry_run=dry_run,
                         on_check=report.checked,
                         on_progress=report.written,
-                        on_commit=on_commit,
+                        on_commit=undo,
                     )
                 )
                 report.completed.append(old)
         action = f"would {verb}" if dry_run else "moved" if verb == "move" else "copied"
-        _print_result(_total(results), action, output, dry_run=dry_run)
+        _print_result(_total(results), action, output, undo, dry_run=dry_run)
 
 
 def _total(results: list[Copied]) -> Copied:
@@ -186,7 +186,7 @@ def _explaining_errors(verb: str, existing: Existing, *, prefix: bool) -> Iterat
         raise click.ClickException(f"the temporary file for a large value: {error}. Set TMPDIR") from None
 
 
-def _print_result(done: Copied, action: str, output: str, *, dry_run: bool) -> None:
+def _print_result(done: Copied, action: str, output: str, undo: UndoReport, *, dry_run: bool) -> None:
     for key in done.conflicts[:LISTED_KEYS_MAX]:
         click.echo(
             f"{escaped(key)}: skipped, because the key or its destination was modified concurrently", err=True
@@ -205,6 +205,7 @@ def _print_result(done: Copied, action: str, output: str, *, dry_run: bool) -> N
         conflicts=len(done.conflicts),
         atomic=done.atomic,
         revision=done.revision,
+        **undo.fields(output),
     )
     if done.conflicts:
         sys.exit(EXIT_PRECONDITION)

@@ -78,6 +78,9 @@ def export(
     NDJSON is recommended for large exports, because it is streamed and preserves all metadata. Large values
     can be exported only with --format dir. If the export fails, the command exits with a nonzero code and
     leaves an existing --file unchanged.
+
+    Without --format, a .json file is written as NDJSON, and so is a file whose format cannot represent the
+    data. The exception is .env, for which the export fails, because a shell would run NDJSON as commands.
     """
     _check_options(format, None if path == STDOUT else path, with_end=with_end)
     chosen = format or ("ndjson" if with_end else _choose_format(path))

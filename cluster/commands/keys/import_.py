@@ -123,7 +123,8 @@ def import_(
 
     If the input is malformed, nothing is written. The exception is piped NDJSON, which is written as it
     arrives. Ambiguous input causes a warning, or is rejected if you set --strict. Each key is written exactly
-    once, even if nodes fail during the import. Leases are not imported from files.
+    once, even if nodes fail during the import. Leases are not imported from files, so keys that had a TTL
+    become permanent, and locks are no longer held.
 
     With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
     skipped. Empty, malformed, ambiguous or demonstrably incomplete input is rejected. Use --max-deletes and
@@ -165,7 +166,7 @@ def import_(
 
     settings = client_settings()
     name, selections = "stdin" if file == "-" else file, [Keys(prefix=prefix or "")]
-    with _opened(file) as source, suggesting_undo(endpoints, selections) as on_commit:
+    with _opened(file) as source, suggesting_undo(endpoints, selections) as undo:
 
         def read_source(warn: Warn) -> Source:
             return read(source, file, format, warn, dialect=dialect, document=document, once=prune)
@@ -188,14 +189,14 @@ def import_(
                 endpoints=endpoints,
                 timeout_s=timeout_s,
             )
-            status = import_and_prune(name, read_source, request, options, on_commit)
+            status = import_and_prune(name, read_source, request, options, undo)
         else:
             job = FileImport(
                 name,
                 read_source,
                 lambda: Client(endpoints, timeout_s=timeout_s, **settings),
                 options,
-                on_commit,
+                undo,
             )
             status = job.dry_run() if dry_run else job.run()
         if status:

@@ -30,6 +30,7 @@ from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_capacity import CapacityCheck, size_after
 from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
+from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import UNREACHABLE_REVISION, put_file, read_limits
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
@@ -106,13 +107,13 @@ class FileImport:
         read: Callable[[Warn], Source],
         connect: Callable[[], Client],
         options: ImportOptions,
-        on_commit: Callable[[int], None],
+        undo: UndoReport,
     ) -> None:
         self._file_name = name
         self._read = read
         self._connect = connect
         self._options = options
-        self._on_commit = on_commit
+        self._undo_report = undo
         # The cluster's limit is fetched when a record first needs it.
         self._content_type_bytes_max: int | None = None
         self._counts = Counts()
@@ -131,7 +132,9 @@ class FileImport:
             exit_code = failure.exit_code
         else:
             exit_code = EXIT_USAGE if self._counts.rejected else 0
-        print_totals(self._counts, time.monotonic() - started_at, as_json=self._options.as_json)
+        print_totals(
+            self._counts, time.monotonic() - started_at, self._undo_report, as_json=self._options.as_json
+        )
         print_dropped_leases(self._counts)
         return exit_code
 
@@ -285,7 +288,8 @@ class FileImport:
             return puts is not None
         self._counts.in_transaction = len(puts)
         try:
-            self._on_commit((await client.txn(success=puts)).revision)
+            with deferring_interrupt():
+                self._undo_report((await client.txn(success=puts)).revision)
         except (BadRequest, Unavailable) as error:  # It is certain that nothing was written.
             self._counts.in_transaction = 0
             if isinstance(error, Unavailable) or is_out_of_space(error):
@@ -327,7 +331,7 @@ class FileImport:
             if result.error is None:
                 self._counts.written += 1
                 if _has_written(result.answer):
-                    self._on_commit(result.answer["revision"])
+                    self._undo_report(result.answer["revision"])
             else:
                 self._reject_or_fail(record, result.error)
             # This is not reached if the line's error ends the import, because that line may have been
@@ -344,7 +348,7 @@ class FileImport:
         try:
             with path.open("rb") as file:
                 content_type = record.operation["content_type"]
-                self._on_commit(await put_file(client, record.key, file, None, content_type=content_type))
+                self._undo_report(await put_file(client, record.key, file, None, content_type=content_type))
         except OSError as error:
             raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
         except BadRequest as error:
@@ -490,9 +494,16 @@ class Warnings:
             self._progress.report(escaped(f"raftkv: {worded(warning, err=True)}"))
 
 
-def print_totals(counts: Counts, seconds: float, *, as_json: bool) -> None:
+def print_totals(counts: Counts, seconds: float, undo: UndoReport, *, as_json: bool) -> None:
     if as_json:
-        print_json({"written": counts.written, "refused": counts.rejected, "seconds": round(seconds, 3)})
+        print_json(
+            {
+                "written": counts.written,
+                "refused": counts.rejected,
+                "seconds": round(seconds, 3),
+                **undo.fields("json"),
+            }
+        )
     else:
         suffix = f", {counts.rejected} refused" if counts.rejected else ""
         click.echo(f"{counts.written} written{suffix} in {seconds:.1f} s ({counts.written / seconds:.0f}/s)")

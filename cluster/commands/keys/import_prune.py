@@ -29,6 +29,7 @@ from cluster.commands.keys.import_dry_run import DryRun, content_of
 from cluster.commands.keys.import_file import ImportOptions, Warnings
 from cluster.commands.keys.reverting import Revert, current_items, print_skipped
 from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits, write_plan
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, Progress
@@ -54,7 +55,7 @@ def import_and_prune(
     read: Callable[[Warn], Source],
     request: Revert,
     options: ImportOptions,
-    on_commit: Callable[[int], None],
+    undo: UndoReport,
 ) -> int:
     """Prints the result, and returns the exit code. `name` identifies the file in messages."""
     started_at = time.monotonic()
@@ -67,7 +68,7 @@ def import_and_prune(
             job = _Prune(request, options, source, warnings.by_key)
             if request.dry_run:
                 return job.dry_run()
-            return job.run(on_commit, started_at)
+            return job.run(undo, started_at)
     except FormatError as error:
         click.echo(
             escaped(f"raftkv: cannot import {name}: {readable(error.args[0])}. Nothing was written"), err=True
@@ -120,10 +121,10 @@ class _Prune:
                 "use `raftkv kv del --prefix`"
             )
 
-    def run(self, on_commit: Callable[[int], None], started_at: float) -> int:
+    def run(self, undo: UndoReport, started_at: float) -> int:
         """Prints the result, and returns the exit code. Raises ClientError."""
         plan, changes, unchanged = self._plan()
-        outcome = Outcome(on_commit, progress=Progress("import", "keys"))
+        outcome = Outcome(undo, progress=Progress("import", "keys"))
         self._request.preview(plan, self)
         self._check_deletions(plan, changes)
         if self._request.confirm(plan, self):
@@ -144,6 +145,7 @@ class _Prune:
             refused=outcome.rejected,
             atomic=outcome.is_atomic,
             seconds=round(time.monotonic() - started_at, 3),
+            **undo.fields(self._request.output),
         )
         return outcome.exit_code
 

@@ -73,13 +73,19 @@ class Revert:
         return asyncio.run(_compare(self.connect, self.keys, source, only_missing=self.only_missing))
 
     def run_plan(self, plan: RevertPlan, values: Values) -> None:
-        with suggesting_undo(self.endpoints, self.selections) as on_commit:
-            outcome = Outcome(on_commit)
+        with suggesting_undo(self.endpoints, self.selections) as undo:
+            outcome = Outcome(undo)
             self.preview(plan, values)
             if self.confirm(plan, values):
                 asyncio.run(write_plan(self.connect, plan, values, outcome))
             left_alone = outcome.skipped + len(plan.skipped)
-            print_done(self.output, written=outcome.written, left_alone=left_alone, refused=outcome.rejected)
+            print_done(
+                self.output,
+                written=outcome.written,
+                left_alone=left_alone,
+                refused=outcome.rejected,
+                **undo.fields(self.output),
+            )
         if outcome.exit_code:
             sys.exit(outcome.exit_code)
 

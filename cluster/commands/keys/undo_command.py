@@ -10,16 +10,20 @@ import re
 import sys
 import tempfile
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
+import click
+
 from cluster.commands.connection import client_settings, given_connection_options
+from cluster.commands.keys.interrupts import before_termination
 from cluster.commands.keys.selection import Keys, readable_parts, selection_arguments
-from cluster.commands.output import hint, shell_command
+from cluster.commands.output import escaped, shell_command
 from raftkv.client import ClientError, Compacted, SyncClient
 
 INLINE_CHARACTERS_MAX: Final = 500  # A longer list of revisions is hard to paste, so it is saved to a file.
+ARGUMENT_CHARACTERS_MAX: Final = 100_000  # Linux limits one argument to 128 KiB.
 LOOKUP_TIMEOUT_S: Final = 3.0  # The command may have failed because the cluster is unreachable.
 
 
@@ -57,50 +61,92 @@ class Revisions:
 @contextmanager
 def suggesting_undo(
     endpoints: Sequence[str], selections: Sequence[Keys], *, only_deletes: bool = False
-) -> Iterator[Callable[[int], None]]:
-    """Yields a function to call with the revision of each write to the selected keys. On a terminal, the undo
-    command is printed when the block ends, even if it fails halfway."""
-    if not sys.stderr.isatty():
-        yield lambda revision: None
-        return
-    written: list[int] = []
+) -> Iterator[UndoReport]:
+    """Prints the undo command when the block ends, even if it fails halfway or the process is terminated."""
+    undo = UndoReport(endpoints, selections, only_deletes=only_deletes)
     subject = "the writes that were acknowledged"
-    try:
-        yield written.append
-        subject = "this"
-    finally:
-        if written:
-            revisions = Revisions((each, each) for each in written)
-            with SyncClient(endpoints, timeout_s=LOOKUP_TIMEOUT_S, **client_settings()) as client:
-                hint(_suggestion(client, selections, revisions, subject, only_deletes=only_deletes))
+    with before_termination(lambda: undo.show(subject)):
+        try:
+            yield undo
+            subject = "this"
+        finally:
+            undo.look_up()
+            undo.show(subject)
 
 
-def _suggestion(
-    client: SyncClient, selections: Sequence[Keys], revisions: Revisions, subject: str, *, only_deletes: bool
-) -> str:
-    before = revisions.first - 1
-    try:
-        selections = [part for keys in selections for part in readable_parts(client, keys) or [keys]]
-        for keys in selections:
-            list(client.list(**keys.bounds, revision=before, limit=1, keys_only=True))
-    except Compacted:
-        advice = backup_advice(selections, before, only_missing=only_deletes)
-        return f"the nodes' history is too short for an undo. {advice}"
-    except ClientError:
-        # This must not fail the command. Suggest the undo anyway, since another token may be able to read the
-        # keys.
-        pass
-    options = ["--undo", _argument(revisions), *(["--only-missing"] if only_deletes else [])]
-    return f"to undo {subject}, run:\n  {revert_command('kv', options, selections)}"
+class UndoReport:
+    """Call it with the revision of each write to the selected keys."""
 
+    def __init__(self, endpoints: Sequence[str], selections: Sequence[Keys], *, only_deletes: bool) -> None:
+        self._endpoints = endpoints
+        self._selections = selections
+        self._only_deletes = only_deletes
+        self._ranges: list[tuple[int, int]] = []
+        self._is_looked_up = self._is_compacted = False
 
-def _argument(revisions: Revisions) -> str:
-    text = str(revisions)
-    if len(text) > INLINE_CHARACTERS_MAX:
-        with suppress(OSError), tempfile.NamedTemporaryFile("w", prefix="raftkv-undo-", delete=False) as file:
-            file.write(text)
-            return f"@{file.name}"
-    return text
+    def __call__(self, revision: int) -> None:
+        if self._ranges and revision - self._ranges[-1][1] in (0, 1):
+            self._ranges[-1] = self._ranges[-1][0], revision
+        else:
+            self._ranges.append((revision, revision))
+
+    def fields(self, output: str) -> dict[str, str]:
+        """Returns what to add to the command's result, after its last write."""
+        if output != "json" or not self._ranges:
+            return {}
+        self.look_up()
+        return {} if self._is_compacted else {"undo": self._command(may_save=False)}
+
+    def look_up(self) -> None:
+        """Narrows the selections to what the token may read, and checks that the history suffices."""
+        if self._is_looked_up or not self._ranges:
+            return
+        self._is_looked_up = True
+        try:
+            with SyncClient(self._endpoints, timeout_s=LOOKUP_TIMEOUT_S, **client_settings()) as client:
+                self._selections = [
+                    part for keys in self._selections for part in readable_parts(client, keys) or [keys]
+                ]
+                for keys in self._selections:
+                    list(client.list(**keys.bounds, revision=self._before, limit=1, keys_only=True))
+        except ClientError as error:
+            # This must not fail the command. Another token, or a later attempt, may be able to read the keys.
+            self._is_compacted = isinstance(error, Compacted)
+
+    def show(self, subject: str) -> None:
+        if not self._ranges or not (self._is_bulk or sys.stderr.isatty()):
+            return
+        if self._is_compacted:
+            advice = backup_advice(self._selections, self._before, only_missing=self._only_deletes)
+            text = f"the nodes' history is too short for an undo. {advice}"
+        else:
+            # The files of a CI job are gone by the time that somebody reads its log.
+            text = f"to undo {subject}, run:\n  {self._command(may_save=sys.stderr.isatty())}"
+        click.echo(escaped(f"raftkv: {text}", keep="\n"), err=True)
+
+    @property
+    def _is_bulk(self) -> bool:
+        """A script gets no message about one write to keys that it has named."""
+        revisions = Revisions(self._ranges)
+        return revisions.first < revisions.last or any(keys.key is None for keys in self._selections)
+
+    @property
+    def _before(self) -> int:
+        return min(self._ranges)[0] - 1
+
+    def _command(self, *, may_save: bool) -> str:
+        argument, redirection = str(Revisions(self._ranges)), ""
+        if may_save and len(argument) > INLINE_CHARACTERS_MAX:
+            with (
+                suppress(OSError),
+                tempfile.NamedTemporaryFile("w", prefix="raftkv-undo-", delete=False) as file,
+            ):
+                file.write(argument)
+                argument = f"@{file.name}"
+        if len(argument) > ARGUMENT_CHARACTERS_MAX:
+            argument, redirection = "@/dev/stdin", f" <<< {argument}"
+        options = ["--undo", argument, *(["--only-missing"] if self._only_deletes else [])]
+        return revert_command("kv", options, self._selections) + redirection
 
 
 def backup_advice(selections: Sequence[Keys], revision: int, *, only_missing: bool) -> str:
