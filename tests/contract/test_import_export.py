@@ -28,6 +28,10 @@ def kv(client):
     )
 
 
+def messages(result) -> str:
+    return result.stderr.partition("raftkv: to undo")[0]
+
+
 def stored(client, prefix=""):
     return {item.key.removeprefix(prefix): item.value for item in client.list(prefix)}
 
@@ -65,7 +69,7 @@ def test_content_types_round_trip(kv, client, tmp_path, format):
 @pytest.mark.parametrize("path", RELEASED_EXPORTS, ids=lambda path: path.stem)
 def test_an_export_of_a_released_version_imports(kv, client, path):
     result = kv("import", path)
-    assert (result.exit_code, result.stderr) == (0, "")
+    assert (result.exit_code, messages(result)) == (0, "")
     assert stored(client) == {"city": "Zürich\n".encode(), "logo": b"\0\xff", "test": b"abcd", "z/empty": b""}
     assert client.get("logo").content_type == "image/png"
 
@@ -238,7 +242,7 @@ def test_helm_values_render_the_same_chart_after_an_import_and_an_export(kv):
     values["image"]["repository"] = "registry.example.org/raftkv"
     values["podAnnotations"] = {"prometheus.io/scrape": "true"}
     imported = kv("import", "-", "--prefix", "chart/", stdin=yaml.safe_dump(values).encode())
-    assert imported.stderr == "raftkv: reading stdin as YAML\n"
+    assert messages(imported) == "raftkv: reading stdin as YAML\n"
     exported = yaml.safe_load(kv("export", "--prefix", "chart/", "--strip-prefix", "--format", "yaml").stdout)
     assert exported == values
     workloads = [
@@ -288,12 +292,12 @@ def test_an_env_file_is_kept_if_the_export_would_be_unsafe_to_source(kv, client,
 def test_a_default_export_imports_without_a_warning_unless_it_is_strict(kv, client):
     client.put("a", "1")
     exported = kv("export").stdout_bytes
-    assert kv("import", "-", stdin=exported).stderr == ""
+    assert messages(kv("import", "-", stdin=exported)) == ""
     strict = kv("import", "-", "--strict", stdin=exported)
     assert (strict.exit_code, "--with-end" in strict.stderr) == (0, True)
 
 
-def test_a_sync_warns_unless_its_export_ends_with_a_checksum(kv, client):
+def test_a_sync_requires_the_checksum_only_if_the_export_announces_it(kv, client):
     client.put("p/a", "1")
     client.put("p/b", "2")
     whole = kv("export", "--prefix=p/", "--strip-prefix", "--with-end").stdout_bytes
@@ -301,7 +305,9 @@ def test_a_sync_warns_unless_its_export_ends_with_a_checksum(kv, client):
     intact = kv(*sync, stdin=whole)
     assert (intact.exit_code, "truncated" in intact.stderr) == (0, False)
     cut = kv(*sync, stdin=whole.splitlines(keepends=True)[0])
-    assert (cut.exit_code, "truncated" in cut.stderr) == (0, True)
+    assert (cut.exit_code, "truncated" in cut.stderr) == (1, True)
+    unverified = kv(*sync, "--strict", stdin=kv("export", "--prefix=p/", "--strip-prefix").stdout_bytes)
+    assert (unverified.exit_code, "truncated" in unverified.stderr) == (0, True)
 
 
 def test_a_strict_import_rejects_a_doubt_but_no_other_warning(kv, client):

@@ -51,7 +51,7 @@ def created(client) -> str:
 def test_a_script_gets_literal_names_unless_it_passes_into(client, line, code, keys, message) -> None:
     done = run_text("kv", *line.split())
     assert (done.returncode, created(client)) == (code, keys)
-    assert message in done.stderr if message else not done.stderr
+    assert message in done.stderr if message else done.stderr.startswith("raftkv: to undo")
 
 
 @pytest.mark.parametrize(

@@ -110,16 +110,15 @@ def test_a_planned_revert_outlives_the_history_and_spares_concurrent_writes(clie
 
 @pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["a/", "a/\udcff\n", "-it's $HOME"])
-def test_a_deletion_prints_its_undo_only_on_a_terminal(client, prefix) -> None:
+def test_a_deletion_prints_its_undo(client, prefix) -> None:
     client.put(prefix + "x", "x")
     before, words = contents(client), ("kv", "del", "--prefix", prefix, "--yes", "--endpoints", client.node)
-    undo = suggestion(on_terminal(run_text, *words).stderr)
+    undo = suggestion(run_text(*words).stderr)
     assert on_terminal(run_text, *words).stderr == ""
     client.put(prefix + "later", "")
     assert client.node in undo
     assert run_text(*undo).returncode == 0
     assert contents(client) == before | {prefix + "later": b""}
-    assert run_text(*words).stderr == ""
 
 
 @pytest.mark.slow

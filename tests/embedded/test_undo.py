@@ -6,6 +6,8 @@ import itertools
 import json
 import secrets
 import signal
+import subprocess
+import sys
 import threading
 from random import Random
 
@@ -54,7 +56,7 @@ def fill(client, count: int, **options) -> dict[str, tuple]:
     return state(client)
 
 
-def write_randomly(client, random: Random, count: int) -> set[str]:
+def write_randomly(client, random: Random, count: int, ttls=(None,)) -> set[str]:
     """Returns the keys that it wrote. Values repeat, so some writes leave the content as it was."""
     written = set()
     for key in random.choices(KEYS, k=count):
@@ -63,6 +65,7 @@ def write_randomly(client, random: Random, count: int) -> set[str]:
                 key,
                 random.choice([b"", b"1", b"\xff"] * 4 + [LARGE]),
                 content_type=random.choice([None, "a/b"]),
+                ttl_s=random.choice(ttls),
             )
         elif not client.delete(key).deleted:
             continue
@@ -91,17 +94,29 @@ def test_an_undo_restores_exactly_the_keys_that_nobody_else_wrote(client, tmp_pa
     write_randomly(client, random, random.randrange(12))
     revision = client.put("a/first", "1").revision
     client.put("a/second", "2")
-    write_randomly(client, random, random.randrange(12))
+    write_randomly(client, random, random.randrange(24), ttls=(None, 1000))
     file.write_text(json.dumps({str(name): "new" for name in range(random.randrange(1, 12))}))
     before = state(client)
     undo = undo_of(*command.format(file=file, revision=revision).split())
+    written = state(client)
     others = write_randomly(client, random, random.randrange(10))
+    meanwhile = state(client)
     theirs = [item for item in client.list() if item.key in others]
 
     assert run_text(*undo).returncode == 0
     assert [item for item in client.list() if item.key in others] == theirs
     after = state(client)
-    assert {key for key in before | after if before.get(key) != after.get(key)} <= others
+    # A TTL ends with its last key, and a moved value stays where it is if its old name is taken.
+    leases = {None} | {lease for _, _, lease in meanwhile.values()}
+    expired = {key for key, (_, _, lease) in before.items() if lease not in leases}
+    taken = {
+        key for key in others & before.keys() - written.keys() if after.get(key, ())[:2] != before[key][:2]
+    }
+    stranded = {key for key in written if written[key] in map(before.get, taken)}
+    if command.startswith("mv"):
+        stranded = {f"b/{key[2:]}" for key in taken}
+        assert all(after.get(key) == meanwhile.get(key) for key in stranded)
+    assert {key for key in before | after if before.get(key) != after.get(key)} <= others | expired | stranded
     assert run_text(*undo).stdout.startswith("written 0")
 
 
@@ -238,10 +253,152 @@ def test_the_undo_after_ctrl_c_includes_the_writes_in_flight(
     assert state(client) == before
 
 
-def test_an_undo_warns_before_it_deletes_the_only_copy_of_a_moved_value(client) -> None:
+@pytest.mark.parametrize("value", [b"small", LARGE], ids=["small", "large"])
+@pytest.mark.parametrize("overwrites", [False, True])
+def test_one_side_of_a_move_is_undone_only_with_consent(client, value, overwrites) -> None:
+    if overwrites:
+        client.put("b/new", "stale")
+    without = state(client)
+    client.put("a/old", value)
+    words = (*undo_of("mv", "a/old", "b/new", "--overwrite")[:4], "--yes", "b/new")
+    moved, refused = state(client), run_text(*words)
+    assert (refused.returncode, "such as a/old" in refused.stderr, state(client)) == (2, True, moved)
+    assert (run_text(*words, "--force").returncode, state(client)) == (0, without)
+
+
+def test_the_sides_of_a_move_can_be_undone_one_after_the_other(client) -> None:
+    before, words = fill(client, 5), undo_of("mv", "--prefix", "a/", "b/")[:4]
+    assert [run_text(*words, "--prefix", side).returncode for side in ("a/", "b/")] == [0, 0]
+    assert state(client) == before
+
+
+@pytest.mark.parametrize("force", [(), ("--force",)])
+def test_a_large_move_of_keys_with_a_ttl_onto_other_keys_is_undone(client, force) -> None:
+    for number in range(6):
+        client.put(f"b/{number}", "")
+    before = fill(client, 6, ttl_s=1000)
+    assert run_text(*undo_of("mv", "--prefix", "a/", "b/", "--overwrite"), *force).returncode == 0
+    assert state(client) == before
+
+
+@pytest.mark.parametrize("kind", ["earlier", "concurrent", "to-revision"])
+def test_a_moved_value_stays_if_its_source_is_taken(client, monkeypatch, kind) -> None:
+    before, revision = fill(client, 6), client.revision()
+    words = undo_of("mv", "--prefix", "a/", "b/")
+    if kind == "earlier":
+        client.put("a/3", "theirs")
+    if kind == "to-revision":
+        words[2:] = ["--all", f"--to-revision={revision}"]
+    monkeypatch.setattr(
+        "cluster.commands.keys.reverting.confirm", lambda *_, yes: client.put("a/3", "theirs")
+    )
+    done = run_text(*words)
+    assert (done.returncode, done.stdout) == (
+        0 if kind == "earlier" else 4,
+        "written 10  left_alone 2  refused 0\n",
+    )
+    assert (state(client).keys(), client.get("b/3").value) == ({*before, "b/3"}, b"3")
+
+
+def test_a_value_is_followed_through_several_moves(client) -> None:
+    before = fill(client, 2)
+    revisions = [client.move(*names).revision for names in (("a/0", "x"), ("x", "y"), ("a/1", "a/0"))]
+    words = ("kv", "revert", "--all", "--undo", ",".join(map(str, revisions)))
+    client.put("a/1", "theirs")
+    assert run_text(*words).stdout == "written 0  left_alone 3  refused 0\n"
+    client.put("a/1", "1")
+    assert (run_text(*words).returncode, state(client)) == (0, before)
+
+
+def test_the_undo_of_an_interrupted_move_spares_the_value_once_the_move_is_complete(client) -> None:
+    client.put("a/0", LARGE)
+    upload = client.copy("a/0", "b/0").revision
+    client.move("a/0", "b/0")
+    run_text("kv", "revert", "--all", f"--undo={upload}")
+    assert client.get("b/0").value == LARGE
+
+
+def test_a_move_is_undone_at_a_full_quota(client) -> None:
+    for number in range(6):
+        client.put(f"full/a/{number}", "x", ttl_s=1000)
+    client.set_prefix_quota("full/", keys_max=6)
+    before = state(client)
+    assert run_text(*undo_of("mv", "--prefix", "full/a/", "full/b/")).returncode == 0
+    assert state(client) == before
+
+
+def test_a_revert_to_a_revision_warns_about_one_side_of_a_move(client) -> None:
+    words = ("kv", "revert", "--dry-run", f"--to-revision={client.put('a/0', 'x').revision}")
+    client.move("a/0", "b/0")
+    assert "such as a/0" in run_text(*words, "b/0").stderr
+    assert "warning" not in run_text(*words, "--all").stderr
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "cp --prefix a/ b/",
+        "mv --prefix a/ b/",
+        "import {file}",
+        "import {file} --prefix a/ --prune",
+        "revert --all --to-revision {revision}",
+    ],
+)
+def test_a_script_gets_the_undo_in_its_log_and_in_json(client, monkeypatch, tmp_path, command) -> None:
+    monkeypatch.setattr("cluster.commands.keys.undo_command.INLINE_CHARACTERS_MAX", 0)
+    revision, file = client.put("other", "").revision, tmp_path / "in.json"
+    file.write_text('{"0": "x"}')
+    before = fill(client, 6)
+    done = run_text("kv", *command.format(file=file, revision=revision).split(), "-o", "json")
+    undo = suggestion(json.loads(done.stdout)["undo"])
+    assert (undo, "@" in done.stderr) == (suggestion(done.stderr), False)
+    assert (run_text(*undo).returncode, state(client)) == (0, before)
+
+
+def test_a_script_that_moves_one_key_stays_quiet(client) -> None:
     fill(client, 1)
-    words = ("kv", "revert", "--dry-run", "--undo", str(client.move("a/0", "b/0").revision), "b/0")
-    assert "such as a/0" in run_text(*words).stderr
-    assert "warning" not in run_text(*words, "a/0").stderr
-    client.put("a/0", "theirs")
-    assert "source of a move" in run_text(*words, "a/0").stderr
+    assert run_text("kv", "mv", "a/0", "b/0").stderr == ""
+
+
+def test_the_advice_has_no_command_for_the_last_line_of_a_batch(client) -> None:
+    client.batch([{"key": f"a/{number}", "value": ""} for number in range(12)], lambda result: None)
+    assert "  raftkv" not in run_text("kv", "revert", "--prefix=a/").stderr
+
+
+CANCELLED_JOB = """
+import itertools, os, signal, sys
+from cluster.cli import cli
+from cluster.commands.keys import interrupts, undo_command, writing
+
+def check(calls=itertools.count()):
+    if next(calls) == 5:
+        os.kill(os.getpid(), signal.SIGTERM)
+        interrupts._interrupted.wait()
+    interrupts.check_interrupt()
+
+writing.check_interrupt, interrupts.GRACE_S, undo_command.ARGUMENT_CHARACTERS_MAX = check, 1000, 0
+cli(sys.argv[1:])
+"""
+
+
+@pytest.mark.slow
+def test_a_terminated_command_prints_an_undo_of_any_length(client) -> None:
+    revision = client.put("other", "").revision
+    before = fill(client, 12)
+    command = [
+        sys.executable,
+        "-c",
+        CANCELLED_JOB,
+        "kv",
+        "revert",
+        "--all",
+        "-y",
+        f"--to-revision={revision}",
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TEST_HANG_S, check=False)
+    assert (done.returncode, len(state(client))) == (-signal.SIGTERM, len(before) - 5)
+    script = (
+        'raftkv() { "$0" -c "from cluster.cli import cli; cli()" "$@"; }; ' + done.stderr.splitlines()[-1]
+    )
+    subprocess.run(["bash", "-c", script, sys.executable], timeout=TEST_HANG_S, check=True)
+    assert state(client) == before

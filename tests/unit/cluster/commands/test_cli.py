@@ -577,7 +577,9 @@ def test_export_writes_the_items_and_an_optional_trailer(tmp_path: Path) -> None
     lines, end = exported()
     with node(Reply(200, lines + end)) as fake:
         assert run_against(fake, "kv", "export").stdout_bytes == lines
-        assert run_against(fake, "kv", "export", "--with-end").stdout_bytes == lines + end
+        first, last = run_against(fake, "kv", "export", "--with-end").stdout_bytes.splitlines(keepends=True)
+        assert json.loads(first) == json.loads(lines) | {"op": "put"}
+        assert json.loads(last) == json.loads(end) | {"sha256": hashlib.sha256(first).hexdigest()}
         assert run_against(fake, "kv", "export", "--file", str(tmp_path / "out")).exit_code == 0
     assert (tmp_path / "out").read_bytes() == lines
     assert [path.name for path in tmp_path.iterdir()] == ["out"]

@@ -1,0 +1,314 @@
+"""Broken input to a sync is rejected, or does a bounded amount of damage that the reported undo reverses."""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import json
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from cluster.formats import EXPORT_FORMATS, IMPORT_FORMATS
+from raftkv.embedded import Node
+from tests.cluster.commands import run_bytes, run_text
+from tests.embedded.test_undo import state
+from tests.support.seeds import seeds
+from tests.unit.cluster.commands.test_wording import on_terminal
+
+POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0a' * 32}\nsize 7\n"
+CONFLICT = "<<<<<<< ours\n1\n||||||| base\n0\n=======\n2\n>>>>>>> theirs\n"
+PLACEHOLDERS = [
+    POINTER,
+    CONFLICT,
+    "404: Not Found",
+    '{"message":"Bad credentials"}',
+    "<html>\n",
+    "null",
+    "\0" * 9,
+]
+SETTINGS = {"db/host": "db", "db/port": "5432", "mode": "fast"}
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    limits = {"transaction_operations_max": 8, "value_bytes_max": 4096}
+    store = tmp_path_factory.mktemp("store").as_uri()
+    with Node(
+        data_dir=tmp_path_factory.mktemp("node"), snapshots=store, values_in_store=True, **limits
+    ) as node:
+        yield node
+
+
+@pytest.fixture
+def client(shared_node, monkeypatch, tmp_path):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_node.url)
+    monkeypatch.chdir(tmp_path)
+    shared_node.client.delete_prefix("", all=True)
+    store(shared_node.client, SETTINGS)
+    return shared_node.client
+
+
+def store(client, settings: dict[str, str]) -> None:
+    client.batch([{"key": f"app/{key}", "value": value} for key, value in settings.items()], lambda _: None)
+
+
+def values(client) -> dict[str, str]:
+    return {item.key.removeprefix("app/"): item.value.decode() for item in client.list("app/")}
+
+
+def export(format: str, name: str = "in") -> Path:
+    options = ["--format", format, "--file", name, *(["--with-end"] if format == "ndjson" else [])]
+    assert run_text("kv", "export", "--prefix=app/", "--strip-prefix", *options).returncode == 0
+    return Path(name)
+
+
+def load(*options: str):
+    return run_text("kv", "import", "in", "--prefix=app/", *options)
+
+
+def assert_rejected(client, cause: str, *options: str) -> None:
+    before, done = client.revision(), load(*options)
+    assert (done.returncode in (1, 2), client.revision()) == (True, before)
+    assert cause in done.stderr
+
+
+def assert_in_sync(*options: str) -> None:
+    done = load("--prune", "--strict", "--dry-run", "--exit-code", *options)
+    assert done.returncode == 0, done.stderr
+
+
+def write_input(client, format: str) -> Path:
+    if format in EXPORT_FORMATS:
+        return export(format, f"in.{format}")
+
+    def encoded(text: str) -> str:
+        return base64.b64encode(text.encode()).decode()
+
+    pairs = values(client).items()
+    kvs = [{"key": encoded(key), "value": encoded(value)} for key, value in pairs]
+    texts = {
+        "toml": "".join(f'{key.replace("/", ".")} = "{value}"\n' for key, value in pairs),
+        "consul": json.dumps([{"key": key, "flags": 0, "value": encoded(value)} for key, value in pairs]),
+        "etcd": json.dumps({"header": {}, "kvs": kvs, "count": len(kvs)}),
+    }
+    (path := Path(f"in.{format}")).write_text(texts[format].replace("}, ", "},\n"))
+    return path
+
+
+def damage(path: Path, kind: str, random: Random) -> None:
+    if path.is_dir():
+        if kind in ("empty", "remove"):
+            shutil.rmtree(folder := random.choice(sorted(each for each in path.iterdir() if each.is_dir())))
+            if kind == "empty":
+                folder.mkdir()
+            return
+        path = random.choice(sorted(each for each in path.rglob("*") if each.is_file()))
+    text = path.read_text()
+    lines = text.splitlines(keepends=True)
+    start, end = sorted(random.sample(range(len(lines) + 1), 2))
+    head, middle, tail = map("".join, (lines[:start], lines[start:end], lines[end:]))
+    damaged = {
+        "cut": text[: random.randrange(len(text))],
+        "stop": head,
+        "empty": head + re.sub("v[0-9]", "", middle) + tail,
+        "remove": head + tail,
+        "splice": head + random.choice(PLACEHOLDERS) + tail,
+        "replace": random.choice(PLACEHOLDERS),
+    }
+    path.write_text(damaged[kind])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("format", [*IMPORT_FORMATS, "dir"])
+def test_the_recipe_rejects_damaged_input_or_bounds_and_undoes_it(client, format, seed) -> None:
+    page = (Path(__file__).parents[2] / "docs/import-export.md").read_text()
+    options = re.search(r"raftkv lock .* kv import app.yaml (.*)", page)[1].split()
+    limit, random = int(options[options.index("--max-deletes") + 1]), Random(f"{format} {seed}")
+    store(client, {f"{'a' if n < limit else 'b'}/k{n}": f"v{n % 3}" for n in range(2 * limit + 2)})
+    before = state(client)
+    for kind in ("intact", "cut", "stop", "empty", "remove", "splice", "replace"):
+        shutil.rmtree("in.dir", ignore_errors=True)
+        path, revision = write_input(client, format), client.revision()
+        if kind != "intact":
+            damage(path, kind, random)
+        done = run_text("kv", "import", str(path), *options)
+        if kind == "intact":
+            assert done.stdout.startswith("written 0  deleted 0")
+        if client.revision() != revision:
+            assert (done.returncode, format == "ndjson") == (0, False), kind
+            assert len(before.keys() - state(client).keys()) <= limit
+            assert run_text(*shlex.split(done.stderr.splitlines()[-1])[1:]).returncode == 0
+        assert state(client) == before, kind
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (POINTER, "LFS"),
+        (POINTER.replace("\n", "\r\n"), "LFS"),
+        ("\0GITCRYPT\0abc", "git-crypt"),
+        (CONFLICT.replace("\n", "\r\n"), "conflict"),
+        ("x\n" * (1 << 19) + CONFLICT, "conflict"),
+    ],
+    ids=range(5),
+)
+def test_a_placeholder_is_imported_only_on_request(client, content, cause) -> None:
+    (export("dir") / "mode").write_text(content)
+    assert_rejected(client, cause, "--prune")
+    assert_rejected(client, cause)
+    assert load("--partial").returncode == 0
+    assert_in_sync()
+    assert run_text("kv", "import", str(export("dir", "again")), "--strict").returncode == 0
+
+
+@pytest.mark.parametrize(
+    "content",
+    ["Title\n=======\n", f"See:\n{POINTER}", f"```\n{CONFLICT}```\n", "<<<<<<< a\n===\n>>>>>>> b\n"],
+)
+def test_similar_text_is_imported(client, content) -> None:
+    (export("dir") / "mode").write_text(content)
+    assert (load("--prune", "--strict").returncode, values(client)["mode"]) == (0, content)
+
+
+@pytest.mark.parametrize(
+    ("format", "text", "cause"),
+    [
+        ("properties", POINTER, "LFS"),
+        ("env", f'mode="a\n{CONFLICT}"', "conflict"),
+        ("toml", f'mode = """\n{CONFLICT}"""', "conflict"),
+        ("csv", f'key,value\nmode,"a\n{CONFLICT}"', "conflict"),
+        ("csv", "api,1\nkey,value\nmode,x\n", "above the CSV header"),
+        ("csv", "5432;db/port\nvalue;key\nx;mode\n", "above the CSV header"),
+    ],
+)
+def test_a_broken_document_is_rejected(client, format, text, cause) -> None:
+    Path("in").write_text(text)
+    assert_rejected(client, cause, "--format", format, "--prune")
+    assert_rejected(client, cause, "--format", format)
+
+
+@pytest.mark.parametrize("format", ["env", "csv", "yaml"])
+def test_an_exported_conflict_is_imported(client, format) -> None:
+    client.put("app/mode", f"\n{CONFLICT}")
+    run_text("kv", "import", str(export(format)), "--strict")
+    assert client.get("mode").value.decode() == f"\n{CONFLICT}"
+
+
+@pytest.mark.parametrize("title", ["Settings,", "Settings, production", "Exported by,ops", "Owner,ops\n,"])
+def test_a_csv_title_is_skipped_unless_it_names_a_key(client, title) -> None:
+    Path("in").write_text("\n".join([title, "key,value", *map(",".join, SETTINGS.items())]))
+    assert_in_sync()
+    client.put(f"app/{title.partition(',')[0]}", "")
+    assert_rejected(client, "above the CSV header", "--prune")
+
+
+def test_an_empty_directory_is_an_error_if_it_is_a_submodule(client) -> None:
+    (export("dir") / "unused").mkdir()
+    assert_in_sync()
+    for file in Path("in/db").iterdir():
+        file.unlink()
+    Path(".gitmodules").write_text('[submodule "db"]\n\tpath = in/db\n')
+    assert_rejected(client, "'db' is a Git submodule", "--prune")
+    Path(".gitmodules").unlink()
+    assert_rejected(client, "'db' is empty", "--prune", "--strict")
+    assert ("'db' is empty" in load("--prune").stderr, values(client)) == (True, {"mode": "fast"})
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize(
+    ("script", "cause"),
+    [
+        ("git update-index --skip-worktree in/mode; rm in/mode", "sparse checkout"),
+        (f"git rm -rf in/db; git update-index --add --cacheinfo 160000,{'1' * 40},in/db", "submodule"),
+        (f"printf '100644 {'1' * 40} 2\\tin/logo\\n' | git update-index --index-info", "conflict"),
+        ("ln -sf db/host in/mode; git add .; rm in/mode; git -c core.symlinks=false checkout in", "symbolic"),
+    ],
+)
+def test_the_git_index_reveals_a_broken_checkout(client, script, cause) -> None:
+    export("dir")
+    subprocess.run(["sh", "-ec", "git init; git add ."], check=True)
+    assert_in_sync()
+    subprocess.run(["sh", "-ec", script], check=True)
+    assert_rejected(client, cause, "--prune")
+
+
+@pytest.mark.parametrize("options", [(), ("--with-end",)])
+def test_the_output_of_a_failed_export_is_rejected(client, options) -> None:
+    client.put("app/large", bytes(5000))
+    Path("in").write_bytes(run_bytes("kv", "export", "--prefix=app/", "--strip-prefix", *options).stdout)
+    assert_rejected(client, "the export failed", "--prune")
+
+
+def test_an_export_that_announces_its_end_must_have_one(client) -> None:
+    first = export("ndjson").read_text().splitlines(keepends=True)[0]
+    for data in (
+        first.encode(),
+        gzip.compress(first.encode()),
+        json.dumps(json.loads(first), indent=1).encode(),
+    ):
+        Path("in").write_bytes(data)
+        assert_rejected(client, "truncated", "--prune")
+        assert_rejected(client, "truncated")
+    Path("in").write_text(first + '{"_end":true}\n')
+    assert (load("--prune").returncode, values(client)) == (0, {"db/host": "db"})
+
+
+def test_an_export_says_that_it_drops_a_ttl(client) -> None:
+    assert "TTL" not in run_text("kv", "export", "--format=yaml").stderr
+    client.put("session", "", ttl_s=1000)
+    assert "TTL" in run_text("kv", "export", "--format=yaml").stderr
+
+
+def test_the_comment_of_an_env_export_applies_only_to_its_own_variable(client) -> None:
+    text = export("env").read_text()
+    lines = text.splitlines(keepends=True)
+    for edited in (sorted(lines), lines[::-1], text.replace("DB_PORT", "# note\nDB_PORT")):
+        Path("in").write_text("".join(edited))
+        assert_in_sync("--format=env")
+    Path("in").write_text(re.sub("DB_PORT.*\n", "", text))
+    assert_rejected(client, "remove the comment", "--prune")
+    assert (load().returncode, values(client)) == (0, SETTINGS)
+    Path("in").write_text(text.replace("DB_PORT", "new=1\nDB_PORT"))
+    assert (load("--prune").returncode, values(client)) == (0, SETTINGS | {"new": "1"})
+
+
+def test_max_deletes_is_exact_and_ignores_leased_keys(client) -> None:
+    client.put("app/session", "", ttl_s=1000)
+    Path("in").write_text("mode: slow")
+    for options in ("--max-deletes=1 --prune", "--max-deletes=0 --prune --dry-run", "--max-deletes=2"):
+        assert_rejected(client, "--max-deletes", *options.split())
+    assert load("--prune", "--strict", "--max-deletes=2").stdout.startswith("written 1  deleted 2")
+
+
+def test_replacing_every_key_is_suspicious(client) -> None:
+    Path("in").write_text("404: Not Found")
+    assert_rejected(client, "keeps none", "--prune", "--strict", "--yes")
+    asked = on_terminal(lambda: run_bytes("kv", "import", "in", "--prefix=app/", "--prune", stdin=b"n\n"))
+    assert (b"keeps none" in asked.stderr, values(client)) == (True, SETTINGS)
+    assert ("keeps none" in load("--prune").stderr, values(client)) == (True, {"404": "Not Found"})
+    assert load("--prune", "--strict", "--prefix=new/").returncode == 0
+
+
+def test_deleting_a_queue_is_suspicious_even_if_it_is_drained(client) -> None:
+    export("yaml")
+    store(client, {"ci/jobs/build": "x", "page/last": "9"})
+    assert load("--prune", "--strict").returncode == 0
+    for _ in range(2):
+        client.queue("app/mail").put("letter")
+    assert_rejected(client, "app/mail/jobs/", "--prune", "--strict")
+    client.delete_prefix("app/mail/jobs/")
+    assert_rejected(client, "a queue", "--prune", "--strict")
+
+
+@pytest.mark.parametrize(("key", "code", "mode"), [("app/db/host", 4, "fast"), ("app/other", 0, "slow")])
+def test_a_plan_is_checked_again_after_the_prompt(client, monkeypatch, key, code, mode) -> None:
+    Path("in").write_text(json.dumps(SETTINGS | {"mode": "slow"}))
+    monkeypatch.setattr("cluster.commands.keys.reverting.confirm", lambda *_, yes: client.put(key, "theirs"))
+    assert (on_terminal(load, "--prune").returncode, values(client)["mode"]) == (code, mode)
