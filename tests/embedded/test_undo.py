@@ -339,6 +339,7 @@ def test_a_revert_to_a_revision_warns_about_one_side_of_a_move(client) -> None:
     [
         "cp --prefix a/ b/",
         "mv --prefix a/ b/",
+        "del --prefix a/",
         "import {file}",
         "import {file} --prefix a/ --prune",
         "revert --all --to-revision {revision}",

@@ -442,10 +442,11 @@ def delete(
     from cluster.commands.keys.undo_command import suggesting_undo
 
     with (
-        suggesting_undo(client.endpoints, [Keys(prefix=prefix or "")], only_deletes=True) as on_commit,
+        suggesting_undo(client.endpoints, [Keys(prefix=prefix or "")], only_deletes=True) as undo,
         deferring_interrupt(),
     ):
-        _delete_prefix(client, prefix or "", lock, retry, output, on_commit)
+        count, revision = _delete_prefix(client, prefix or "", lock, retry, undo)
+        _print_deleted(output, count, revision, **undo.fields(output))
 
 
 def _delete_prefix(
@@ -453,10 +454,10 @@ def _delete_prefix(
     prefix: str,
     lock: HeldLock | None,
     retry: Retry,
-    output: str,
     on_commit: Callable[[int], None],
-) -> None:
-    """One request deletes a limited number of keys, so this is not atomic. A failure says how far it got."""
+) -> tuple[int, int]:
+    """Returns the number of deleted keys, and the last revision. One request deletes a limited number of
+    keys, so this is not atomic. A failure says how far it got."""
     count, key = 0, retry["idempotency_key"]
     while True:
         if key is not None and count:
@@ -476,16 +477,16 @@ def _delete_prefix(
         if done.deleted:  # Otherwise the revision belongs to an earlier write.
             on_commit(done.revision)
         if not done.more:
-            break
-    _print_deleted(output, count, done.revision)
+            return count, done.revision
 
 
-def _print_deleted(output: str, count: int, revision: int) -> None:
+def _print_deleted(output: str, count: int, revision: int, **fields: str) -> None:
     print_done(
         output,
         f"deleted {readable(counted(count, 'key'))} (revision {revision})",
         revision=revision,
         deleted=count,
+        **fields,
     )
 
 

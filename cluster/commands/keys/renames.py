@@ -128,6 +128,7 @@ def _closest(items: list[Item], others: list[Item], count: int) -> list[Item]:
     def shared_bytes(item: Item) -> int:
         ending = item.key[::-1]
         at = bisect_left(endings, ending)
-        return max(sum(takewhile(bool, map(eq, ending, each))) for each in endings[max(0, at - 1) : at + 1])
+        neighbors = endings[max(0, at - 1) : at + 1]
+        return max(len([*takewhile(bool, map(eq, ending, each))]) for each in neighbors)
 
     return sorted(nlargest(count, items, key=shared_bytes), key=lambda item: item.key)
