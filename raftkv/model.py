@@ -12,6 +12,8 @@ from typing import Annotated, ClassVar
 import msgspec
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
+# No key has this revision, so a write that requires it changes nothing.
+UNREACHABLE_REVISION = 2**53 - 1
 BOOTSTRAP_INDEX = 1  # Every log begins with the initial membership, which counts as committed and applied.
 ETCD_CLUSTER = "etcd"  # used as the previous cluster's id in a state that was imported from an etcd snapshot
 

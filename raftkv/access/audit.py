@@ -114,6 +114,7 @@ class Audit:
             status=status,
             revision=revision,
             request_id=request_id,
+            is_dry_run=touched.is_dry_run,
         )
         file.add(line)
 
@@ -176,6 +177,7 @@ class AccessedKeys:
         # Sets that keep the order of the request.
         self.reads: dict[bytes, None] = {}
         self.writes: dict[bytes, None] = {}
+        self.is_dry_run = False  # The writes have a condition that can never hold.
 
     def may(self, role: KeyRole, key: bytes) -> bool:
         return True
@@ -212,6 +214,7 @@ class AccessFormatter(Protocol):
         status: int,
         revision: int,
         request_id: str,
+        is_dry_run: bool,
     ) -> str: ...
 
 

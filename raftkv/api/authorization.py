@@ -32,6 +32,8 @@ from raftkv.api.authentication import AccessControl
 from raftkv.api.request import KeyAccess, Lookup, Request, guarded_key
 from raftkv.errors import Forbidden, RaftkvError
 from raftkv.kv.operations import Command, EndLease, Get, Put
+from raftkv.kv.operations.transaction import Transaction
+from raftkv.model import UNREACHABLE_REVISION
 from raftkv.service.kv_service import KVService
 
 # Responses with these statuses are audited by `audit_denial` instead.
@@ -172,6 +174,7 @@ def audit_keys(request: Request, status: int) -> None:
     """Records which keys the request has used."""
     touched, request.touched = request.touched, None
     if touched is not None:
+        touched.is_dry_run = _is_dry_run(request.permitted)
         _record(request, touched, status)
 
 
@@ -189,7 +192,20 @@ def audit_operation(request: Request, operation: Command | Get, status: int) -> 
 def _keys_of(operation: Command | Get) -> AccessedKeys:
     touched = AccessedKeys()
     operation.permit(touched)
+    touched.is_dry_run = _is_dry_run(operation)
     return touched
+
+
+def _is_dry_run(operation: object) -> bool:
+    """Recognizes the impossible conditions with which bulk commands validate their writes. A flag in the
+    request would not do, because a client could use it to disguise a real write."""
+    if isinstance(operation, Put):
+        return operation.condition is not None and operation.condition.revision == UNREACHABLE_REVISION
+    if isinstance(operation, Transaction) and not operation.failure:
+        for compare in operation.compare:
+            if compare.target == "version" and compare.operator == "<" and compare.value == 0:
+                return True
+    return False
 
 
 def _record(request: Request, touched: AccessedKeys, status: int) -> None:

@@ -208,6 +208,7 @@ class _AccessLines:
         status: int,
         revision: int,
         request_id: str,
+        is_dry_run: bool = False,
     ) -> str:
         now = time.time()
         second = int(now)
@@ -221,6 +222,8 @@ class _AccessLines:
             f'data_access who={field_text(who)} what="{what}" writes={written} reads={read} '
             f"status={status} revision={revision} request_id={field_text(request_id)}"
         )
+        if is_dry_run:
+            line += " dry_run=true"
         if not self._is_json:
             line = f"{timestamp} INFO raftkv.audit {line}"
         else:
@@ -233,6 +236,7 @@ class _AccessLines:
                     "status": status,
                     "revision": revision,
                     "request_id": request_id,
+                    **({"dry_run": True} if is_dry_run else {}),
                     "time": timestamp,
                     "level": "INFO",
                     "logger": "raftkv.audit",

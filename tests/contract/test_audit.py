@@ -22,6 +22,7 @@ from raftkv.kv.operations.history import MakeHistoryLast
 from raftkv.net.tls.credentials import Security
 from raftkv.server.logs import audit_to_file
 from raftkv.wire.pause_detector import reset
+from tests.cluster.commands import run_bytes
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.tokens import SampleToken, install_token, make_token
@@ -101,6 +102,26 @@ async def test_each_kind_of_key_access_is_recorded_once(node: Node) -> None:
         expected += [tuple(line)] if line else []  # type: ignore[list-item]  # mypy sees one type for the whole row
     expected += [("POST /v1/batch", [], ["b1"], 200), ("POST /v1/batch", ["b2"], ["b2"], 200)]
     assert await stop_and_read_log(node) == expected
+
+
+@pytest.mark.parametrize(("format", "mark"), [("text", " dry_run=true"), ("json", '"dry_run":true')])
+async def test_only_writes_that_cannot_succeed_are_marked_as_dry_runs(tmp_path: Path, format, mark) -> None:
+    file = audit_to_file(tmp_path / "audit.log", format, "n1")
+    node = await start_node(Limits(), security=TOKENS_ON, audit=Audit(file=file, recorded="writes"))
+    headers = admin(node).headers
+    env = {
+        "RAFTKV_ENDPOINTS": f"http://127.0.0.1:{node.api.port}",
+        "RAFTKV_TOKEN": headers["Authorization"].split()[1],
+    }
+    for line in ("import - --prefix p/ --prune --dry-run", "import -", "mv a b --dry-run"):
+        done = await asyncio.to_thread(run_bytes, "kv", *line.split(), stdin=b"a: 1", env=env)
+        assert done.returncode == 0
+    never = {"key": "a", "target": "version", "op": "<", "value": 0}
+    txn = {"compare": [never], "failure": [{"delete": {"key": "a"}}]}
+    await node.http("POST", "/v1/txn", json.dumps(txn).encode(), headers)
+    await node.api.close()
+    file.stop()
+    assert [mark in line for line in file.path.read_text().splitlines()] == [True, True, False, True, False]
 
 
 async def test_a_replayed_batch_records_each_line_again(node: Node) -> None:

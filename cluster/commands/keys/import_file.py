@@ -31,7 +31,7 @@ from cluster.commands.keys.import_capacity import CapacityCheck, size_after
 from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.undo_command import UndoReport
-from cluster.commands.keys.writing import UNREACHABLE_REVISION, put_file, read_limits
+from cluster.commands.keys.writing import put_file, read_limits
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
 from cluster.commands.wording import report, worded
@@ -59,6 +59,7 @@ from raftkv.client.claims import is_claim
 from raftkv.client.compat import Compat
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
+from raftkv.model import UNREACHABLE_REVISION
 from raftkv.system.phrases import counted, phrase
 
 if TYPE_CHECKING:

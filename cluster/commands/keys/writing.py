@@ -37,12 +37,10 @@ from raftkv.client.responses import NO_STATUS, Problem, error_of
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
 from raftkv.errors import Forbidden, RaftkvError, ValueLost
 from raftkv.kv.record import Key
-from raftkv.model import Item
+from raftkv.model import UNREACHABLE_REVISION, Item
 from raftkv.system.phrases import counted, phrase
 
 REPORTED_KEYS_MAX: Final = 10
-# No key has this revision, so a write that requires it changes nothing.
-UNREACHABLE_REVISION: Final = 2**53 - 1
 ONLY_COPY: Final = "the source of a move is not restored, so this is the only copy of its value"
 
 _Error = ClientError | ValueLost
