@@ -1,7 +1,7 @@
 #!/bin/sh
 # Applies the contents of this folder to the host. Do not run this script directly. install.sh calls it as:
 #
-#   on-host.sh LISTED_MEMBERS VOTERS FORCE [--restore NEW_CLUSTER_ID [OPTIONS] | --recover [OPTIONS] | --drill [OPTIONS] | --set-aside]
+#   on-host.sh LISTED_MEMBERS VOTERS FORCE [--restore NEW_CLUSTER_ID [OPTIONS] | --recover [OPTIONS] | --drill [OPTIONS] | --set-aside [--unless-ready]]
 #
 # LISTED_MEMBERS are the members in raftkv.toml, and VOTERS are the current voters. Both are space-separated
 # lists of NAME=CLIENT_URL. FORCE is yes or no, like every flag in this script.
@@ -68,7 +68,7 @@ main() {
         shift
         drill "$@"
     elif [ "${1:-}" = --set-aside ]; then
-        set_aside
+        set_aside "${2:-}"
     elif [ $running = yes ] && needs_no_restart; then
         # Only the files are checked, as for a single member. The full check connects to every member, which
         # fails while their certificates are expired.
@@ -245,11 +245,17 @@ drill() {
 set_aside() {
     "$raftkv" cluster recover --help | grep -q -e --strict || refuse "--set-aside needs raftkv 0.8.0 or later on $name."
     survey
+    if [ "$1" = --unless-ready ]; then # A repeated procedure must not take down what it has just repaired.
+        ! probe readyz "$own_url" || refuse "$name is ready. If you mean to replace its data, stop it first."
+        [ "$force" = no ] || [ $serving = no ] || refuse "The cluster is serving. To replace it, stop every node first."
+    fi
     if [ "$force" = no ] && [ $others -le $((count / 2)) ]; then
         refuse "The other members have no quorum without $name, so its data may be needed." \
             "${absent:+Not ready:$absent. }To restore the whole cluster from a backup, add --force."
     fi
     systemctl stop raftkv 2>/dev/null || [ $running = no ] || fail "$name could not be stopped."
+    # Hosts that reboot without their data would bootstrap an empty cluster. The next install enables the unit.
+    systemctl --quiet disable raftkv 2>/dev/null || true
     trap '' HUP INT TERM
     kept=$data/old-data-$(date -u +%Y%m%dT%H%M%SZ)
     install -d -m 700 -o "$(stat -Lc %u "$data")" "$kept"

@@ -128,8 +128,9 @@ def test_hosts(tmp_path, monkeypatch):
         assert "has a quorum" in admin.run("prod/kv3/install.sh --recover", code=2)
 
         pids = admin.pids()
-        operator.run("target=(--to-time 2001-01-01T00:00:00Z)")
-        assert "2001" in operator.fails(steps(DISKS, "With systemd")[-1].text)
+        (restore,) = (step.text for step in steps(DISKS, "With systemd"))
+        assert "2001" in operator.fails(restore.replace("--strict", "--to-time 2001-01-01T00:00:00Z"))
+        assert "is ready" in operator.fails(restore)
         assert admin.pids() == pids
 
         for number in (1, 2):
@@ -152,6 +153,7 @@ def test_hosts(tmp_path, monkeypatch):
             assert "last write on that disk" in operator.follow("Test a site failover")
             lose(*FOUNDERS)
             shutil.rmtree(tmp_path / f"hosts/backup/{number - 1}")
+            operator.run(f"primary=file:///mnt/backup/{number - 1}")
             operator.follow(SITE)
             replace_disks(*FOUNDERS)
             operator.follow("Fail back")

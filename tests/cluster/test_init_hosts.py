@@ -62,6 +62,10 @@ class Workstation:
         for step in runbook.steps(scenario, "With systemd"):
             self.shell.check(step, HANG_S)
 
+    def refuses(self, scenario: str) -> None:
+        (step,) = runbook.steps(scenario, "With systemd")
+        self.run(step.text, code=2)
+
     def install(self, names: Sequence[str] = FOUNDERS) -> None:
         for name in names:
             self.run(f"prod/{name}/install.sh")
@@ -155,15 +159,26 @@ def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
             admin.follow("Add a node")
             admin.wait_healthy(4)
             admin.follow("Decommission a node")
+            admin.refuses("Recover from the loss of one node")
+            admin.on("kv2", "systemctl stop raftkv")
             admin.recover("Recover from the loss of one node")
             admin.wait_healthy(3)
             admin.machines["kv3"].cut_power()
             admin.follow("Replace a failed node")
         admin.wait_healthy(3)
         admin.run("raftkv kv put hello moon && hosts=(kv2 kv4 kv5)")
+        admin.run("raftkv backup create")
+        admin.on("kv2", "systemctl stop raftkv")
+        assert "is serving" in admin.run("prod/kv2/install.sh --force --set-aside --unless-ready", code=2)
+        for name in ("kv4", "kv5"):
+            admin.on(name, "systemctl stop raftkv")
+        admin.run("prod/kv2/install.sh --force --set-aside")
+        assert admin.show("kv2", "UnitFileState") == "disabled"
         admin.recover("Recover from the loss of all disks")
+        assert admin.show("kv2", "UnitFileState") == "enabled"
         assert admin.get("hello").strip() == "moon"
         assert "is already restored" in admin.run("prod/kv2/install.sh --restore $id")
+        admin.refuses("Recover from the loss of all disks")
         assert re.findall(r"^kv\d", admin.run("raftkv member list"), re.MULTILINE) == ["kv2", "kv4", "kv5"]
         assert admin.run("raftkv get app/key --token-file app-token").strip() == "1"
 
