@@ -2,8 +2,7 @@
 #
 #   docker compose -f docker-compose.cluster.yml up -d --wait      (docker-compose 1.29: without --wait)
 #
-# The nodes listen on http://127.0.0.1:8400, :8410 and :8420. Any node accepts any request. Followers forward
-# writes instead of redirecting them, because the nodes' own addresses are unreachable from the host.
+# The nodes listen on http://127.0.0.1:8400, :8410 and :8420. Any node accepts any request.
 #
 # Optional profiles, which can be combined:
 #   --profile ceph          a Ceph cluster with one monitor and one OSD. To use it as the backup store, set
@@ -34,6 +33,7 @@ x-node: &node
           ln $$secret.$$RAFTKV_NAME $$secret 2>/dev/null || test -s $$secret
           rm $$secret.$$RAFTKV_NAME
       fi
+      case $${1:--} in -*) ;; *) exec raftkv "$$@" ;; esac  # as in `docker compose run n1 status`
       exec raftkv serve "$$@"
     - serve
   # Check readiness, so that `up --wait` and `depends_on` wait until the cluster accepts writes.
@@ -58,6 +58,11 @@ x-environment: &environment
     n1=n1:8401,http://n1:8400
     n2=n2:8401,http://n2:8400
     n3=n3:8401,http://n3:8400
+  # A client on the host can't reach the URLs above, so it is redirected to these.
+  RAFTKV_PUBLISHED_URLS: >-
+    n1=http://127.0.0.1:${RAFTKV_PORT_N1:-8400},
+    n2=http://127.0.0.1:${RAFTKV_PORT_N2:-8410},
+    n3=http://127.0.0.1:${RAFTKV_PORT_N3:-8420}
   RAFTKV_ENDPOINTS: http://n1:8400,http://n2:8400,http://n3:8400  # for `raftkv` commands in the containers
   RAFTKV_SECRET_FILE: /run/raftkv/secret
   RAFTKV_SNAPSHOTS: ${RAFTKV_SNAPSHOTS:-}

@@ -59,6 +59,7 @@ from raftkv.api.authorization import (
     permit_lookup,
     permit_renewal,
 )
+from raftkv.api.published import published_url
 from raftkv.api.relay.relay import Relay
 from raftkv.api.request import (
     Lookup,
@@ -147,6 +148,7 @@ class Pipeline(RequestPipeline):
         requests: RequestLog,
         spawn: Spawn,
         credentials: Credentials | None,
+        published_urls: dict[str, str],
     ) -> None:
         self.service = service
         self.admission = admission
@@ -157,6 +159,7 @@ class Pipeline(RequestPipeline):
         self.turns = scheduler
         self.requests = requests
         self.spawn = spawn
+        self.published_urls = published_urls
         self.causes = Causes()
         self.relay = Relay(service, limits, credentials)
         self._consensus = service.consensus  # Reading `machine` from here avoids a property call.
@@ -188,6 +191,8 @@ class Pipeline(RequestPipeline):
             _begin_span(request, self.requests.spans)
             has_begun = True
             response = await _serve_or_relay(request, self.relay)
+            if isinstance(response, Response) and response.status == 202:
+                _publish_location(request, response)
         except (ConnectionError, asyncio.CancelledError):
             if has_begun:  # It may have written already, and a client must not escape the audit by leaving.
                 audit_request(request, CLIENT_CLOSED)
@@ -586,7 +591,7 @@ def _instead_of_relay(request: Request, error: NotLeader) -> Response | None:
     routing = request.routing
     if routing == "forward":
         return None
-    return error_response(request, error) if routing == "local" else _redirect(request.target, error)
+    return error_response(request, error) if routing == "local" else _redirect(request, error)
 
 
 def _awaits_history(consensus: Consensus) -> bool:
@@ -638,10 +643,27 @@ async def _relay_to_leader(request: Request, relay: Relay) -> Response | Streame
     return response
 
 
-def _redirect(target: bytes, error: NotLeader) -> Response:
-    """Redirects to the leader's advertised URL, with the path and query unchanged."""
-    body = encode_json({"leader": error.leader, "location": error.leader_url})
-    return Response(307, body, JSON, (("Location", error.leader_url + origin_form(target)),))
+def _redirect(request: Request, error: NotLeader) -> Response:
+    """Redirects to the leader, with the path and query unchanged."""
+    url = _published_url(request, error.leader) or error.leader_url
+    body = encode_json({"leader": error.leader, "location": url})
+    return Response(307, body, JSON, (("Location", url + origin_form(request.target)),))
+
+
+def _publish_location(request: Request, response: Response) -> None:
+    """Points the `Location` of an operation on the leader to a URL that this client can reach."""
+    leadership = request.service.leadership
+    advertised, published = leadership.leader_url, _published_url(request, leadership.leader or "")
+    if advertised and published:
+        response.headers = tuple(
+            (name, value.replace(f"{advertised}/", f"{published}/") if name == "Location" else value)
+            for name, value in response.headers
+        )
+
+
+def _published_url(request: Request, leader: str) -> str | None:
+    urls, own = request.pipeline.published_urls, request.service.name
+    return published_url(urls, own, leader, request.head.host, request.connection.who) if urls else None
 
 
 def _begin_span(request: Request, spans: Spans | None) -> None:

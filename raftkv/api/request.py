@@ -216,6 +216,7 @@ class RequestPipeline(Protocol):
     admission: AccessControl
     limits: Limits
     accounting: ClientAccounting
+    published_urls: dict[str, str]  # by member name; see `published.py`
     turns: Scheduler  # grants time slices on the event loop to expensive requests
 
     async def execute(self, request: Request, plan: RequestPlan) -> Response | Streamed: ...

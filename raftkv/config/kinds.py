@@ -205,6 +205,12 @@ def _parse_url(text: str) -> str:
     return text
 
 
+def _parse_published(text: str) -> tuple[tuple[str, str], ...]:
+    urls: tuple[tuple[str, str], ...] = per_node(URL).parse(text)
+    _require(all(name and urlsplit(url).port != 0 for name, url in urls))
+    return urls
+
+
 def _parse_switch(text: str) -> bool:
     _require(text in ("true", "false"))
     return text == "true"
@@ -280,4 +286,11 @@ STORE: Final = Kind(
 )
 URL: Final = Kind(
     "URL", expected="http(s)://HOST[:PORT][/PATH]", example="http://127.0.0.1:4318", parse=_parse_url
+)
+PUBLISHED_URLS: Final = replace(
+    per_node(URL),
+    metavar="LIST",
+    expected="a comma-separated list of NAME=http(s)://HOST[:PORT]",
+    example="n1=http://127.0.0.1:8400,n2=http://127.0.0.1:8410",
+    parse=_parse_published,
 )

@@ -106,6 +106,12 @@ class _Serving:
         "Whether a follower forwards writes to the leader or redirects the client. The Raftkv-Route header "
         "overrides this for one request.",
     )
+    published_urls: tuple[tuple[str, str], ...] | None = _setting(
+        kinds.PUBLISHED_URLS,
+        None,
+        "URLs of the members outside a container network, as a list: n1=URL,n2=URL. A client that connects "
+        "to the published URL of this node is redirected to the published URL of the leader.",
+    )
     drain_seconds: float = _setting(
         duration(0.1, 60, or_zero=True),
         0.0,

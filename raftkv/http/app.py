@@ -149,6 +149,7 @@ class ApiServer:
         origins: Collection[str] = (),
         audit: Audit | None = None,
         cluster_name: str | None = None,
+        published_urls: Collection[tuple[str, str]] = (),
     ) -> None:
         """Builds the pipeline, but opens no socket.
 
@@ -166,6 +167,7 @@ class ApiServer:
         """
         self.service = service
         self.limits = limits
+        self._published_urls = dict(published_urls)
         self.metrics = Metrics(derive=None if other is None else other.derive_metrics)
         self.security = security or Security()
         self.requests = requests or RequestLog()
@@ -240,6 +242,7 @@ class ApiServer:
             requests=self.requests,
             spawn=self._spawn,
             credentials=self.security.api,
+            published_urls=self._published_urls,
         )
 
     @property

@@ -274,6 +274,7 @@ class NodeServer:
             service,
             limits=connections_within(config.limits, self._open_files),
             route=config.route,
+            published_urls=config.published_urls or (),
             node_samples=self.raft.samples,
             security=self.security,
             issuers=issuers,

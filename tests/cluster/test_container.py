@@ -290,6 +290,66 @@ def test_the_manual_works_with_compose_v2(docker: Docker, image: str, tmp_path: 
         compose.run("down", "--volumes")
 
 
+FOLLOW_REDIRECTS = """\
+import asyncio, sys, aiohttp
+async def main():
+    async with aiohttp.ClientSession(headers={"Raftkv-Route": "redirect"}, raise_for_status=True) as session:
+        for url in sys.argv[1:]:
+            async with session.put(f"{url}/v1/kv/redirected", data=b"1") as response:
+                print(len(response.history))
+asyncio.run(main())
+"""
+
+
+@pytest.fixture
+def backed_up(docker: Docker, image: str, tmp_path: Path) -> Iterator[Compose]:
+    """Three nodes under Compose v2, which back up to the volume that they share."""
+    (tmp_path / "cli-plugins").symlink_to(ROOT / ".cache/compose/bin")
+    compose = Compose(docker, [docker.command, "compose"])
+    compose.environment |= {"DOCKER_CONFIG": str(tmp_path), "RAFTKV_SNAPSHOTS": "file:///run/raftkv/store"}
+    try:
+        compose.run("up", "--detach", *NAMES)
+        compose.wait_ready()
+        yield compose
+    finally:
+        compose.run("down", "--volumes")
+
+
+@pytest.mark.needs("compose v2", "curl")
+def test_redirects_can_be_followed_from_the_host_and_from_a_container(backed_up: Compose) -> None:
+    def curl(*args: str) -> str:
+        return backed_up.docker.shell("curl", "-fsSL", "--retry", "5", "--noproxy", "*", "-o/dev/null", *args)
+
+    put = ("-XPUT", "-d1", "-HRaftkv-Route: redirect", "-w%{num_redirects}")
+    assert "1" in [curl(*put, f"{url}/v1/kv/redirected") for url in backed_up.urls()]
+    for url in backed_up.urls():
+        curl(curl("-XPOST", "-w%header{location}", f"{url}/v1/snapshots"))
+    urls = [f"http://{host}:8400" for host in (*NAMES, "127.0.0.1")]
+    assert "1" in backed_up.run("exec", "-T", "n1", "python3", "-c", FOLLOW_REDIRECTS, *urls)
+
+
+@pytest.mark.needs("compose v2")
+@pytest.mark.parametrize("lost", [pytest.param(1, marks=pytest.mark.soak), 2, 3])
+def test_a_recovery_procedure_works_and_can_be_repeated(backed_up: Compose, lost: int) -> None:
+    compose, page = backed_up, section("docs/containers.md", "Recover a Compose cluster")
+    block = re.findall(r"(?s)```sh\n(.*?)```", page)[lost - 1]
+
+    def follow(script: str) -> str:
+        compose.docker.shell("bash", "-c", script, extra_env=compose.environment)
+        compose.wait_ready()
+        with SyncClient(compose.urls(), timeout_s=100) as client:
+            wait_for("voters", lambda: all(each["role"] != "learner" for each in client.cluster()["members"]))
+            assert client.get("order").value == b"paid"
+            return str(client.status()["cluster_id"])
+
+    with SyncClient(compose.url("n1"), timeout_s=100) as client:
+        client.put("order", b"paid")
+        client.create_snapshot()
+    compose.run("rm", "--stop", "--force", *NAMES[-lost:])
+    compose.docker.run("volume", "rm", *(f"{compose.project}_{name}" for name in NAMES[-lost:]))
+    assert follow(f"set -e\n{block}") == follow(f"{block}true")
+
+
 class Compose:
     """The compose file, with a project name and ports that are unique to this test."""
 
