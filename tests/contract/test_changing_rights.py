@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pytest
 
 from raftkv.access.guard import Guard
+from raftkv.api.reader import Reader
 from raftkv.api.scheduler import Scheduler
 from raftkv.config.limits import Limits
+from raftkv.errors import Forbidden
 from raftkv.kv.leases import LeaseTable
 from raftkv.kv.operations import Command, GrantLease, LeasedPut, Put, SetRole, users
 from raftkv.kv.tokens import Grant, Permission, Role
@@ -264,3 +268,79 @@ async def test_a_put_costs_the_same_however_many_keys_its_lease_has(team: Team, 
     assert len(lookups) == 3  # one for each prefix, and one that finds no more
     team.run(LeasedPut(b"b/between", b"", lease=1))
     assert (await team.http("POST", "/v1/txn", transaction)).status == 403
+
+
+# Handlers check permissions too, which hides a view's missing check from tests that use only HTTP.
+READS = {
+    "lookup": ("prefix", lambda view: view.lookup(b"a/k")),
+    "fetch": ("prefix", lambda view: view.fetch(b"a/k")),
+    "scan": ("prefix", lambda view: view.scan()),
+    "blocks": ("prefix", lambda view: view.blocks()),
+    "exceeds_page": ("prefix", lambda view: view.exceeds_page(1, 1)),
+    "snapshot": ("prefix", lambda view: view.snapshot(is_long=False)),
+    "changed": ("prefix", lambda view: view.changed(view._request.service.machine.revision, 0)),
+    "watch": ("prefix", lambda view: view.watch().recheck()),
+    "export": ("prefix", lambda view: view.export()),
+    "locks": ("prefix", lambda view: view.locks()),
+    "claims": ("prefix", lambda view: view.claims()),
+    "holder": ("prefix", lambda view: view.holder()),
+    "next_holders": ("prefix", lambda view: view.next_holders()),
+    "claim": ("lock", lambda view: view.claim(1)),
+}
+
+
+@pytest.fixture
+async def reader(team, monkeypatch):
+    """Yields the reader of a long poll that is waiting."""
+    readers, initialize = [], Reader.__init__
+    monkeypatch.setattr(Reader, "__init__", lambda self, of: readers.append(self) or initialize(self, of))
+    team.run(Put(b"a/k", b"classified"))
+    target = f"/v1/kv?prefix=a/&after={team.node.service.machine.revision}&timeout=50s"
+    async with team.http.connect() as connection:
+        connection.send(request("GET", target, team.http.headers))
+        await team.until_waiting()
+        yield readers[0]
+
+
+async def is_permitted(read):
+    try:
+        if inspect.isawaitable(result := read()):
+            await result
+    except Forbidden:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("taken_away", [False, True])
+@pytest.mark.interpreted
+async def test_a_view_is_checked_although_another_was_opened_later(team, reader, taken_away):
+    views = {name: getattr(reader, kind)(b"a/") for name, (kind, _) in READS.items()}
+    reader.prefix(b"shared/")
+    team.set_role(*(() if taken_away else OWN), SHARED)
+    for name, (_, read) in READS.items():
+        assert await is_permitted(partial(read, views[name])) != taken_away, name
+
+
+@CHANGES
+@pytest.mark.parametrize("method", ["fetch", "lookup_at"])
+@pytest.mark.interpreted
+async def test_a_value_is_withheld_if_access_ends_during_its_read(
+    team, reader, method, grants, goes_on, monkeypatch
+):
+    async def change_role_meanwhile(*_):
+        team.set_role(*grants)
+
+    monkeypatch.setattr(type(team.node.service.queries), "lookup", change_role_meanwhile)
+    monkeypatch.setattr("raftkv.service.reads.past.record_at", change_role_meanwhile)
+    view = reader.key(b"a/k")
+    read = partial(view.fetch, b"a/k") if method == "fetch" else partial(view.lookup_at, b"a/k", 1)
+    assert await is_permitted(read) == goes_on
+
+
+@pytest.mark.interpreted
+async def test_a_view_has_its_first_key_but_not_its_end(reader):
+    view = reader.between(b"a/k", b"a/l")
+    assert view.lookup(b"a/k") is not None
+    for key in (b"a/j", b"a/l"):
+        with pytest.raises(ValueError, match="outside"):
+            view.lookup(key)
