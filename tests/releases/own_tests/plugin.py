@@ -50,6 +50,9 @@ RENAMED: dict[str, str] = {
     "drawn": "tree_lines",
 }
 
+# A shell makes background jobs ignore SIGINT, and child processes would inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
+
 settings.register_profile(
     "release",
     deadline=None,

@@ -121,9 +121,10 @@ def test_watch_times_out_on_an_unresponsive_node() -> None:
 
 @pytest.mark.slow
 def test_wrong_port_is_reported_during_retries() -> None:
-    with node(written()) as fake:
-        url = fake.url
-    result = run("kv", "put", "k", "v", "--endpoints", url, "--timeout", "3")
+    with socket.socket() as closed:  # It stays bound, or another test could listen on its port.
+        closed.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        result = run("kv", "put", "k", "v", "--endpoints", url, "--timeout", "3")
     first, *_, last = result.stderr.splitlines()
     assert first == f"raftkv: still trying: unreachable: PUT {url}: connection refused"
     assert "RAFTKV_ENDPOINTS" in last
