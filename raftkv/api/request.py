@@ -605,9 +605,12 @@ async def no_body(request: Request, instead: str = "send an empty body") -> None
 
 async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body:
     """Decodes the JSON body, or `{}` if empty. Raises BadRequest, BodyTooLarge or UnsupportedMediaType."""
-    check_media_type(request, JSON)
+    if request.body.length:  # Clients such as aiohttp send their default Content-Type even without a body.
+        check_media_type(request, JSON)
     limits = request.limits
     data = await request.body.read(limits.body_bytes_max, partial(body_too_large, limits))
+    if data and request.body.length is None:
+        check_media_type(request, JSON)
     try:
         return msgspec.json.decode(data.removeprefix(BOM_UTF8) or b"{}", type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
