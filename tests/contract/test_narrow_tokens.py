@@ -63,6 +63,21 @@ async def test_a_worker_that_may_not_make_a_dead_letter_leaves_the_job_as_it_was
             assert job.attempt == 3
 
 
+@pytest.mark.parametrize("may_write_dead", [False, True])
+async def test_a_last_failure_makes_a_dead_letter_only_with_the_permission(
+    node: Node, may_write_dead: bool
+) -> None:
+    await with_new_token(node)("POST", "/v1/queues/add?queue=q", b"job")
+    folders = [b"q/jobs/", b"q/taken/", b"q/attempts/", b"q/errors/", b"q/fence/"]
+    folders += [b"q/dead/"] * may_write_dead
+    async with client_with(node, ("read", b"q/"), *(("write", each) for each in folders)) as client:
+        queue = client.queue("q", ttl_s=600, attempts_max=1, backoff_s=300)
+        with pytest.raises(KeyError):
+            async with queue.take():
+                raise KeyError
+        assert [job.state async for job in queue.jobs()] == ["dead" if may_write_dead else "delayed"]
+
+
 async def test_a_lock_keeps_its_name_when_a_proxy_normalizes_the_path(node: Node) -> None:
     http = with_new_token(node)
     async with client_with(node, ("read", b"-/"), ("write", b"-/")) as client:

@@ -139,6 +139,72 @@ def test_an_offloaded_job_becomes_a_dead_letter_without_being_read() -> None:
     assert_totals(queue.machine)
 
 
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("full", [None, b"q/", b"q/dead/"])
+@pytest.mark.parametrize("ending", [FailJob, ReleaseJob, CompleteJob])
+def test_an_offloaded_value_is_live_exactly_while_a_key_has_it(
+    ending: type, full: bytes | None, is_large: bool
+) -> None:
+    queue = Queue()
+    if is_large:
+        queue(queue.upload(key("jobs", 1), len(VALUE)))
+    else:
+        queue.cold(key("jobs", 1))
+    queue(op.Put(key("attempts", 1), b"1"))
+    queue.claim()
+    if full:
+        queue(op.SetPrefixQuota(full, PrefixQuota(keys=0)))
+    is_kept = ending is not CompleteJob
+    queue.finish(ending, **({"attempts_max": 1, "error": b"why"} if is_kept else {}))
+    assert (key("dead", 1) in queue.contents()) == (is_kept and full != b"q/dead/")
+    assert_totals(queue.machine)
+    assert queue.machine.objects.live_bytes == is_kept * len(VALUE)
+    queue(op.DeletePrefix(b"q/", ALL_KEYS))
+    assert_totals(queue.machine)
+
+
+def test_a_repeated_claim_restarts_the_ttl_of_its_lease() -> None:
+    queue = Queue(1)
+    queue.claim()
+    before = queue.machine.leases.get(queue.lease)
+    queue.now_ms += 1_000
+    assert queue(ClaimJob(b"q", 5_000, lease=queue.lease)).ttl_ms == HOUR_MS
+    assert queue.machine.leases.get(queue.lease) != before
+
+
+@pytest.mark.parametrize("ending", [FailJob, ReleaseJob])
+def test_a_job_that_was_deleted_while_it_ran_leaves_no_keys(ending: type) -> None:
+    queue = Queue(1)
+    queue.claim()
+    queue(op.Delete(key("jobs", 1)))
+    assert queue.finish(ending, error=b"why", attempts_max=1).state == "completed"
+    assert list(queue.contents()) == [b"q/last"]
+
+
+WORKER_READS, WORKER_WRITES = "jobs/ taken/ attempts/ errors/", "taken/ fence/ attempts/ errors/"
+
+
+@pytest.mark.parametrize(
+    ("command", "reads", "writes"),
+    [
+        (AddJob(b"q", b""), "last", "last jobs/"),
+        (ClaimJob(b"q", HOUR_MS, lease=1), WORKER_READS, WORKER_WRITES),
+        (CompleteJob(b"q", 1, lease=1), WORKER_READS, f"{WORKER_WRITES} jobs/"),
+        (FailJob(b"q", 1, lease=1), WORKER_READS, WORKER_WRITES),
+        (ReleaseJob(b"q", 1, lease=1), WORKER_READS, WORKER_WRITES),
+        (FailJob(b"q", 1, attempts_max=1, lease=1), WORKER_READS, f"{WORKER_WRITES} jobs/ dead/"),
+        (ReleaseJob(b"q", 1, attempts_max=1, lease=1), WORKER_READS, f"{WORKER_WRITES} jobs/ dead/"),
+    ],
+)
+def test_a_command_needs_access_to_exactly_the_keys_that_it_uses(command, reads: str, writes: str) -> None:
+    command.permit(caller := Mock())
+    assert {(check, *arguments) for check, arguments, _ in caller.mock_calls} == {
+        ("check_range" if name.endswith("/") else "check_key", role, f"q/{name}".encode())
+        for role, names in (("read", reads), ("write", writes))
+        for name in names.split()
+    }
+
+
 def test_a_repeated_claim_returns_the_same_job_and_the_first_node_cannot_release_it() -> None:
     queue = Queue(2)
     queue.claim()
