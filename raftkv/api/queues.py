@@ -19,16 +19,18 @@ from raftkv.api.authorization import permit, permit_another
 from raftkv.api.reader import Reader
 from raftkv.api.request import Request
 from raftkv.api.writes import prepare, result_of, write
-from raftkv.errors import Forbidden, OutOfSpace, RaftkvError, StoreUnavailable
+from raftkv.errors import Forbidden, OutOfSpace, RaftkvError, StoreUnavailable, ValueLost
 from raftkv.kv.operations import Get
 from raftkv.kv.operations.queues import (
     ClaimJob,
     ClaimLost,
     FailJob,
     JobClaimed,
+    JobFinished,
     NoSpaceForClaim,
     ReleaseJob,
 )
+from raftkv.kv.queues import JobKeys
 from raftkv.levels import RELEASE_OF_LEVEL, WITH_QUEUES
 from raftkv.model import Applied, Result
 from raftkv.raft.requests.proposals import Done
@@ -41,6 +43,9 @@ from raftkv.wire.problems import NoSuchRoute
 
 SPACE_RETRY_S: Final = 1.0  # the retry interval while the cluster has no space for another claim
 DEAD_LETTER_RETRY_MS: Final = 60_000
+BACKOFF_MS: Final = 1_000
+BACKOFF_MS_MAX: Final = 300_000
+ERROR_CHARACTERS_MAX: Final = 1_000
 
 _ABANDONED: Final = b"the worker stopped before it had finished the job"
 
@@ -66,6 +71,16 @@ async def require_queues(request: Request) -> None:
         raise error
 
 
+def stored_error(request: Request, text: str) -> bytes:
+    return text[:ERROR_CHARACTERS_MAX].encode(errors="replace")[: request.limits.etcd_value_bytes_max]
+
+
+def attempts_limit(request: Request, queue: bytes, attempts_max: int) -> int:
+    """Returns the `attempts_max` for a `FailJob`. A worker without write permission on the dead letters can
+    still delay a job, but the job then has no limit on attempts."""
+    return attempts_max if request.caller.may_all("write", JobKeys(queue).dead) else 0
+
+
 async def finish(request: Request, command: FailJob | ReleaseJob) -> Result:
     return await _despite_shortage(partial(write, request, size_bytes=command.size_bytes), command)
 
@@ -85,9 +100,8 @@ class JobRequest:
     A job that has already had `attempts_max` attempts becomes a *dead letter* instead, and is no longer
     delivered. 0 means no limit.
 
-    With `protects_last_attempt`, a request that has waited returns without a job instead of claiming a job's
-    last attempt. Its worker may have been suspended during the wait, so the worker is *invited* to prove that
-    it is running by sending another request.
+    With `accepts_invitation`, a request that has waited invites its worker instead of claiming a job
+    (`service/queue_waiters.py`).
     """
 
     def __init__(
@@ -97,16 +111,17 @@ class JobRequest:
         *,
         wait_s: float,
         attempts_max: int,
-        protects_last_attempt: bool,
+        accepts_invitation: bool,
     ) -> None:
-        self.dead_letters: list[JobClaimed] = []
+        self.dead_letters: list[tuple[JobClaimed, int]] = []  # each with the attempts that it has had
+        self.is_invited = False
         self.waited_s = 0.0  # the time until the latest claim was proposed
         self.waiters = 0
         self._is_released = False
         self._request = request
         self._command = command
         self._attempts_max = attempts_max
-        self._protects_last_attempt = protects_last_attempt
+        self._asked_at = request.arrived_at if accepts_invitation else None
         self._wait_ends = request.arrived_at + wait_s
         self._queue = Reader(request).queue(command.queue)
         permit(request, command)
@@ -114,25 +129,32 @@ class JobRequest:
     async def claim(self) -> JobClaimed | None:
         """Returns None if no job became ready in time. Raises ConnectionResetError if the client is gone."""
         while True:
-            with self._queue.join(self._must_wake) as worker:
+            with self._queue.join(self._must_wake, self._asked_at) as worker:
                 claimed = await self._claim_next(worker)
                 self.waiters = worker.others_waiting
             if claimed is None:
                 return None
             permit_another(self._request, Get(claimed.job.key))  # This names the job in the audit log.
-            if not 0 < self._attempts_max < claimed.attempt:
+            if 0 < self._attempts_max < claimed.attempt:
+                await self._make_dead_letter(claimed)
+                continue
+            try:
                 return await self._with_value(claimed)
-            await self._make_dead_letter(claimed)
+            except ValueLost as error:
+                await self._fail(claimed, error)
 
     async def _claim_next(self, worker: Worker) -> JobClaimed | None:
         request = self._request
         # A new request lets the workers that already wait go first, unless it can't wait itself.
         may_claim = worker.has_priority or not self._remaining_s
-        is_up_to_date = False
+        is_up_to_date = has_waited = False
         while True:
             if request.body.abandoned():
                 raise ConnectionResetError("the client is gone")
             if self._is_retry() or (may_claim and worker.sees_job()):
+                if has_waited and worker.needs_invitation:
+                    self.is_invited = True
+                    return None
                 self.waited_s = monotonic() - request.arrived_at
                 applied = await _despite_shortage(self._propose, self._command)
                 is_full = isinstance(applied.result, NoSpaceForClaim)
@@ -142,15 +164,10 @@ class JobRequest:
                     return None
                 if is_full:
                     await self._wait(asyncio.sleep(min(SPACE_RETRY_S, self._remaining_s)))
+                    has_waited = True
             elif self._remaining_s:
                 await self._wait(worker.wait(self._remaining_s, request.body.hangup()))
-                if (
-                    self._protects_last_attempt
-                    and not self._must_wake()
-                    and worker.may_get_attempt(self._attempts_max)
-                ):
-                    worker.is_invited = True
-                    return None
+                has_waited = True
             elif is_up_to_date:
                 return None
             else:  # An empty response is a read, so it must reflect every acknowledged write.
@@ -228,8 +245,7 @@ class JobRequest:
 
     async def _with_value(self, claimed: JobClaimed) -> JobClaimed:
         """Fetches the job's value if it is offloaded. If the backup store is down, the job is given back
-        without counting the attempt. If the value is lost, the attempt counts, because the job would
-        otherwise block the queue forever."""
+        without counting the attempt. Raises ValueLost."""
         if claimed.job.reference is None:
             return claimed
         try:
@@ -240,6 +256,19 @@ class JobRequest:
         self._queue.recheck()
         return claimed
 
+    async def _fail(self, claimed: JobClaimed, cause: ValueLost) -> None:
+        """Fails the attempt on the worker's behalf. If the worker got the error, it would retry or release
+        the claim, and the job would block the queue forever."""
+        request, queue = self._request, self._command.queue
+        error = stored_error(request, f"{cause.code}: {cause}")
+        attempts_max = attempts_limit(request, queue, self._attempts_max)
+        command = FailJob(
+            queue, claimed.token, error, attempts_max, BACKOFF_MS, BACKOFF_MS_MAX, lease=self._command.lease
+        )
+        result = (await _despite_shortage(self._propose, command)).result
+        if isinstance(result, JobFinished) and result.state == "dead":
+            self.dead_letters.append((claimed, claimed.attempt))
+
     async def _make_dead_letter(self, claimed: JobClaimed) -> None:
         error = claimed.previous_error or _ABANDONED
         command = replace(self._undoing(claimed), error=error, attempts_max=self._attempts_max)
@@ -249,7 +278,7 @@ class JobRequest:
             await _despite_shortage(self._propose, self._undoing(claimed))
             raise
         if not applied.result.failed:
-            self.dead_letters.append(claimed)
+            self.dead_letters.append((claimed, claimed.attempt - 1))
         elif not isinstance(applied.result, ClaimLost):
             # The dead letters are full. Delay this job, so that it does not block the queue.
             delay_ms = DEAD_LETTER_RETRY_MS

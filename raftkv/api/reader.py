@@ -391,10 +391,10 @@ class LockView(View):
 class QueueView(View):
     """Lets a worker wait for the jobs of the work queue with the prefix `start`."""
 
-    def join(self, must_wake: Callable[[], bool]) -> AbstractContextManager[Worker]:
-        """Registers the request as a worker of this queue. `must_wake` is polled while it waits."""
+    def join(self, must_wake: Callable[[], bool], asked_at: float | None) -> AbstractContextManager[Worker]:
+        """Registers the request as a worker of this queue. See `QueueWaiters.join`."""
         self.recheck()
-        return self._request.service.queue_waiters.join(self.start[:-1], must_wake)
+        return self._request.service.queue_waiters.join(self.start[:-1], must_wake, asked_at)
 
     def has_lease(self, lease: int) -> bool:
         """Whether the lease exists, which any caller may know."""

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 from unittest.mock import Mock
 
+import aiohttp
 import pytest
 
 from raftkv.client import Client, queue_protocol
 from raftkv.errors import NoLeader
+from raftkv.kv import queues
+from raftkv.kv.operations import Put, Transaction
 from raftkv.kv.operations.queues import AddJob, ClaimJob
+from raftkv.kv.operations.values import Move, MoveValues, ReserveObject, TrimHistory
 from raftkv.levels import WITH_QUEUES
 from raftkv.service import queue_waiters
 from raftkv.service.capacity import Quota
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node
 from tests.contract.plain import Reply
+from tests.contract.test_cold_values import running_node, write
 from tests.support.waiting import until
+
+LOOPING = {"protect_last_attempt": True}
 
 
 async def add(node: Node, value: bytes = b"job") -> Reply:
@@ -111,25 +119,138 @@ async def test_a_worker_that_leaves_during_its_claim_costs_the_job_no_attempt(
     assert (job["attempt"], job["previous_error"]) == (2, "why")
 
 
-async def test_a_last_attempt_goes_only_to_a_worker_that_asks_again(node: Node, monkeypatch) -> None:
-    options = {"attempts_max": 2, "protect_last_attempt": True}
-    first, paused, running, other = [await start_waiter(node, **options) for _ in range(4)]
-    await add(node)
-    job = (await first).json["job"]
-    monkeypatch.setattr(queue_waiters, "INVITATION_S", 0)
-    expire = queue_waiters.QueueWaiters._expire
+@pytest.fixture
+def stale(monkeypatch) -> None:
+    """No request that has waited is fresh, and no invitation expires by itself."""
+    monkeypatch.setattr(queue_waiters, "FRESH_S", 0)
+    monkeypatch.setattr(queue_waiters, "INVITATION_S", 3_600)
 
-    def expire_only_once(*arguments: object) -> None:
-        monkeypatch.setattr(queue_waiters, "INVITATION_S", 3_600)
-        expire(*arguments)
 
-    monkeypatch.setattr(queue_waiters.QueueWaiters, "_expire", expire_only_once)
-    await finish(node, "fail", job, backoff_ms=0)
-    assert (await paused).json["job"] is (await running).json["job"] is None
-    assert (await claim(node, wait="60s", **options)).json["job"]["attempt"] == 2
+async def assert_invited(*waiters: asyncio.Task[Reply]) -> None:
+    for reply in await asyncio.gather(*waiters):
+        assert (reply.json["job"], reply.json["invited"]) == (None, True)
+
+
+async def dismiss(node: Node, waiters: list[asyncio.Task[Reply]]) -> None:
+    node.service.retire()
+    await asyncio.gather(*waiters)
+
+
+@pytest.mark.parametrize("attempts_max", [1, 10, None])
+@pytest.mark.usefixtures("stale")
+async def test_every_attempt_goes_only_to_a_worker_that_asks_again(node: Node, attempts_max: int) -> None:
+    options = {"attempts_max": attempts_max, **LOOPING}
+    first, plain = await start_waiter(node, **options), await start_waiter(node)
     await add(node)
-    assert (await other).json["job"]["id"] == 2
+    await assert_invited(first)
+    assert (await claim(node, wait="60s", **options)).json["job"]["attempt"] == 1
+    await add(node)
+    assert (await plain).json["job"]["id"] == 2
+    assert (await claim(node, wait="1ms", **options)).json["invited"] is False
     assert node.service.queue_waiters._queues == {}
+
+
+@pytest.mark.usefixtures("stale")
+async def test_a_job_gets_past_many_stopped_workers_in_few_rounds(node: Node) -> None:
+    waiters = [await start_waiter(node, **LOOPING) for _ in range(22)]
+    queue = node.service.queue_waiters._queues[b"q"]
+    await add(node)
+    for invited in (1, 5, 21):
+        await assert_invited(*waiters[:invited])
+        assert waiting(node) == 22 - invited
+        queue._expire(*queue.invitations.values())
+    await assert_invited(*waiters)
+    assert (await claim(node)).json["job"]["attempt"] == 1
+
+
+@pytest.mark.usefixtures("stale")
+async def test_an_unanswered_invitation_expires(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(queue_waiters, "INVITATION_S", 0)
+    stopped, plain = await start_waiter(node, **LOOPING), await start_waiter(node)
+    await add(node)
+    await assert_invited(stopped)
+    assert (await plain).json["waited_ms"] < 60_000
+
+
+@pytest.mark.usefixtures("stale")
+async def test_an_invitation_that_is_answered_on_another_node_delays_no_later_job(node: Node) -> None:
+    waiters = [await start_waiter(node, **LOOPING) for _ in range(3)]
+    for lease in (1, 2):
+        await add(node)
+        await assert_invited(waiters[lease - 1])
+        await write(node, ClaimJob(b"q", 3_600_000, lease=lease))
+    await until(lambda: not node.service.queue_waiters._queues[b"q"].invitations)
+    assert waiting(node) == 1
+    await dismiss(node, waiters)
+
+
+async def test_a_busy_worker_needs_no_invitation_however_many_are_idle(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(queue_waiters, "FRESH_S", 3_600)
+    idle = [await start_waiter(node, **LOOPING) for _ in range(3)]
+    for id in (1, 2):
+        busy = await start_waiter(node, **LOOPING)
+        await add(node)
+        assert ((await busy).json["job"]["id"], waiting(node)) == (id, 3)
+    await dismiss(node, idle)
+
+
+@pytest.mark.usefixtures("stale")
+async def test_waking_workers_takes_linear_work(node: Node, monkeypatch) -> None:
+    waiters = [await start_waiter(node, **LOOPING) for _ in range(50)]
+    monkeypatch.setattr(queues, "_is_unclaimed", examined := Mock(wraps=queues._is_unclaimed))
+    await write(node, Transaction((), tuple(Put(b"q/jobs/%012d" % id, b"") for id in range(40)), ()))
+    await asyncio.gather(*waiters[:40])
+    assert waiting(node) == 10
+    assert examined.call_count < 5 * 40
+    await dismiss(node, waiters)
+
+
+async def offload(node: Node, key: bytes, *, is_lost: bool) -> None:
+    """Moves the key's value to the backup store of a `running_node`."""
+    item = node.service.machine.get(key)
+    await write(node, TrimHistory(node.service.machine.revision))
+    number = (await write(node, ReserveObject(item.size, 60_000))).object
+    if not is_lost:
+        node.store.objects.write(number, item.value)
+    move = Move(key, item.mod_revision, 0, item.size, hashlib.sha256(item.value).digest())
+    assert (await write(node, MoveValues(number, item.size, (move,)))).count == 1
+
+
+async def test_a_job_whose_value_is_lost_uses_up_its_attempts_and_blocks_no_other(monkeypatch) -> None:
+    monkeypatch.setattr("raftkv.api.queues.BACKOFF_MS", 300_000)
+    async with running_node() as node:
+        await add(node, bytes(2_000))
+        await add(node)
+        await offload(node, b"q/jobs/000000000001", is_lost=True)
+        reply = (await claim(node, attempts_max=2)).json
+        assert (reply["job"]["id"], reply["dead_letters"]) == (2, [])
+        await node.http("DELETE", "/v1/kv/q/taken/000000000001")
+        reply = (await claim(node, attempts_max=2)).json
+        assert (reply["job"], reply["dead_letters"]) == (None, [{"id": 1, "attempts": 2}])
+        assert node.service.machine.get(b"q/errors/000000000001").value.startswith(b"value_lost: ")
+
+
+async def test_an_outage_of_the_backup_store_costs_no_attempt() -> None:
+    async with running_node() as node:
+        await add(node, b"x" * 2_000)
+        await offload(node, b"q/jobs/000000000001", is_lost=False)
+        node.store.down = True
+        assert (await claim(node)).json["code"] == "store_unavailable"
+        node.store.down = False
+        job = (await claim(node, wait="60s")).json["job"]
+        assert (job["attempt"], job["value"]) == (1, "x" * 2_000)
+
+
+@pytest.mark.parametrize("target", ["queues/claim?queue=q", "locks/a"])
+@pytest.mark.parametrize("chunked", [None, True])
+@pytest.mark.parametrize(("body", "status"), [(b"", 200), (b"{}", 415)])
+async def test_only_a_body_needs_the_json_media_type(
+    node: Node, target: str, chunked: bool | None, body: bytes, status: int
+) -> None:
+    url = f"http://127.0.0.1:{node.api.port}/v1/{target}"
+    async with aiohttp.request("POST", url, data=body, chunked=chunked) as response:
+        assert response.request_info.headers["Content-Type"] == "application/octet-stream"
+        assert response.status == status
 
 
 async def test_a_take_that_is_canceled_before_its_job_arrives_costs_no_attempt(

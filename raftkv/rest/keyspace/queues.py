@@ -17,7 +17,16 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.authorization import permit
-from raftkv.api.queues import JobRequest, finish, has_queues, require_queues
+from raftkv.api.queues import (
+    BACKOFF_MS,
+    BACKOFF_MS_MAX,
+    JobRequest,
+    attempts_limit,
+    finish,
+    has_queues,
+    require_queues,
+    stored_error,
+)
 from raftkv.api.request import (
     Planned,
     Request,
@@ -46,7 +55,6 @@ from raftkv.wire.parsing import (
 from raftkv.wire.responses import Response, envelope, json_response
 
 ATTEMPTS_DEFAULT: Final = 10
-ERROR_CHARACTERS_MAX: Final = 1_000
 
 _Attempts = Annotated[int, msgspec.Meta(ge=1, le=(1 << 31) - 1)]
 _DelayMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
@@ -56,8 +64,8 @@ class ClaimJobBody(msgspec.Struct, forbid_unknown_fields=True):
     """`ttl` is the time to live of the claim's lease, and `wait` the longest time to wait for a job. A job
     that has already had `attempts_max` attempts becomes a dead letter, and null means no limit. While the
     claim lasts, a request with the same new `lease` ID or idempotency key returns the same job. With
-    `protect_last_attempt`, the wait ends without a job if a last attempt becomes ready, and the next request
-    claims it. A worker that was paused while it waited then cannot use up that attempt."""
+    `protect_last_attempt`, the wait can end with `invited` instead of a job, and the next request claims the
+    job. A worker that has stopped while it waited then cannot use up any attempt."""
 
     ttl: str | int | float = "10s"
     wait: str | int | float = 0
@@ -73,8 +81,8 @@ class FailJobBody(msgspec.Struct, forbid_unknown_fields=True):
 
     error: str = ""
     attempts_max: _Attempts | None = ATTEMPTS_DEFAULT
-    backoff_ms: _DelayMs = 1_000
-    backoff_ms_max: _DelayMs = 300_000
+    backoff_ms: _DelayMs = BACKOFF_MS
+    backoff_ms_max: _DelayMs = BACKOFF_MS_MAX
 
 
 class ReleaseJobBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -141,7 +149,7 @@ async def claim_job(request: Request) -> Response:
         command,
         wait_s=wait_s,
         attempts_max=body.attempts_max or 0,
-        protects_last_attempt=body.protect_last_attempt,
+        accepts_invitation=body.protect_last_attempt,
     )
     await require_queues(request)
     request.extend_deadline(wait_s)
@@ -150,8 +158,10 @@ async def claim_job(request: Request) -> Response:
     response = schemas.JobClaim(
         job=None if claimed is None else _described(command, claimed),
         dead_letters=[
-            {"id": id_of(_number(queue, each)), "attempts": each.attempt - 1} for each in wanted.dead_letters
+            {"id": id_of(_number(queue, each)), "attempts": attempts}
+            for each, attempts in wanted.dead_letters
         ],
+        invited=wanted.is_invited,
         waited_ms=int(wanted.waited_s * 1000),
         waiters=wanted.waiters,
     )
@@ -192,11 +202,8 @@ def _number(queue: bytes, claimed: JobClaimed) -> bytes:
 async def fail_job(request: Request) -> Response:
     queue, token, lease = _claim_of(request)
     body = await read_body(request, FailJobBody, '{"error": "why", "attempts_max": 10, "backoff_ms": 1000}')
-    # A worker without write permission on the dead letters can still delay a job, but the job then has no
-    # limit on attempts.
-    may_write_dead = request.caller.may_all("write", JobKeys(queue).dead)
-    attempts_max = (body.attempts_max or 0) if may_write_dead else 0
-    error = _stored_error(request, body.error)
+    attempts_max = attempts_limit(request, queue, body.attempts_max or 0)
+    error = stored_error(request, body.error)
     return await _finish(
         request, FailJob(queue, token, error, attempts_max, body.backoff_ms, body.backoff_ms_max, lease=lease)
     )
@@ -206,16 +213,12 @@ async def release_job(request: Request) -> Response:
     queue, lease = _required(request, "queue"), _required(request, "lease")
     token = request.query.get("token", 0)
     body = await read_body(request, ReleaseJobBody, "{}")
-    return await _finish(request, ReleaseJob(queue, token, _stored_error(request, body.error), lease=lease))
+    return await _finish(request, ReleaseJob(queue, token, stored_error(request, body.error), lease=lease))
 
 
 async def _finish(request: Request, command: FailJob | ReleaseJob) -> Response:
     await require_queues(request)
     return _encode(200, request, await finish(request, command))
-
-
-def _stored_error(request: Request, text: str) -> bytes:
-    return text[:ERROR_CHARACTERS_MAX].encode()[: request.limits.etcd_value_bytes_max]
 
 
 def _claim_of(request: Request) -> tuple[bytes, int, int]:

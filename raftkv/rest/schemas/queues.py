@@ -42,6 +42,7 @@ class DeadLetter(TypedDict):
 class JobClaim(TypedDict):
     job: Job | None
     dead_letters: Annotated[list[DeadLetter], doc("Jobs that this request found without attempts left.", [])]
+    invited: Annotated[bool, doc("A job is ready, and another request is needed to claim it.", False)]
     waited_ms: Annotated[Count, doc("How long the request waited before the job's TTL started.", 0)]
     waiters: Annotated[Count, doc("The number of workers that wait for this queue on this node.", 0)]
 
