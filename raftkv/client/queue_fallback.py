@@ -1,14 +1,12 @@
 """Runs a queue with transactions, until every member of the cluster has been upgraded to 0.8.0.
 
 This is deliberately simple: each claim lists all other claims, and every change wakes every worker.
-
-A worker *claims* a job with a key that is attached to its lease, so the job becomes available again if the
-worker dies. A job that has used up its attempts is set aside as a *dead letter*.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -24,22 +22,34 @@ from raftkv.client.queue_protocol import (
     QueueClient,
     RetryPolicy,
     is_absent,
+    is_too_large,
+    is_unreadable,
     log_dead_letter,
+    next_keys,
     put_job,
+    unused_keys,
 )
 from raftkv.client.responses import (
     NO_STATUS,
+    BadRequest,
     ClientError,
     Compacted,
     LockLost,
+    NotARaftkv,
+    NotFound,
     Problem,
 )
-from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put
+from raftkv.client.transactions import Compare, Delete, Increment, Operation, Put
 from raftkv.client.transport.requests import requests_of
 from raftkv.system.clock import now_s
 
 TRIED_JOBS: Final = 32  # If other workers claim all of these first, the queue is listed again.
+DEAD_LETTER_RETRY_S: Final = 60.0
 
+# The keys of a queue such as `shop/jobs` are not jobs of the queue `shop`.
+_NESTED_KEY: Final = re.compile(
+    r"(?:\A|/)(?:last\Z|spare/|(?:jobs|taken|fence|attempts|errors|dead)/[0-9]{12})"
+)
 _TTL_S_MIN: Final = 0.1
 _DOUBLINGS_MAX: Final = 64
 _JITTER_MIN: Final = 0.8
@@ -56,18 +66,39 @@ class QueueTransactions:
         self._name = name
         self._ttl_s = ttl_s
         self._policy = policy
+        self._may_read: bool | None = None  # whether the token may read the whole queue, once that is known
 
     async def add(self, value: bytes) -> int:
+        """Unlike a put, a transaction has the same size limit as `/v1/queues/add`."""
         client = self._client
+        if self._may_read is None:
+            self._may_read = await self._has_read_grant()
         while True:
-            id = (await client.incr(f"{self._name}/last")).value
-            key = JobKeys(self._name, id).job
-            if await is_absent(client, key):
-                # A plain put could accept a value above `--value-bytes-max` by offloading it to the backup
-                # store, and the transaction that claims the job could then not return it. So the job is
-                # written with a transaction, which rejects a value that would need offloading.
-                await client.txn(success=[put_job(key, value)])
-                return id
+            keys = await next_keys(client, self._name)
+            condition = keys.are_unused() if self._may_read else []
+            if not condition and not await is_absent(client, keys.job):
+                continue
+            try:
+                if (await client.txn(condition, [put_job(keys.job, value)])).succeeded:
+                    return int(keys.number)
+            except BadRequest as error:
+                if not condition or error.problem.code != "forbidden":
+                    raise
+                self._may_read = False
+
+    async def _has_read_grant(self) -> bool:
+        """Consults the token instead of just trying, because each denial counts toward an alert."""
+        requests = requests_of(self._client)
+        if not requests.connections.has_credentials:
+            return True
+        try:
+            grants = (await requests.read("/v1/tokens/self")).json().get("grants")
+        except (BadRequest, NotFound, NotARaftkv):
+            return True
+        return not grants or any(
+            grant["role"] != "write" and f"{self._name}/".startswith(grant.get("prefix", ""))
+            for grant in grants
+        )
 
     async def claim(self, lease: str, wait_s: float) -> Claim | None:
         client, prefix = self._client, f"{self._name}/"
@@ -78,7 +109,7 @@ class QueueTransactions:
                 # If a worker died during the job's last attempt, the job must not run again.
                 if not self._is_last(claim.attempt - 1):
                     return claim
-                await self._make_dead_letter(claim, claim.attempt - 1, claim.previous_error or _ABANDONED)
+                await self._set_aside(claim, claim.attempt - 1, claim.previous_error or _ABANDONED)
             elif not ready:
                 if not wait_s:
                     return None
@@ -96,7 +127,7 @@ class QueueTransactions:
         async with aclosing(self._client.list(folders.job, keys_only=True)) as items:
             async for item in items:
                 keys = JobKeys(self._name, item.key.removeprefix(folders.job))
-                if keys.claim not in claimed:
+                if keys.claim not in claimed and not _NESTED_KEY.search(keys.number):
                     ready.append(keys)
                 if len(ready) == TRIED_JOBS:
                     break
@@ -111,14 +142,12 @@ class QueueTransactions:
                 claims = [Put(key, "", lease=lease) for key in (keys.claim, keys.fence_prefix + lease)]
                 result = await client.txn(
                     is_ready,
-                    [Get(keys.job), Increment(keys.attempts), Delete(keys.error, previous=True), *claims],
+                    [Increment(keys.attempts), Delete(keys.error, previous=True), *claims],
                 )
                 if result.succeeded:
-                    job, attempts, deleted, *_ = result.responses
+                    attempts, deleted, *_ = result.responses
                     reason = deleted["prev"]["value"].decode(errors="replace") if deleted.get("prev") else ""
-                    return Claim(
-                        keys, job["value"], attempts["value"], result.revision, lease, reason, sent_at
-                    )
+                    return Claim(keys, None, attempts["value"], result.revision, lease, reason, sent_at)
                 self.races_lost += 1
         except asyncio.CancelledError:
             await release_lease(client, lease, self._ttl_s)
@@ -140,9 +169,9 @@ class QueueTransactions:
 
     async def fail(self, claim: Claim, error: str) -> None:
         if self._is_last(claim.attempt):
-            await self._make_dead_letter(claim, claim.attempt, error)
+            await self._set_aside(claim, claim.attempt, error)
             return
-        key, policy = claim.keys.claim, self._policy
+        key, policy = claim.keys.claim, self._policy.for_failure_of(claim)
         delay_s = min(policy.backoff_s * 2.0 ** min(claim.attempt - 1, _DOUBLINGS_MAX), policy.backoff_s_max)
         delay_s *= requests_of(self._client).random.uniform(_JITTER_MIN, 1.0)
         # The claim's key stays until its TTL expires, which keeps workers from the job during the backoff.
@@ -157,20 +186,46 @@ class QueueTransactions:
     def _is_last(self, attempt: int) -> bool:
         return self._policy.attempts_max is not None and attempt >= self._policy.attempts_max
 
-    async def _make_dead_letter(self, claim: Claim, attempts: int, error: str) -> None:
+    async def _set_aside(self, claim: Claim, attempts: int, error: str) -> None:
+        """Handles a job without attempts left. If it can't be moved, it is delayed, or it would block the
+        queue."""
         keys = claim.keys
-        others: list[Operation] = [Delete(keys.job), Delete(keys.claim), Put(keys.attempts, str(attempts))]
         with suppress(LockLost):
-            await self._finish(claim, [put_job(keys.dead, claim.value), *others], error)
-            log_dead_letter(self._name, keys.id, attempts)
+            try:
+                await self._move(claim, attempts, error)
+            except NotFound:  # The job was deleted.
+                await self.complete(claim)
+            except ClientError as cause:
+                if not (is_out_of_space(cause) or is_too_large(cause) or is_unreadable(cause)):
+                    raise
+                delay = Put(keys.claim, BACKING_OFF, ttl_s=DEAD_LETTER_RETRY_S)
+                await self._finish(claim, [delay, Put(keys.attempts, str(attempts))], error)
 
-    async def _finish(self, claim: Claim, operations: Sequence[Operation | Json], error: str = "") -> None:
+    async def _move(self, claim: Claim, attempts: int, error: str) -> None:
+        """Moves a job to the dead letters, without overwriting one that has the same ID."""
+        client, keys = self._client, claim.keys
+        value = (await client.get(keys.job)).value if claim.value is None else claim.value
+        target = keys if await is_absent(client, keys.dead) else await unused_keys(client, self._name)
+        removal = [Delete(keys.job), Delete(keys.claim)]
+        if target is not keys and attempts < claim.attempt:
+            # The count may be the dead letter's, since not every producer can see that an ID is in use. This
+            # job may never have run, so it starts again under the new ID.
+            requeued: list[Operation | Json] = [put_job(target.job, value), Put(keys.attempts, str(attempts))]
+            await self._finish(claim, [*requeued, *removal], claim.previous_error)
+            return
+        moved: list[Operation | Json] = [put_job(target.dead, value), Put(target.attempts, str(attempts))]
+        await self._finish(claim, [*moved, *removal], error, target.error)
+        log_dead_letter(self._name, target.id, attempts)
+
+    async def _finish(
+        self, claim: Claim, operations: Sequence[Operation | Json], error: str = "", error_key: str = ""
+    ) -> None:
         """Ends the attempt, and stores the error if there is space for it."""
         keys = claim.keys
         steps = [
             *operations,
             Delete(keys.fence_prefix + claim.lease),
-            *([Put(keys.error, error)] if error else []),
+            *([Put(error_key or keys.error, error)] if error else []),
         ]
         try:
             result = await self._client.txn([Compare(keys.claim, "lease", "==", claim.lease)], steps)

@@ -1,8 +1,4 @@
-"""The requests that add, claim and finish jobs. `kv/queues.py` describes a queue's keys.
-
-A worker *claims* a job with a key that is attached to its lease, so the job becomes available again if the
-worker dies. A job that has used up its attempts is set aside as a *dead letter*.
-"""
+"""The requests that add, claim and finish jobs. `kv/queues.py` describes a queue's keys."""
 
 from __future__ import annotations
 
@@ -10,8 +6,10 @@ import asyncio
 import base64
 import logging
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from raftkv.client.coordination import Coordination
@@ -19,7 +17,7 @@ from raftkv.client.durations import seconds_text
 from raftkv.client.encoding import Json, fields_of_key, key_of, value_of
 from raftkv.client.reads import Reads
 from raftkv.client.responses import ClientError, PreconditionFailed, integer_of
-from raftkv.client.transactions import Transactions
+from raftkv.client.transactions import Compare, Transactions
 from raftkv.client.transport.requests import (
     ATTEMPT_SECONDS_FIRST,
     TIMEOUT_SECONDS_MAX,
@@ -36,6 +34,10 @@ from raftkv.system.clock import now_s
 log = logging.getLogger("raftkv.client")
 
 BACKING_OFF: Final = b"backoff"  # The value of a claim's key while a failed job waits for its retry.
+BACKOFF_S: Final = 1.0
+BACKOFF_S_MAX: Final = 300.0
+# A node may claim a job for a poll of this age without asking back (`FRESH_S` in `queue_waiters.py`).
+FRESH_POLL_S: Final = 0.15
 
 _DIGITS_MAX: Final = 19
 _TTL_S_MAX: Final = 365 * 86_400
@@ -62,12 +64,21 @@ class JobKeys:
     def id(self) -> int | None:
         return int(self.number) if self.number.isdecimal() else None
 
+    def are_unused(self) -> list[Compare]:
+        """Returns the condition under which a job with this ID inherits nothing from another."""
+        keys = (self.job, self.dead, self.claim, self.attempts, self.error)
+        return [Compare(key, "exists", "==", False) for key in keys]
+
+
+class Invited:
+    """A job is ready, but the node claims it only for a new request, which proves that the worker runs."""
+
 
 class Claim(NamedTuple):
     """A job that belongs to a worker for as long as its `lease` exists."""
 
     keys: JobKeys
-    value: bytes
+    value: bytes | None  # None until it is read from its key, unless it came with the claim
     attempt: int
     token: int
     lease: str
@@ -90,6 +101,10 @@ class RetryPolicy:
             if not 0 <= delay_s <= _TTL_S_MAX:
                 raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {delay_s}")
 
+    def for_failure_of(self, claim: Claim) -> RetryPolicy:
+        """An unreadable job gets the default backoff, as on a node. With none, `take` could spin on it."""
+        return RetryPolicy(self.attempts_max, BACKOFF_S, BACKOFF_S_MAX) if claim.value is None else self
+
 
 def is_unsupported(error: ClientError) -> bool:
     """Whether a member is too old for `/v1/queues`, or a proxy allows only the routes of earlier releases."""
@@ -101,7 +116,7 @@ class QueueRequests:
 
     def __init__(self, client: QueueClient, name: str, ttl_s: float, policy: RetryPolicy) -> None:
         self.waiters = 0  # how many other workers were waiting at the latest claim
-        self._client = client
+        self._polled_at = -math.inf
         self._requests = requests_of(client)
         self._name = name
         self._query = fields_of_key(name, "queue")
@@ -114,7 +129,9 @@ class QueueRequests:
         response = await self._requests.write(Request("POST", "/v1/queues/add", self._query, value, headers))
         return integer_of(response.json(), "id")
 
-    async def claim(self, lease: str, wait_s: float) -> Claim | None:
+    async def claim(
+        self, lease: str, wait_s: float, on_progress: Callable[[], None]
+    ) -> Claim | Invited | None:
         """Claims a job under this new lease. Repeating the call with the same lease returns the same job.
 
         A request that waits is sent only once, because a retry would start the wait again."""
@@ -127,8 +144,13 @@ class QueueRequests:
             "lease": lease,
             "protect_last_attempt": True,
         }
-        request = replace(json_request("POST", "/v1/queues/claim", body, self._query), wait_s=wait_s)
+        request = replace(
+            json_request("POST", "/v1/queues/claim", body, self._query),
+            wait_s=wait_s,
+            on_progress=on_progress,
+        )
         if wait_s:
+            self._polled_at = sent_at
             response = await requests.poll(request, requests.deadline(wait_s + ATTEMPT_SECONDS_FIRST))
         else:
             response = await requests.send_to_leader(request, None)
@@ -137,11 +159,9 @@ class QueueRequests:
         for dead in document["dead_letters"]:
             log_dead_letter(self._name, dead["id"], dead["attempts"])
         if (job := document["job"]) is None:
-            return None
+            return Invited() if document.get("invited") else None
         with requests.writing(None):  # The cache must not serve the keys from before the claim.
             keys, value = JobKeys(self._name, key_of(job).removeprefix(f"{self._name}/jobs/")), value_of(job)
-        if value is None:  # The job's key has a value that is too large to be included in the response.
-            value = (await self._client.get(keys.job)).value
         renewed_at = sent_at + document["waited_ms"] / 1000
         return Claim(keys, value, job["attempt"], job["token"], lease, job["previous_error"], renewed_at)
 
@@ -149,11 +169,12 @@ class QueueRequests:
         await self._requests.write(Request("POST", "/v1/queues/complete", self._query_of(claim)))
 
     async def fail(self, claim: Claim, error: str) -> None:
+        policy = self._policy.for_failure_of(claim)
         body: Json = {
             "error": error,
             "attempts_max": self._attempts_max,
-            "backoff_ms": math.ceil(self._policy.backoff_s * 1000),
-            "backoff_ms_max": math.ceil(self._policy.backoff_s_max * 1000),
+            "backoff_ms": math.ceil(policy.backoff_s * 1000),
+            "backoff_ms_max": math.ceil(policy.backoff_s_max * 1000),
         }
         response = await self._requests.write(
             json_request("POST", "/v1/queues/fail", body, self._query_of(claim))
@@ -172,6 +193,9 @@ class QueueRequests:
         request = json_request("POST", "/v1/queues/release", {}, {**self._query, "lease": lease})
 
         async def send() -> None:
+            # A proxy may keep the poll open, so it could still claim a job after an immediate release.
+            if (fresh_for_s := self._polled_at + FRESH_POLL_S - now_s()) > 0:
+                await asyncio.sleep(fresh_for_s)
             with suppress(Exception):  # The client may even be closed by now.
                 await self._requests.send_to_leader(request, min(self._ttl_s, TIMEOUT_SECONDS_MAX))
 
@@ -195,6 +219,27 @@ def put_job(key: str, value: bytes) -> Json:
     """Returns the operation that stores a job. It uses base64, because JSON escapes could make a job six
     times as large and exceed the request limit."""
     return {"put": {**fields_of_key(key), "base64": base64.b64encode(value).decode()}}
+
+
+def is_too_large(error: ClientError) -> bool:
+    return error.problem.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+
+
+def is_unreadable(error: ClientError) -> bool:
+    """Whether a read has failed because of its value, so that other jobs may still be readable."""
+    return error.problem.code in ("value_lost", "stream_cut", "digest_mismatch")
+
+
+async def next_keys(client: QueueClient, queue: str) -> JobKeys:
+    """Allocates an ID. It may be in use, because a revert or an import can lower the counter."""
+    return JobKeys(queue, (await client.incr(f"{queue}/last")).value)
+
+
+async def unused_keys(client: QueueClient, queue: str) -> JobKeys:
+    while True:
+        keys = await next_keys(client, queue)
+        if (await client.txn(keys.are_unused())).succeeded:
+            return keys
 
 
 async def is_absent(client: QueueClient, key: str) -> bool:

@@ -12,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+import tempfile
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Literal
+from typing import IO, Any, Final, Literal
 
 from raftkv.client.compat import Compat
 from raftkv.client.coordination import (
@@ -26,6 +26,7 @@ from raftkv.client.coordination import (
     RETRY_S,
     Keepalive,
     lease_ttl_s,
+    new_lease_id,
     release_lease,
 )
 from raftkv.client.durations import Duration, seconds
@@ -36,15 +37,21 @@ from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.queue_fallback import QueueTransactions
 from raftkv.client.queue_protocol import (
     BACKING_OFF,
+    BACKOFF_S,
+    BACKOFF_S_MAX,
     Claim,
+    Invited,
     JobKeys,
     QueueClient,
     QueueRequests,
     RetryPolicy,
     count_of,
     is_absent,
+    is_too_large,
+    is_unreadable,
     is_unsupported,
     put_job,
+    unused_keys,
 )
 from raftkv.client.reads import Reads
 from raftkv.client.responses import (
@@ -60,9 +67,11 @@ from raftkv.client.responses import (
     deadline_exceeded,
     transient,
 )
-from raftkv.client.transactions import Compare, Delete
-from raftkv.client.transport.requests import ANSWER_SECONDS, requests_of
+from raftkv.client.transactions import Compare, Delete, Put
+from raftkv.client.transport.downloads import BLOCK_BYTES, UNCOMPRESSED, ValueReader
+from raftkv.client.transport.requests import ANSWER_SECONDS, STALL_SECONDS, Request, at_key, requests_of
 from raftkv.system.clock import now_s
+from raftkv.system.threads import in_thread
 
 log = logging.getLogger("raftkv.client")
 
@@ -70,15 +79,17 @@ log = logging.getLogger("raftkv.client")
 CLAIM_S: Final = 2 * ANSWER_SECONDS
 PROBES_PER_CLAIM: Final = 4  # how many reads test for that silence within CLAIM_S
 ATTEMPTS_MAX: Final = 10
-BACKOFF_S: Final = 1.0
-BACKOFF_S_MAX: Final = 300.0
 ERROR_CHARACTERS_MAX: Final = 1000
 
 # A worker notices a frozen node only when its long poll is overdue, but short polls by many workers are
 # expensive. So a poll has a random length, whose range grows with the number of workers that are waiting.
 POLL_S_MIN: Final = 5.0
 POLL_S_PER_WAITER: Final = 0.5
-POLL_S_MAX: Final = 45.0  # Proxies commonly cut off a silent request after 50 or 60 s.
+# Envoy cuts off a silent request after 15 s, and many other proxies after 30 s. nginx then avoids the node.
+POLL_S_MAX: Final = 14.0
+
+TRANSACTION_VALUE_BYTES: Final = 1536 << 10  # the default size limit for a value in a transaction
+SINGLE_READS: Final = 100  # After a listing has met a lost value, this many keys are read one by one.
 
 _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None means no limit
 
@@ -131,7 +142,7 @@ class Job(_WithLease):
 @dataclass(frozen=True, slots=True)
 class JobStatus:
     """The status of a job. `error` describes the last failed attempt, and is empty if no attempt has
-    failed."""
+    failed. `value` is empty for a large value, and for one that the backup store has lost."""
 
     id: int
     state: JobState
@@ -226,7 +237,8 @@ class Queue:
 
         If `timeout_s` is set, raises QueueEmpty when no job becomes available in that time. Use 0 to return
         without waiting. If no node responds, Unavailable is raised at most two seconds after the timeout. If
-        the cluster is responding slowly, the call can additionally take up to the client timeout.
+        the cluster is responding slowly, the call can additionally take up to the client timeout. A job that
+        has begun to arrive is awaited for as long as its download makes progress.
 
         If the block raises an exception, the job is scheduled for a retry or moved to the dead-letter queue,
         and the exception propagates. If the block is canceled or interrupted, the attempt is counted, but the
@@ -238,6 +250,7 @@ class Queue:
             raise ValueError(f"timeout_s must be at least 0, or None, not {timeout_s}")
         until = math.inf if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         claim, protocol = await self._claim(until)
+        assert claim.value is not None
         job = Job(claim.keys.job, claim.value, claim.attempt, claim.token)
         lease = _JobLease(self._client, claim, self._ttl_s)
         object.__setattr__(job, "_lease", lease)
@@ -248,9 +261,8 @@ class Queue:
                 await lease.end_with(protocol.release(claim))
             raise
         except Exception as error:
-            reason = f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]
             with suppress(ClientError):  # The block's own error matters more.
-                await lease.end_with(protocol.fail(claim, reason.encode(errors="backslashreplace").decode()))
+                await lease.end_with(protocol.fail(claim, _reason_of(error)))
             raise
         else:
             await lease.end_with(protocol.complete(claim))
@@ -260,7 +272,10 @@ class Queue:
     def jobs(self, state: JobState | None = None) -> AsyncGenerator[JobStatus, None]:
         """Yields the jobs in queue order, followed by the dead letters. Use `state` to filter them. The
         results are not read at a single revision."""
-        folders = {folder: self._client.list(f"{self._name}/{folder}/") for folder in _folders_of(state)}
+        folders = {
+            folder: _list_despite_losses(self._client, f"{self._name}/{folder}/")
+            for folder in _folders_of(state)
+        }
 
         async def pages() -> Pages[JobStatus]:
             list_of = partial(_list_folder, self._client, self._name)
@@ -274,6 +289,8 @@ class Queue:
                     job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
                     if state in (None, job_state) and number.isdecimal():
                         error = (errors.get(number) or b"").decode(errors="replace")
+                        if item.value is None and not item.is_large:
+                            error = error or "value_lost: the backup store has lost the job"
                         tried = attempts.get(number, 0)
                         yield JobStatus(int(number), job_state, tried, error, item.value or b"")
 
@@ -287,18 +304,52 @@ class Queue:
         """Moves a dead letter back to the queue and resets its attempt count. Raises NotFound if the dead
         letter does not exist."""
         client, keys = self._client, JobKeys(self._name, id)
-        dead = await client.get(keys.dead, default=None)
-        if dead is not None:
-            target, deleted = keys, [keys.dead, keys.attempts, keys.error]
-            while not await is_absent(client, target.job):  # After a revert, another job can have this ID.
-                target = JobKeys(self._name, (await client.incr(f"{self._name}/last")).value)
-                deleted = [keys.dead]
+        # The value passes through a file, because a large one may not fit into memory.
+        with tempfile.SpooledTemporaryFile(TRANSACTION_VALUE_BYTES) as file:
+            try:
+                async with client.open(keys.dead) as dead:
+                    while block := await dead.read(BLOCK_BYTES):
+                        await in_thread(partial(file.write, block))
+            except NotFound:
+                raise self._not_found(f"dead letter {id}") from None
+            target, deleted = keys, [Delete(keys.dead), Delete(keys.attempts), Delete(keys.error)]
+            if not await is_absent(client, keys.job):  # After a revert, another job can have this ID.
+                target, deleted = await unused_keys(client, self._name), [Delete(keys.dead)]
             unchanged = Compare(keys.dead, "mod_revision", "==", dead.revision)
-            if (
-                await client.txn([unchanged], [put_job(target.job, dead.value), *map(Delete, deleted)])
+            may_fit = dead.sha256 is None or dead.size <= TRANSACTION_VALUE_BYTES
+            requeue = self._requeue if may_fit else self._requeue_by_upload
+            if not await requeue(target, file, unchanged, deleted):
+                raise self._not_found(f"dead letter {id}")
+
+    async def _requeue(
+        self, keys: JobKeys, file: IO[bytes], unchanged: Compare, deleted: list[Delete]
+    ) -> bool:
+        """Adds the job and deletes its dead letter atomically. Returns False if the latter has changed."""
+        file.seek(0)
+        try:
+            return (await self._client.txn([unchanged], [put_job(keys.job, file.read()), *deleted])).succeeded
+        except ClientError as error:
+            if not is_too_large(error):
+                raise
+        return await self._requeue_by_upload(keys, file, unchanged, deleted)
+
+    async def _requeue_by_upload(
+        self, keys: JobKeys, file: IO[bytes], unchanged: Compare, deleted: list[Delete]
+    ) -> bool:
+        """Like `_requeue`, for a job that fits into no transaction. A claim keeps workers from the copy,
+        which is attached to a lease until the dead letter is deleted. So an interrupted call leaves no
+        duplicate."""
+        client = self._client
+        file.seek(0)
+        async with client.lock(keys.fence_prefix.removesuffix("/"), ttl_s=self._ttl_s) as lock:
+            if not (
+                await client.txn([unchanged], [Put(keys.claim, BACKING_OFF, lease=lock.lease)])
             ).succeeded:
-                return
-        raise self._not_found(f"dead letter {id}")
+                return False
+            await client.put(keys.job, file, if_revision=0, lease=lock.lease)
+            detach = {"touch": fields_of_key(keys.job)}
+            result = await client.txn([unchanged], [detach, *deleted], lock=lock)
+            return result.succeeded
 
     async def delete(self, id: int) -> None:
         """Deletes a job or a dead letter. A worker that is processing the job receives LockLost. Raises
@@ -312,56 +363,96 @@ class Queue:
             raise self._not_found(f"job {id}")
 
     async def _claim(self, until: float) -> tuple[Claim, _Protocol]:
-        """Returns a claim, and the implementation (requests or the fallback) that made it and must also end
-        it. Raises like `take`."""
-        # The client chooses the ID, so that it can find or release its claim if a response is lost.
-        lease = f"{secrets.randbits(62) + 1:x}"
+        """Returns a claim with its value, and the implementation (requests or the fallback) that made it and
+        must also end it. Raises like `take`."""
+        clock = asyncio.get_running_loop().time
+        while True:
+            with closing(_Delivery(self._client, self._ttl_s)) as delivery:
+                claimed, protocol = await self._claim_or_cancel(delivery, max(until, clock()))
+                claim = await self._with_value(claimed, protocol, delivery)
+            if claim is not None:
+                return claim, protocol
+
+    async def _claim_or_cancel(self, delivery: _Delivery, until: float) -> tuple[Claim, _Protocol]:
         try:
-            async with self._silence_timeout(until):
-                claimed = await self._wait_for_job(lease, until)
+            async with self._silence_timeout(until, delivery):
+                claimed = await self._wait_for_job(delivery, until)
         except asyncio.CancelledError:
-            await self._protocol.cancel(lease, CANCELLED_S)
+            await self._protocol.cancel(delivery.lease, CANCELLED_S)
             raise
-        except (OutcomeUnknown, Unavailable):
-            await self._protocol.cancel(lease, 0)  # The caller's time has already run out.
+        except (OutcomeUnknown, Unavailable) as error:
+            if delivery.has_begun and error.problem.code in ("connection_lost", "deadline"):
+                # This attempt counts, or a job whose download always breaks off would block the queue.
+                await release_lease(self._client, delivery.lease, self._ttl_s, is_late=True)
+            else:
+                await self._protocol.cancel(delivery.lease, 0)  # The caller's time has already run out.
             raise
         if claimed is None:
             raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))
         return claimed
 
-    async def _wait_for_job(self, lease: str, until: float) -> tuple[Claim, _Protocol] | None:
+    async def _wait_for_job(self, delivery: _Delivery, until: float) -> tuple[Claim, _Protocol] | None:
         clock = asyncio.get_running_loop().time
         while True:
             longest_s = min(POLL_S_MIN + POLL_S_PER_WAITER * self._protocol.waiters, POLL_S_MAX)
             wait_s = max(0.0, min(self._requests.random.uniform(POLL_S_MIN, longest_s), until - clock()))
             try:
-                claim, protocol = await self._try_claim(lease, wait_s)
+                claim, protocol = await self._try_claim(delivery, wait_s)
             except (OutcomeUnknown, Unavailable):
                 if not wait_s:
                     raise
                 # A request that does not wait is retried on all nodes, so it detects an outage.
                 await asyncio.sleep(RETRY_S)
-                claim, protocol = await self._try_claim(lease, 0)
-            if claim is not None and now_s() - claim.renewed_at > self._ttl_s / 2:
-                claim = await self._renewed(claim)
-                if claim is None:
-                    continue
-            if claim is not None:
-                return claim, protocol
-            if clock() >= until:
+                claim, protocol = await self._try_claim(delivery, 0)
+            if isinstance(claim, Claim) and (current := await self._renewed(claim)):
+                return current, protocol
+            delivery.close()
+            if claim is None and clock() >= until:
                 return None
 
-    async def _try_claim(self, lease: str, wait_s: float) -> tuple[Claim | None, _Protocol]:
+    async def _try_claim(
+        self, delivery: _Delivery, wait_s: float
+    ) -> tuple[Claim | Invited | None, _Protocol]:
         try:
-            return await self._protocol.claim(lease, wait_s), self._protocol
+            return await self._protocol.claim(delivery.lease, wait_s, delivery.note_progress), self._protocol
         except ClientError as error:
             if not is_unsupported(error):
                 raise
-        return await self._fallback.claim(lease, wait_s), self._fallback
+        return await self._fallback.claim(delivery.lease, wait_s), self._fallback
+
+    async def _with_value(self, claim: Claim, protocol: _Protocol, delivery: _Delivery) -> Claim | None:
+        """Reads a job that did not come with its claim. If the job is at fault, this fails the attempt and
+        returns None. An outage costs no attempt."""
+        if claim.value is not None:
+            return claim
+        delivery.note_progress()
+        try:
+            value = await self._download(claim.keys.job, delivery)
+            return await self._renewed(claim._replace(value=value))
+        except NotFound:  # The job was deleted, so only its other keys are left.
+            ending = protocol.complete(claim)
+        except (ClientError, asyncio.CancelledError) as error:
+            if not (isinstance(error, ClientError) and is_unreadable(error)):
+                await _release_briefly(claim, protocol)
+                raise
+            log.warning("job_unreadable key=%r reason=%s", claim.keys.job, error)
+            ending = protocol.fail(claim, _reason_of(error))
+        with suppress(LockLost):
+            await ending
+        return None
+
+    async def _download(self, key: str, delivery: _Delivery) -> bytes:
+        """Unlike `get`, this has no time limit while the value is arriving, whatever its size."""
+        request = Request("GET", *at_key(key, {}), headers=UNCOMPRESSED, on_progress=delivery.note_progress)
+        response = await self._requests.send_to_leader(request, None)
+        with closing(ValueReader(self._requests, request, response, None)) as reader:
+            return await reader.read()
 
     async def _renewed(self, claim: Claim) -> Claim | None:
-        """Renews a claim that has arrived late, after retries or a pause. Returns None if it has expired."""
+        """Renews the claim if it has arrived late. Returns None if it has expired."""
         sent_at = now_s()
+        if sent_at - claim.renewed_at <= self._ttl_s / 2:
+            return claim
         try:
             await self._client.keep_lease(claim.lease)
         except NotFound:
@@ -372,11 +463,12 @@ class Queue:
         return claim._replace(renewed_at=sent_at)
 
     @asynccontextmanager
-    async def _silence_timeout(self, until: float) -> AsyncIterator[None]:
+    async def _silence_timeout(self, until: float, delivery: _Delivery) -> AsyncIterator[None]:
         """Raises Unavailable if the cluster is silent for CLAIM_S after `until`.
 
         One write can take longer than that on slow disks. Reads wait for no disk, so they tell a slow cluster
         from a dead one. Each read that succeeds extends the time, in total by at most the client's timeout.
+        A job that is arriving extends it without a limit.
         """
         if until == math.inf:
             yield
@@ -387,25 +479,30 @@ class Queue:
             silent_since = max(until, clock())
             return min(silent_since, until + self._requests.timeout_s) + CLAIM_S
 
+        def extend_to(when: float) -> None:
+            if not timeout.expired():
+                timeout.reschedule(max(when, timeout.when() or when))
+
         async def extend_while_reads_succeed() -> None:
             while True:
                 await asyncio.sleep(max(0.0, until - clock()) + CLAIM_S / PROBES_PER_CLAIM)
                 with suppress(ClientError):
-                    async for _ in _list_folder(self._client, self._name, "taken", keys_only=True, limit=1):
+                    async for _ in self._client.list(f"{self._name}/taken/", keys_only=True, limit=1):
                         pass
-                    if not timeout.expired():
-                        timeout.reschedule(deadline())
+                    extend_to(deadline())
 
         timeout = asyncio.timeout_at(deadline())
         probe_task = asyncio.create_task(extend_while_reads_succeed())
         try:
             async with timeout:
+                delivery.on_progress = lambda: extend_to(clock() + STALL_SECONDS)
                 yield
         except TimeoutError:
             if timeout.expired():
                 raise deadline_exceeded() from None
             raise
         finally:
+            delivery.on_progress = None
             probe_task.cancel()
 
     def _not_found(self, subject: str) -> NotFound:
@@ -428,6 +525,36 @@ def growths_of_retry(queue: str, job: JobStatus) -> list[tuple[str, Size]]:
 class JobNotStarted(Exception):
     """A worker that can't run any job raises this inside `take`. The job is released, and the attempt is not
     counted."""
+
+
+class _Delivery:
+    """Renews the lease of a claim while its job is arriving, which can take longer than the TTL."""
+
+    def __init__(self, client: QueueClient, ttl_s: float) -> None:
+        # The client chooses the ID, so that it can find, renew or release its claim without a response.
+        self.lease = new_lease_id()
+        self.on_progress: Callable[[], None] | None = None
+        self._client = client
+        self._ttl_s = ttl_s
+        self._renewal: asyncio.Task[None] | None = None
+
+    @property
+    def has_begun(self) -> bool:
+        return self._renewal is not None
+
+    def note_progress(self) -> None:
+        if self._renewal is None:
+            self._renewal = asyncio.create_task(
+                _keep_renewing(self._client, self.lease, self._ttl_s, now_s())
+            )
+        if self.on_progress is not None:
+            self.on_progress()
+
+    def close(self) -> None:
+        """Stops renewing until another response begins to arrive."""
+        if self._renewal is not None:
+            self._renewal.cancel()
+            self._renewal = None
 
 
 class _JobLease:
@@ -495,24 +622,70 @@ class _JobLease:
         self._check_held()
         # The lease has expired by the local clock, but after an outage it may still exist in the cluster.
         # Keep renewing it, so that no other worker gets the job while this one is still working on it.
-        while True:
-            next_at = now_s() + self._ttl_s / KEEPALIVES_PER_TTL
-            try:
-                await self._client.keep_lease(self._claim.lease)
-            except NotFound:
-                return
-            except ClientError as error:
-                log.debug("job_not_renewed key=%r reason=%s", self._claim.keys.job, error)
-            await asyncio.sleep(next_at - now_s())
+        await _keep_renewing(self._client, self._claim.lease, self._ttl_s, -math.inf)
 
 
-async def _list_folder(
-    client: Reads, queue: str, folder: str, *, keys_only: bool = False, limit: int | None = None
-) -> AsyncIterator[tuple[str, Item]]:
+async def _keep_renewing(client: QueueClient, lease: str, ttl_s: float, renewed_at: float) -> None:
+    """Returns once the lease is gone."""
+    while True:
+        await asyncio.sleep(max(0.0, renewed_at + ttl_s / KEEPALIVES_PER_TTL - now_s()))
+        renewed_at = now_s()
+        try:
+            await client.keep_lease(lease)
+        except NotFound:
+            return
+        except ClientError as error:
+            log.debug("job_not_renewed lease=%s reason=%s", lease, error)
+
+
+async def _release_briefly(claim: Claim, protocol: _Protocol) -> None:
+    """Releases the job for a caller that is failing or cancelled. If this fails too, the claim expires."""
+    with suppress(ClientError, TimeoutError):
+        async with asyncio.timeout(CANCELLED_S):
+            await protocol.release(claim)
+
+
+def _reason_of(error: Exception) -> str:
+    reason = f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]
+    return reason.encode(errors="backslashreplace").decode()
+
+
+async def _list_folder(client: Reads, queue: str, folder: str) -> AsyncIterator[tuple[str, Item]]:
     """Yields the items in one of a queue's folders, oldest job first, each with its job's number."""
     prefix = f"{queue}/{folder}/"
-    async for item in client.list(prefix, keys_only=keys_only, limit=limit):
+    async for item in _list_despite_losses(client, prefix):
         yield item.key.removeprefix(prefix), item
+
+
+def _list_despite_losses(client: Reads, prefix: str) -> AsyncGenerator[Item, None]:
+    """Like `Client.list`, but yields a key whose value is lost with the value None, instead of failing."""
+    start: str | None = None
+
+    async def pages() -> Pages[Item]:
+        nonlocal start
+        while True:
+            try:
+                async for first in (listing := client.list(prefix, start=start)):
+                    page = [first, *take_ready(listing)]
+                    start = page[-1].key + "\0"
+                    yield page
+                return
+            except ClientError as error:
+                if not is_unreadable(error):
+                    raise
+            async for key_only in client.list(prefix, start=start, keys_only=True, limit=SINGLE_READS):
+                try:
+                    page = [await client.get_item(key_only.key)]
+                except NotFound:
+                    page = []
+                except ClientError as error:
+                    if not is_unreadable(error):
+                        raise
+                    page = [key_only]
+                start = key_only.key + "\0"
+                yield page
+
+    return PagedIterator(pages)
 
 
 def _folders_of(state: JobState | None) -> tuple[str, ...]:

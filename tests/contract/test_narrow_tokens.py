@@ -9,6 +9,7 @@ from raftkv.config.limits import Limits
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.test_long_lived_keys import with_new_token
+from tests.contract.test_queue_values import use_fallback
 from tests.contract.tokens import install_token, make_token
 
 
@@ -26,7 +27,12 @@ def client_with(node: Node, *grants: tuple[str, bytes]) -> Client:
 
 @pytest.mark.parametrize("writes", [b"q/jobs/", b"q/"])
 @pytest.mark.parametrize("reads", [b"q/last", b"q/"])
-async def test_a_producer_causes_no_denial(node: Node, reads: bytes, writes: bytes) -> None:
+@pytest.mark.parametrize("is_fallback", [False, True])
+async def test_a_producer_causes_no_denial(
+    node: Node, reads: bytes, writes: bytes, is_fallback: bool, monkeypatch
+) -> None:
+    if is_fallback:
+        use_fallback(monkeypatch)
     async with client_with(node, ("read", reads), ("write", b"q/last"), ("write", writes)) as client:
         assert [await client.queue("q").put("job") for _ in range(3)] == [1, 2, 3]
     assert b'status="403"' not in (await with_new_token(node)("GET", "/metrics")).body

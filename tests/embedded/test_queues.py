@@ -363,3 +363,37 @@ async def test_a_dead_letter_can_be_deleted_like_a_job(client: Client) -> None:
     await fail(queue)
     await queue.delete(1)
     assert await keys(client) == ["mail/last"]
+
+
+@pytest.mark.parametrize("folder", ["dead", "attempts", "errors", "taken"])
+async def test_neither_put_nor_retry_takes_an_id_that_is_in_use(client: Client, folder: str) -> None:
+    queue = client.queue("mail")
+    await client.put(f"mail/{folder}/000000000001", "9")
+    assert await queue.put("new") == 2
+    await client.txn(success=[Put("mail/dead/000000000002", "old"), Put(f"mail/{folder}/000000000003", "9")])
+    await queue.retry(2)
+    assert [(job.id, job.value) for job in await list_jobs(queue, "ready")] == [(2, b"new"), (4, b"old")]
+
+
+async def test_a_dead_letter_does_not_overwrite_one_with_its_id(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("new")
+    await client.put("mail/dead/000000000001", "old")
+    await fail(queue)
+    old, new = await list_jobs(queue)
+    assert (old.value, new) == (b"old", JobStatus(2, "dead", 1, "ValueError: no route", b"new"))
+
+
+@pytest.mark.parametrize("either_protocol", ["fallback"], indirect=True)
+async def test_a_job_that_has_inherited_the_attempts_of_a_dead_letter_still_runs(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("old")
+    await fail(queue)
+    before = await list_jobs(queue)
+    await client.put("mail/jobs/000000000001", "new")
+    assert (await take_all(queue), await list_jobs(queue)) == ([2], before)
+
+
+async def test_a_worker_leaves_a_nested_queue_alone(client: Client) -> None:
+    await client.queue("mail/jobs").put("inner")
+    assert await take_all(client.queue("mail")) == []

@@ -27,13 +27,12 @@ from cluster.commands.coordination.user_command import (
 from cluster.commands.group import Group
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table
 from cluster.commands.retrying import Retries, retry_forever_option
-from raftkv.client import BadRequest, Job, LockLost, SyncClient
+from raftkv.client import BadRequest, ClientError, Job, LockLost, NotFound, OverQuota, SyncClient
 from raftkv.client.encoding import fields_of_value
 from raftkv.client.headroom import Headroom
+from raftkv.client.queue_protocol import BACKOFF_S, BACKOFF_S_MAX, is_too_large, is_unreadable
 from raftkv.client.queues import (
     ATTEMPTS_MAX,
-    BACKOFF_S,
-    BACKOFF_S_MAX,
     JobNotStarted,
     JobState,
     default_attempts_max,
@@ -210,16 +209,32 @@ def list_(name: str, state: JobState | None, output: str, client: SyncClient) ->
 @output_option
 @with_client
 def retry(name: str, ids: tuple[int, ...], everything: bool, output: str, client: SyncClient) -> None:
-    """Requeue dead letters and reset their attempt counts."""
+    """Requeue dead letters and reset their attempt counts.
+
+    If the value of a dead letter is lost, the command requeues the others and then fails.
+    """
     if bool(ids) == everything:
         raise click.UsageError("specify either IDs or --all")
     jobs = client.queue(name)
     chosen = ids or [job.id for job in jobs.jobs("dead")]
     if len(chosen) > 1:
         _check_capacity(client, name, set(chosen))
+    retried, failure = 0, None
     for job_id in chosen:
-        jobs.retry(job_id)
-    _print_count("retried", len(chosen), output)
+        try:
+            jobs.retry(job_id)
+            retried += 1
+        except NotFound:
+            if not everything:  # Otherwise, it was retried or deleted after it was listed.
+                raise
+        except ClientError as error:
+            if not (is_unreadable(error) or is_too_large(error) or isinstance(error, OverQuota)):
+                raise  # This would recur for every other dead letter.
+            click.echo(f"raftkv: dead letter {job_id} was not retried: {error.problem.code}", err=True)
+            failure = error
+    _print_count("retried", retried, output)
+    if failure is not None:
+        raise failure
 
 
 def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:

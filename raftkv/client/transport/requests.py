@@ -29,7 +29,7 @@ import logging
 import math
 import re
 import sys
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -98,6 +98,7 @@ ATTEMPT_SECONDS_FIRST: Final = 2.5  # the timeout of a first attempt; `failover.
 SLOW_LINK_BYTES_PER_S: Final = 125_000  # 1 Mbit/s; a second copy of a body would only slow down the first
 # The time allowed for a response to arrive after a long poll has ended on the node.
 ANSWER_SECONDS: Final = 1.0
+STALL_SECONDS: Final = 5.0  # A response that has outlasted its deadline may pause for this long.
 
 # A key that no proxy, and no URL library, would rewrite in a path. Every other key goes in the query.
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]*(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
@@ -118,6 +119,8 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)
     wait_s: float = 0.0  # how long it asks the node to wait for something
     sequence: KeySequence | None = None  # the counter that numbered its idempotency key, if that is automatic
+    # Makes `send` and `poll` wait beyond their deadline while a response is arriving. Each part calls it.
+    on_progress: Callable[[], None] | None = None
 
     def current_headers(self) -> Mapping[str, str]:
         """Returns the headers for the next attempt. `Raftkv-Acknowledged: N` tells the cluster that the
@@ -534,9 +537,16 @@ class Requests:
         attempts = Attempts(write=mode.writes, keyed=mode.hedges, random=self.random, patient=mode.retries)
         send_with = partial(self.connections.request, fresh=not attempts.repeatable, purpose=mode.purpose)
         clock = asyncio.get_running_loop().time
-        refitted_at = -math.inf
+        refitted_at, deadline = -math.inf, policy.deadline
+
+        def extend_deadline(on_progress: Callable[[], None]) -> None:
+            policy.deadline = max(policy.deadline, clock() + STALL_SECONDS)
+            on_progress()
 
         async def send(origin: str, link: Link) -> Response:
+            # Later attempts get no extension, or a response that always breaks off would be retried forever.
+            if request.on_progress is not None and clock() < deadline:
+                link.on_progress = partial(extend_deadline, request.on_progress)
             url, headers = request.url(origin), request.current_headers()
             return await send_with(request.method, url, request.body, headers, link=link)
 

@@ -19,7 +19,7 @@ import os
 import socket
 import ssl
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum, auto
@@ -162,6 +162,7 @@ class Link:
     is_reused = False  # whether its connection came from the pool
     established = False  # Until it has a connection, no node can have received the request.
     peer: _Peer | None = None
+    on_progress: Callable[[], None] | None = None
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         # The token and TLS context that the request was sent with. Before it is sent, these are the
@@ -178,6 +179,8 @@ class Link:
     def note_progress(self) -> None:
         """Records that a part of the response has arrived."""
         self.active_at = self._clock()
+        if self.on_progress is not None:
+            self.on_progress()
 
     def avoid(self) -> None:
         """Steers later requests away from the server that has failed this one.

@@ -8,14 +8,18 @@ import json
 import math
 import pickle
 from contextlib import suppress
+from itertools import pairwise
 from random import Random
 
 import pytest
 
 from raftkv.client import Client, LockLost, NotFound, QueueEmpty, Unavailable
+from raftkv.client.queue_protocol import FRESH_POLL_S
 from raftkv.client.responses import Problem, Response, deadline_exceeded
 from raftkv.client.retry import Attempts, Fail
+from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.requests import Request
+from raftkv.service import queue_waiters
 from tests.unit.client.virtual import N1, in_virtual_time, now_s
 
 JOB = {"key": "q/jobs/000000000001", "value": "job", "attempt": 1, "token": 57, "previous_error": ""}
@@ -32,6 +36,7 @@ class Cluster(Client):
         self.transit_s: list[float] = []
         self.calls: list[tuple[str, float]] = []
         self.claims: list[dict] = []
+        self.fields: dict = {}
         for method in ("poll", "send_to_leader", "write", "renew"):
             setattr(self._requests, method, self._respond)
 
@@ -46,7 +51,7 @@ class Cluster(Client):
         await asyncio.sleep(waited_s + (self.transit_s.pop() if self.transit_s else 0))
         job = JOB if now_s() >= self.ready_at else None
         body = {"job": job, "waiters": 0, "dead_letters": [], "waited_ms": int(1000 * waited_s), "deleted": 0}
-        return Response(200, {}, json.dumps(body).encode())
+        return Response(200, {}, json.dumps(body | self.fields).encode())
 
 
 @pytest.fixture(autouse=True)
@@ -73,6 +78,90 @@ async def test_an_idle_worker_sends_only_long_polls() -> None:
     with pytest.raises(QueueEmpty):
         await work(cluster.queue("q"), timeout_s=8)
     assert (cluster.calls, now_s()) == ([("claim", 0), ("claim", 5)], 8)
+
+
+@in_virtual_time
+async def test_polls_end_before_proxies_time_out_however_many_workers_wait() -> None:
+    cluster = Cluster(ready_at=1_000)
+    cluster.fields = {"waiters": 10_000}
+    await work(cluster.queue("q"))
+    assert 10 < max(after - before for (_, before), (_, after) in pairwise(cluster.calls)) < 15
+
+
+@in_virtual_time
+async def test_an_invitation_is_answered_even_after_the_timeout() -> None:
+    cluster = Cluster(ready_at=1.5)
+    cluster.fields, cluster.transit_s = {"invited": True}, [0.25, 0.25]
+    assert await work(cluster.queue("q"), timeout_s=1)
+
+
+@pytest.mark.parametrize(("cancelled_at", "released_at"), [(0.01, FRESH_POLL_S), (1, 1)])
+@in_virtual_time
+async def test_a_cancelled_poll_is_released_once_it_can_claim_no_job(cancelled_at, released_at) -> None:
+    assert FRESH_POLL_S > queue_waiters.FRESH_S
+    cluster = Cluster(ready_at=math.inf)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(work(cluster.queue("q")), cancelled_at)
+    assert cluster.calls == [("claim", 0), ("release", pytest.approx(released_at))]
+
+
+class SlowLink:
+    """Stands in for `Connections.request`. A job takes a minute to arrive, and may then fail to `end`."""
+
+    def __init__(self, monkeypatch, end: str = "complete") -> None:
+        self.calls: list[tuple[str, float]] = []
+        self._end = end
+        monkeypatch.setattr(Connections, "request", self._request)
+
+    async def _request(self, method: str, url, *_: object, link, **__: object) -> Response:
+        link.established = True
+        if method != "GET":
+            self.calls.append(("revoke" if method == "DELETE" else url.name, now_s()))
+        if url.name == "claim":
+            for _second in range(60):
+                link.note_progress()
+                await asyncio.sleep(1)
+            if self._end == "reset":
+                raise NoResponse("reset", connected=True)
+            if self._end == "stall":
+                await asyncio.Future()
+        body = {"job": JOB, "waiters": 0, "dead_letters": [], "waited_ms": 0, "deleted": 0, "items": []}
+        return Response(200, {}, json.dumps(body | {"id": "1", "ttl_ms": 3_000}).encode())
+
+
+@pytest.mark.parametrize("timeout_s", [None, 0, 1])
+@in_virtual_time
+async def test_a_slow_download_is_awaited_and_keeps_its_claim(timeout_s: float | None, monkeypatch) -> None:
+    link = SlowLink(monkeypatch)
+    async with Client(N1) as client:
+        assert await work(client.queue("q", ttl_s=3), timeout_s=timeout_s)
+        await asyncio.sleep(10)
+    assert [step for step, _ in link.calls if step != "keepalive"] == ["claim", "complete"]
+    assert max(after - before for (_, before), (_, after) in pairwise(link.calls)) < 1.5
+    assert link.calls[-1][0] == "complete"
+
+
+@pytest.mark.parametrize("end", ["reset", "stall"])
+@pytest.mark.parametrize("timeout_s", [None, 0])
+@in_virtual_time
+async def test_a_download_that_always_breaks_off_uses_an_attempt(end: str, timeout_s, monkeypatch) -> None:
+    link = SlowLink(monkeypatch, end)
+    async with Client(N1) as client:
+        with pytest.raises(Unavailable):
+            await asyncio.wait_for(work(client.queue("q"), timeout_s=timeout_s), 200)
+        await asyncio.sleep(10)
+    assert link.calls[-1][0] == "revoke"
+
+
+@in_virtual_time
+async def test_a_job_that_is_read_from_its_key_keeps_its_claim() -> None:
+    cluster = Cluster()
+    cluster.fields = {"job": {name: field for name, field in JOB.items() if name != "value"}}
+    queue = cluster.queue("q", ttl_s=3)
+    queue._download = lambda *_: asyncio.sleep(60.5, b"large")
+    async with queue.take(timeout_s=0) as job:
+        assert (job.value, job.held) == (b"large", True)
+    assert cluster.calls[1:61] == [("keepalive", second) for second in range(1, 61)]
 
 
 @in_virtual_time

@@ -1,0 +1,175 @@
+"""Jobs whose values are large or lost, through the Python client and the command line."""
+
+import asyncio
+from contextlib import suppress
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.client import BadRequest, Client, NotFound, Queue, QueueEmpty, Unavailable
+from raftkv.client.queue_protocol import QueueRequests
+from raftkv.client.responses import Problem, transient
+from raftkv.config.limits import Limits
+from tests.contract.large_values import LARGE, FaultyBucket, large_node
+from tests.contract.test_cold_values import running_node
+from tests.contract.test_http_queues import offload
+from tests.unit.cluster.commands.test_cli import run
+
+pytestmark = pytest.mark.usefixtures("patient_take")
+
+JOB, DEAD, ATTEMPTS = (f"q/{folder}/000000000001" for folder in ("jobs", "dead", "attempts"))
+OVERSIZED = LARGE * 2
+EITHER_PROTOCOL = pytest.mark.parametrize("is_fallback", [False, True])
+
+
+def use_fallback(monkeypatch) -> None:
+    error = BadRequest(Problem(404, "no_such_route", "", "not_applied", retryable=False))
+    for method in ("add", "claim"):
+        monkeypatch.setattr(QueueRequests, method, Mock(side_effect=error))
+
+
+@pytest.fixture
+def is_fallback():
+    return False
+
+
+@pytest.fixture
+def bucket():
+    return FaultyBucket("file:///store")
+
+
+@pytest.fixture
+def limits():
+    return Limits()
+
+
+@pytest.fixture
+async def client(bucket, limits, is_fallback, monkeypatch):
+    if is_fallback:
+        use_fallback(monkeypatch)
+    async with large_node(bucket, limits) as node, client_of(node) as client:
+        yield client
+
+
+@pytest.fixture
+def queue(client):
+    return client.queue("q", ttl_s=600, attempts_max=1)
+
+
+def client_of(node) -> Client:
+    return Client(f"http://127.0.0.1:{node.api.port}", timeout_s=100)
+
+
+async def states(queue) -> list[tuple[str, int]]:
+    return [(job.state, job.attempts) async for job in queue.jobs()]
+
+
+async def drain(queue) -> list[bytes]:
+    values = []
+    with suppress(QueueEmpty):
+        while True:
+            async with queue.take(timeout_s=0) as job:
+                values.append(job.value)
+    return values
+
+
+@EITHER_PROTOCOL
+async def test_a_large_job_that_is_lost_blocks_no_other(client, queue, bucket, is_fallback):
+    await client.put(JOB, LARGE)
+    bucket.remove(bucket.parts())
+    await client.put("q/jobs/000000000002", OVERSIZED)
+    assert await drain(queue) == [OVERSIZED]
+    (job,) = [job async for job in queue.jobs()]
+    assert (job.state, job.attempts) == ("delayed" if is_fallback else "dead", 1)
+    assert "value_lost" in job.error
+
+
+@EITHER_PROTOCOL
+@pytest.mark.parametrize("error", [Unavailable(transient("store_unavailable", "")), asyncio.CancelledError()])
+async def test_an_outage_or_a_cancellation_during_a_download_costs_no_attempt(
+    client, queue, error, monkeypatch
+):
+    monkeypatch.setattr("raftkv.client.queues.CANCELLED_S", 100)
+    await client.put(JOB, LARGE)
+    monkeypatch.setattr(queue, "_download", Mock(side_effect=error))
+    with pytest.raises(type(error)):
+        await drain(queue)
+    assert await states(queue) == [("ready", 0)]
+
+
+@EITHER_PROTOCOL
+async def test_a_job_that_is_deleted_before_its_download_is_skipped(client, queue, monkeypatch):
+    async def download(key, delivery):
+        await client.delete(key)
+        return await Queue._download(queue, key, delivery)
+
+    await client.put(JOB, LARGE)
+    monkeypatch.setattr(queue, "_download", download)
+    assert await drain(queue) == [item async for item in client.list("q/")] == []
+
+
+@pytest.mark.parametrize("is_fallback", [True])
+async def test_the_fallback_delays_a_job_that_it_cannot_make_a_dead_letter(client, queue):
+    await client.put(JOB, OVERSIZED)
+    await client.put(ATTEMPTS, "1")
+    await queue.put("next")
+    assert (await drain(queue), await states(queue)) == ([b"next"], [("delayed", 1)])
+
+
+@pytest.mark.parametrize(
+    ("limits", "value"),
+    [(Limits(), OVERSIZED), (Limits(value_bytes_max=100_000), LARGE)],
+    ids=["default", "low"],
+)
+async def test_an_oversized_dead_letter_is_retried_exactly_once(client, queue, value):
+    await client.put(DEAD, value)
+    await client.put(ATTEMPTS, "1")
+    results = await asyncio.gather(queue.retry(1), queue.retry(1), return_exceptions=True)
+    assert {type(each) for each in results} == {type(None), NotFound}
+    assert (await states(queue), await client.leases()) == ([("ready", 0)], ())
+    assert await drain(queue) == [value]
+
+
+async def test_a_retry_that_is_interrupted_after_its_upload_leaves_no_duplicate(client, queue, monkeypatch):
+    async def put(*arguments, **options):
+        await Client.put(client, *arguments, **options)
+        assert await drain(queue) == []
+        raise KeyError
+
+    await client.put(DEAD, OVERSIZED)
+    await client.put(ATTEMPTS, "1")
+    monkeypatch.setattr(client, "put", put)
+    with pytest.raises(KeyError):
+        await queue.retry(1)
+    assert await states(queue) == [("dead", 1)]
+
+
+async def test_a_lost_value_stops_neither_a_listing_nor_the_retry_of_other_dead_letters(monkeypatch):
+    monkeypatch.setattr("raftkv.client.queues.SINGLE_READS", 2)
+    async with running_node() as node, client_of(node) as client:
+        for id in range(1, 7):
+            await client.put(f"q/dead/{id:012}", str(id) * 2_000)
+        await offload(node, b"q/dead/000000000003", is_lost=True)
+        jobs = [job async for job in client.queue("q").jobs()]
+        assert [job.value[:1] for job in jobs] == [b"1", b"2", b"", b"4", b"5", b"6"]
+        assert [job.id for job in jobs if "value_lost" in job.error] == [3]
+        result = await asyncio.to_thread(
+            run, "queue", "retry", "q", "--all", "--endpoints", client.endpoints[0]
+        )
+        assert (result.exit_code != 0, result.stdout) == (True, "retried 5\n")
+        assert "dead letter 3 was not retried" in result.stderr
+        assert [job.id async for job in client.queue("q").jobs("dead")] == [3]
+
+
+@pytest.mark.parametrize("obstacle", ["quota", "deleted"])
+async def test_one_dead_letter_does_not_stop_the_retry_of_all(client, queue, obstacle, monkeypatch):
+    await client.put(DEAD, OVERSIZED)
+    await client.put("q/dead/000000000002", "small")
+    if obstacle == "quota":  # It has no space for a second copy.
+        await client.set_prefix_quota("q/", bytes_max=len(OVERSIZED) + 1_000)
+    else:
+        after_listing = "cluster.commands.coordination.queue._check_capacity"
+        monkeypatch.setattr(after_listing, lambda other, *_: other.delete(DEAD))
+    result = await asyncio.to_thread(run, "queue", "retry", "q", "--all", "--endpoints", client.endpoints[0])
+    assert (result.exit_code == 0, result.stdout) == (obstacle == "deleted", "retried 1\n")
+    assert await drain(queue) == [b"small"]
