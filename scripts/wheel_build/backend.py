@@ -127,11 +127,24 @@ def extensions() -> list[Any]:
         multi_file=True,
         group_name="raftkv_compiled",
     )
+    avoid_deprecated_throw(Path("build/misc_ops.c"))
     # Another compiler's new warning must not fail an install. CFLAGS come last, so that -O0 takes effect.
     flags = ["-Wno-error", *shlex.split(os.environ.get("CFLAGS", ""))]
     for extension in generated:
         extension.extra_compile_args = [*extension.extra_compile_args, *flags]
     return generated
+
+
+def avoid_deprecated_throw(runtime: Path) -> None:
+    """Edits this build's copy of the mypyc runtime (lib-rt/misc_ops.c in mypyc 2.4.1).
+
+    It passes a cancellation or an error on to an awaited object with `throw(type, value, traceback)`, which
+    Python 3.12 has deprecated. Where warnings are errors, the DeprecationWarning replaces that exception, and
+    the request fails. A warning filter would not do, because an application that embeds a node can reset it.
+    """
+    source = runtime.read_text(encoding="utf-8")
+    source = source.replace("(_m, type, value, traceback, NULL)", "(_m, value, NULL)")
+    runtime.write_text(source, encoding="utf-8")
 
 
 class ParallelBuild(build_ext):  # type: ignore[misc]  # setuptools has no type annotations
