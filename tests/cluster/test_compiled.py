@@ -145,3 +145,45 @@ def test_without_a_compiler_the_build_is_interpreted_and_says_so(project: Path) 
 def test_an_editable_install_does_not_compile(project: Path) -> None:
     assert call_backend(project, "build_editable('dist')").stdout.endswith("-py3-none-any.whl\n")
     assert list(project.rglob("*.so")) == []
+
+
+def test_an_editable_install_is_found_from_the_directory_above_the_checkout(project: Path) -> None:
+    call_backend(project, "build_editable('dist')")
+    with zipfile.ZipFile(*project.glob("dist/*.whl")) as wheel:
+        wheel.extractall(project / "above/site")
+    (project / "above/raftkv").symlink_to(project)
+    program = "import site; site.addsitedir('site'); import raftkv; print(raftkv.__file__)"
+    found = subprocess.check_output([sys.executable, "-S", "-c", program], cwd=project / "above", text=True)
+    assert Path(found.strip()) == project / "raftkv/__init__.py"
+
+
+THROW_INTO_AN_AWAIT = """
+from raftkv.waiter import wait
+
+class Pending:
+    def __await__(self): return self
+    def __iter__(self): return self
+    def __next__(self): return None
+    def throw(self, *arguments): print(arguments)
+
+waiting = wait(Pending())
+waiting.send(None)
+waiting.throw(KeyError())
+"""
+
+
+def test_compiled_code_does_not_use_the_deprecated_signature_of_throw(tmp_path: Path) -> None:
+    """It observes the arguments, because Python 3.11 does not warn."""
+    for package in ("raftkv", "cluster"):
+        (tmp_path / package).mkdir()
+    (tmp_path / "raftkv/__init__.py").touch()
+    (tmp_path / "raftkv/waiter.py").write_text("async def wait(pending):\n    await pending\n")
+    (tmp_path / "pyproject.toml").write_text('tool.raftkv.compiled-modules = ["raftkv/waiter.py"]')
+    call_backend(
+        tmp_path, "build_compiled_wheel('.')", PYTHONPATH=f"{ROOT}/scripts/wheel_build", CFLAGS="-O0"
+    )
+    with zipfile.ZipFile(*tmp_path.glob("*.whl")) as wheel:
+        wheel.extractall(tmp_path)
+    (tmp_path / "raftkv/waiter.py").unlink()
+    printed = subprocess.check_output([sys.executable, "-c", THROW_INTO_AN_AWAIT], cwd=tmp_path, text=True)
+    assert printed == "(KeyError(),)\n"
