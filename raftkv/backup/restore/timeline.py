@@ -41,6 +41,8 @@ from raftkv.backup.restore.moments import (
     without,
 )
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
+from raftkv.kv.command import decode_entry
+from raftkv.kv.operations import CreateToken
 from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.snapshot.codec import time_of
 
@@ -72,7 +74,24 @@ class Timeline:
         """False if it is known that no key was ever written. The first write has revision 2."""
         newest = self.newest
         is_unknown = newest is not None and newest.last > BOOTSTRAP_INDEX and not newest.range.head.revision
+        if self.last_revision == 2 and not is_unknown:
+            return not self._has_only_first_token()
         return is_unknown or self.last_revision > 1
+
+    def _has_only_first_token(self) -> bool:
+        """With authentication, the cluster itself makes the first write, to create the bootstrap token."""
+        with suppress(SnapshotDamaged, SnapshotMissing, ValueError):
+            for upload in self.catalogue.intact:
+                if upload.revision == self.last_revision:
+                    return not self.snapshots.manifest(upload.snapshot).keys
+            return any(
+                isinstance(command, CreateToken) and command.only_first
+                for log_range in self.log.ranges_after(self.catalogue, BOOTSTRAP_INDEX, self.newest)
+                for _, payload in log_range.entries
+                if payload[:1] == ranges.COMMANDS
+                for command in decode_entry(payload[1:])[1]
+            )
+        return False
 
     @property
     def last_time_ms(self) -> int:
