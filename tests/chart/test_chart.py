@@ -1031,3 +1031,15 @@ def test_only_the_survivor_of_the_lost_cluster_is_recovered(tmp_path, pod, on_di
 
     assert ("cluster recover --unsafe --in-place" in output) == recovers
     assert "--join" in spec["containers"][0]["args"]
+
+
+@pytest.mark.parametrize("feature", ["tls", "auth"])
+@pytest.mark.parametrize("enabled", [True, False])
+def test_scaling_is_rejected_if_the_job_could_not_connect(feature: str, enabled: bool) -> None:
+    old, new = {feature: {"enabled": not enabled}}, {feature: {"enabled": enabled}}
+    existing = objects(old, existing=[])
+    one(existing, "StatefulSet")["status"] = {"readyReplicas": 3}
+    with pytest.raises(helm_python.HelmError, match="separate upgrade"):
+        render({**new, "replicas": 5}, existing=existing)
+    for values in (new, {**old, "replicas": 5}, {**new, "replicas": 5, "membership": {"enabled": False}}):
+        assert render(values, existing=existing)

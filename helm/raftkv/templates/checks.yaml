@@ -50,3 +50,16 @@
 {{- if and .Values.snapshots.ceph.monitors .Values.snapshots.ceph.monitorsConfigMap }}
 {{- fail "snapshots.ceph.monitors and snapshots.ceph.monitorsConfigMap are both set: keep one of them" }}
 {{- end }}
+{{- /* The membership job has the new settings, but connects to pods that still have the old ones. */}}
+{{- $full := include "raftkv.fullname" . }}
+{{- $running := include "raftkv.existing" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" $full) | fromJson }}
+{{- if and .Values.membership.enabled (dig "status" "readyReplicas" 0 $running) }}
+{{- $members := include "raftkv.existing" (dict "root" . "version" "v1" "kind" "ConfigMap" "name" $full) | fromJson | dig "data" "members" "" }}
+{{- if and $members (ne (len (splitList " " $members)) (int .Values.replicas)) }}
+{{- $hasTokens := has "--auth=tokens" (first $running.spec.template.spec.containers).args }}
+{{- $token := include "raftkv.existingData" (dict "root" . "name" (include "raftkv.authSecret" .)) | fromJson }}
+{{- if or (ne (contains "https://" $members) .Values.tls.enabled) (ternary (not (or $hasTokens $token)) $hasTokens .Values.auth.enabled) }}
+{{- fail "this upgrade changes replicas together with tls.enabled or auth.enabled, so the running cluster would reject the membership job. Change the replicas in a separate upgrade" }}
+{{- end }}
+{{- end }}
+{{- end }}
