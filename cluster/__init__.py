@@ -5,6 +5,7 @@ commands/                   the commands, in a folder for each task
 formats/                    the file formats of `raftkv kv import` and `raftkv kv export`
 local/                      a cluster on this machine
 backups/                    restores and restore drills
+kubernetes/                 recovery of a cluster that the Helm chart has deployed
 migration/                  migration from a running etcd
 diagnosis/                  node surveys and checks; `health.py` decides whether a cluster is healthy
 monitoring/                 alert rules and a Grafana dashboard

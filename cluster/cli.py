@@ -52,6 +52,7 @@ _SECTIONS = {
         "role": "Manage roles for role-based access control.",
         "quota": "Manage quotas for prefixes and tokens.",
         "cluster": "Check cluster health, or recover from a loss of quorum.",
+        "kubernetes": "Recover a cluster that runs on Kubernetes.",
     },
     "Advanced commands": {
         "snapshot": "Create, list, inspect and delete snapshots.",
@@ -79,6 +80,7 @@ _MODULES = {
     "etcd-config": "setup.etcd_config",
     "init": "setup.init",
     "journal": "diagnosis.journal",
+    "kubernetes": "members.kubernetes",
     "kv": "keys.kv",
     "lease": "coordination.lease",
     "lock": "coordination.lock",

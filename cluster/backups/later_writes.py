@@ -130,7 +130,7 @@ def _in_store(
 
 
 def _has_later_writes(backup: Timeline, disk: Salvaged, warn: Callable[[str], None]) -> bool:
-    if _log_end(backup) <= disk.last:
+    if log_end_of(backup) <= disk.last:
         return False
     if backup.last_revision != disk.recovered.machine.revision or not _contains(backup, disk):
         return True
@@ -142,7 +142,7 @@ def _has_later_writes(backup: Timeline, disk: Salvaged, warn: Callable[[str], No
     return False
 
 
-def _log_end(backup: Timeline) -> LogEnd:
+def log_end_of(backup: Timeline) -> LogEnd:
     ends = [LogEnd(0, 0)]
     if backup.newest is not None:
         ends.append(LogEnd(backup.newest.range.last_term, backup.newest.last))
@@ -155,7 +155,7 @@ def _log_end(backup: Timeline) -> LogEnd:
 def _contains(backup: Timeline, disk: Salvaged) -> bool:
     """Whether the disk's whole log is known to be a prefix of the backup's."""
     term, index = disk.last
-    if disk.committed >= index or _log_end(backup).term == term:
+    if disk.committed >= index or log_end_of(backup).term == term:
         return True
     following = next(iter(backup.log.ranges_after(backup.catalogue, index, backup.newest)), None)
     return following is not None and following.head.first <= index + 1 and following.term_at(index) == term

@@ -7,7 +7,7 @@ only what its commands use, and no `__init__.py` imports anything.
     keys/           kv, watch, and import and export
     coordination/   lock, elect, lease and queue
     backups/        backup and snapshot
-    members/        member and cluster
+    members/        member, cluster and kubernetes
     access/         token, role, certs and context
     setup/          up, serve, init, etcd-config and completion
     diagnosis/      status, top, doctor, debug, probe and journal

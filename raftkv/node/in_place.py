@@ -75,9 +75,20 @@ def locked(directory: Path) -> Iterator[None]:
         yield
 
 
+def hold_file(directory: Path) -> Path:
+    """No node starts while this file exists. It is beside the directory, so that `raftkv kubernetes recover`
+    can replace that as a whole."""
+    return Path(f"{directory}.hold")
+
+
 def check_not_running(directory: Path) -> None:
     """Raises Fatal during a recovery, which would discard whatever the node wrote. Repeat it while holding
     the journal's lock, because that excludes any recovery that begins later."""
+    if os.path.isfile(hold_file(directory)):
+        raise Fatal(
+            f"`raftkv kubernetes recover` has stopped this node ({hold_file(directory)}). If that command "
+            "was interrupted, run it again"
+        )
     if os.path.exists(directory / _LOCK):
         with locked(directory):
             pass

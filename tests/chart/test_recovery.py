@@ -4,6 +4,8 @@ import subprocess
 
 import pytest
 
+from cluster.kubernetes.volume import VolumeFiles
+from cluster.kubernetes.workload import Workload
 from tests.chart.rendering import container, objects, one, pod_of
 
 LOST = "ab" * 16
@@ -80,13 +82,44 @@ def test_the_drill_selects_the_same_state_as_the_restore():
         "from": "file:///a",
         "cluster": "ab",
         "toRevision": 10**12,
+        "acceptLoss": 10**13,
         "newClusterId": LOST,
     }
     manifests = objects({"restore": restore})
     drill = container(one(manifests, "Job", "kv-raftkv-drill")["spec"]["template"], "drill")
-    options = {"--from=file:///a", "--cluster=ab", f"--to-revision={10**12}"}
+    options = {"--from=file:///a", "--cluster=ab", f"--to-revision={10**12}", f"--accept-loss={10**13}"}
     assert options <= set(drill["args"]) & set(container(pod_of(manifests), "restore")["command"])
 
 
 def test_an_empty_mirror_is_no_mirror():
     assert pod_of(objects({"config": {"mirror": ""}})) == pod_of(objects())
+
+
+def test_a_held_volume_is_left_to_the_command(start, requested, tmp_path):
+    VolumeFiles(tmp_path / "node").hold()
+    assert not start(requested)
+
+
+@pytest.mark.parametrize(("tag", "is_passed"), [("", True), ("0.8.0", False), ("0.10.0", True)])
+def test_the_drill_of_a_copy_accepts_a_superseded_cluster(tag, is_passed):
+    manifests = objects(
+        {"restore": {"drill": True, "copy": True, "from": "file:///a"}, "image": {"tag": tag}}
+    )
+    drill = container(one(manifests, "Job", "kv-raftkv-drill")["spec"]["template"], "drill")
+    assert ("--copy" in drill["args"]) == is_passed
+
+
+@pytest.mark.parametrize(("limit", "expected"), [("8Gi", "16Gi"), ("1.5G", "3.0G"), (None, None)])
+def test_the_commands_drill_is_sized_from_the_node_and_gets_no_traffic(limit, expected):
+    manifests = objects(
+        {"resources": {"limits": {"memory": limit}}, "recover": REQUEST, "antiAffinity": "hard"}
+    )
+    one(manifests, "StatefulSet")["metadata"]["uid"] = "1"
+    helper = Workload(one(manifests, "StatefulSet")).helper_manifest("", "")
+    assert container(helper)["resources"]["limits"].get("memory") == expected
+    assert not helper["spec"]["initContainers"]
+    assert not helper["spec"]["affinity"]
+    assert (
+        not one(manifests, "Service", "kv-raftkv")["spec"]["selector"].items()
+        <= helper["metadata"]["labels"].items()
+    )

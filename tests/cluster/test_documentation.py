@@ -34,7 +34,7 @@ ELSEWHERE = {
     "objects-reference.md",
     "patroni.md",
     "production.md",
-    "recovery-kubernetes.md",  # tests/campaigns/test_runbook.py
+    "recovery-kubernetes.md",  # tests/campaigns/test_runbook_pods.py
     "recovery-systemd.md",
     "tutorial.md",
 }

@@ -53,7 +53,7 @@ done
 for each in var/lib var/log run; do mount --bind "$1/$each" "/$each"; done
 containerd --config "$1/containerd.toml" > "$1/containerd.log" 2>&1 &
 until ctr version > /dev/null 2>&1; do sleep 0.1; done
-ctr --namespace k8s.io images import "$2" > /dev/null
+for each in $2; do ctr --namespace k8s.io images import "$each" > /dev/null; done
 exec "$3" --config "$1/kubelet.json" --kubeconfig "$4" --hostname-override "$(basename "$1")" --node-ip "$5"
 """
 
@@ -133,11 +133,11 @@ def save_images(file: Path) -> None:
 
 
 class Machines:
-    """`admin` is the control plane's kubeconfig. `images` is an archive of all pod images, including
+    """`admin` is the control plane's kubeconfig. `images` are archives of all pod images, including
     PAUSE_IMAGE.
     """
 
-    def __init__(self, directory: Path, admin: Path, images: Path, *, count: int = 3) -> None:
+    def __init__(self, directory: Path, admin: Path, *images: Path, count: int = 3) -> None:
         directory.mkdir()
         self.directory = directory
         self.names = [f"machine-{number + 1}" for number in range(count)]
@@ -281,7 +281,7 @@ class Machines:
         }
         (directory / "kubelet.json").write_text(json.dumps(kubelet))
         unshare = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-        args = (directory, self._images, program("kubelet"), self.admin, HUB_ADDRESS)
+        args = (directory, " ".join(map(str, self._images)), program("kubelet"), self.admin, HUB_ADDRESS)
         self.start(name, *unshare, "sh", "-c", _MACHINE, "sh", *args)
 
     def _make_volumes(self) -> None:

@@ -4,5 +4,6 @@ member.py          `raftkv member`: add, remove and replace members, and move le
 reconcile.py       `member reconcile`, which makes the membership match a list
 cluster.py         the group `raftkv cluster`
 recover.py         `cluster recover`, after a majority is lost
+kubernetes.py      `kubernetes recover`, which runs a whole recovery on pods
 member_option.py   the `--member` option
 """

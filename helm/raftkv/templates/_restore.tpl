@@ -8,10 +8,11 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
     - /bin/sh
     - -euc
     - |
+      [ ! -e "$RAFTKV_DATA_DIR.hold" ] || exit 0  # `raftkv kubernetes recover` is using the volume.
       if [ -e "$RAFTKV_DATA_DIR/identity.json" ] && [ ! -e "$RAFTKV_DATA_DIR/restore-unfinished" ]; then
         echo "$RAFTKV_DATA_DIR holds a member's data already: nothing to restore"
         grep -m 1 '"cluster"' "$RAFTKV_DATA_DIR/identity.json" | grep -q {{ .Values.restore.newClusterId }} ||
-          echo "WARNING: this volume does not belong to restore.newClusterId. To replace its data, delete all volumes"
+          echo "WARNING: this volume does not belong to restore.newClusterId. To replace its data, run raftkv kubernetes recover"
         exit 0
       fi
       {{- with .Values.restore.until }}
@@ -24,7 +25,7 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
       raftkv restore --data-dir "$RAFTKV_DATA_DIR" --only "$RAFTKV_NAME" "$@" || code=$?
       if [ "$code" -eq 4 ]; then
         echo "the volume stays empty, and this pod waits for the restored cluster. If that cluster is gone,"
-        echo "restore.newClusterId is used up: delete the release and its volumes, and install with a new one"
+        echo "restore.newClusterId is used up: run raftkv kubernetes recover"
         exit 0
       fi
       exit "$code"
@@ -52,6 +53,9 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
 - --id={{ .Values.restore.snapshot | default "latest" }}
 {{- with .Values.restore.toRevision }}
 - --to-revision={{ include "raftkv.text" . }}
+{{- end }}
+{{- with .Values.restore.acceptLoss }}
+- --accept-loss={{ include "raftkv.text" . }}
 {{- end }}
 {{- end -}}
 
@@ -88,6 +92,7 @@ expected to watch. These rules are in the script so that they also protect a rel
       survivor=$1 lost=$2 request=$3 mirror=$4
       shift 4
       [ "$RAFTKV_NAME" = "$survivor" ] || exit 0
+      [ ! -e "$RAFTKV_DATA_DIR.hold" ] || exit 0  # `raftkv kubernetes recover` is using the volume.
       record=$RAFTKV_DATA_DIR.recoveries/$request
       finish() {
         mv "$record.log" "$record.decided"

@@ -71,6 +71,10 @@ spec:
             before 0.7.0 reject the flag, and a digest or a custom tag does not reveal the version. */}}
             - name: RAFTKV_DRAIN_REMOVED_SECONDS
               value: {{ min 60 (mul .Values.readinessProbe.periodSeconds .Values.readinessProbe.failureThreshold) }}s
+            # `raftkv kubernetes recover` sets this key while it runs, so that new volumes bootstrap no empty cluster.
+            - name: RAFTKV_JOIN
+              valueFrom:
+                configMapKeyRef: {name: {{ printf "%s-recovery" $full | quote }}, key: join, optional: true}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

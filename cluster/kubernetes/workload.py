@@ -1,0 +1,196 @@
+"""Reads the chart's StatefulSet, and derives the command's own objects from it. PURE.
+
+Everything comes from the live object rather than from Helm, so it does not matter how it was installed.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+from decimal import Decimal
+from typing import Literal
+
+import msgspec
+
+from cluster.kubernetes.kubectl import Object
+from cluster.kubernetes.plan import Progress, RecoveryPlan, Rejected
+
+HELPER_SECONDS_MAX = 24 * 3600  # The helpers of a command that was killed end after this long.
+DRILL_MEMORY_FACTOR = 2  # A drill runs a node beside the state that it has read.
+_COMPONENT = "app.kubernetes.io/component"
+
+Operation = Literal[
+    "ask",
+    "examine",
+    "backups",
+    "drill",
+    "build",
+    "admit",
+    "replace",
+    "pending",
+    "hold",
+    "commit",
+    "clear",
+    "release",
+]
+
+
+class Call(msgspec.Struct, frozen=True):
+    """A request to the agent about the member `pod`."""
+
+    operation: Operation
+    pod: str
+    members: tuple[str, ...]
+    mirror: str = ""
+    token: str = ""
+    plan: RecoveryPlan | None = None
+
+
+def node_container(pod: Object) -> Object:
+    """Returns {} for a pod or a template of another application."""
+    return next((each for each in pod["spec"]["containers"] if each["name"] == "raftkv"), {})
+
+
+def variables_of(pod: Object) -> dict[str, Object]:
+    return {each["name"]: each for each in node_container(pod).get("env", ())}
+
+
+def choose_statefulset(statefulsets: list[Object], name: str) -> Object:
+    """`name` is that of the StatefulSet, or else of its release. Raises Rejected."""
+    own = {
+        each["metadata"]["name"]: each for each in statefulsets if node_container(each["spec"]["template"])
+    }
+    if name in own:
+        return own[name]
+    released = [
+        each
+        for each in own.values()
+        if each["metadata"].get("labels", {}).get("app.kubernetes.io/instance") == name
+    ]
+    if len(released) != 1:
+        raise Rejected(
+            f"{name!r} identifies no raftkv StatefulSet. This namespace has {', '.join(own) or 'none'}. "
+            "Check the name, --namespace and the kubectl context"
+        )
+    return released[0]
+
+
+class Workload:
+    def __init__(self, statefulset: Object) -> None:
+        self.statefulset = statefulset
+        self.name: str = statefulset["metadata"]["name"]
+        self.namespace: str = statefulset["metadata"]["namespace"]
+        self.template: Object = statefulset["spec"]["template"]
+        self.pods = [f"{self.name}-{ordinal}" for ordinal in range(statefulset["spec"]["replicas"])]
+        self.check_version(self.template)
+        variables, arguments = variables_of(self.template), node_container(self.template)["args"]
+        self.members_map: str = variables["RAFTKV_MEMBER"]["valueFrom"]["configMapKeyRef"]["name"]
+        self.progress_map: str = variables["RAFTKV_JOIN"]["valueFrom"]["configMapKeyRef"]["name"]
+        self.needs_token = "--auth=tokens" in arguments and not {"RAFTKV_TOKEN_FILE", "RAFTKV_TOKEN"} & set(
+            variables
+        )
+        mirrors = (each.removeprefix("--mirror=") for each in arguments if each.startswith("--mirror="))
+        self.mirror: str = next(mirrors, variables.get("RAFTKV_MIRROR", {}).get("value", ""))
+        self._selector: dict[str, str] = statefulset["spec"]["selector"]["matchLabels"]
+        # Labels only narrow a search, because other objects may have them too. Names and owners decide.
+        self.labels = {name: value for name, value in self._selector.items() if name != _COMPONENT}
+
+    @staticmethod
+    def check_version(pod: Object) -> None:
+        if "valueFrom" not in variables_of(pod).get("RAFTKV_JOIN", {}):
+            raise Rejected(
+                "this command requires that all pods have chart version 0.9.0 or later. For an older chart, "
+                "follow the recovery procedure in the manual of its release"
+            )
+
+    def spare_of(self, claim: Object) -> str:
+        """Returns the pod that would use this claim after scaling up, or ""."""
+        match = re.fullmatch(rf"data-({re.escape(self.name)}-\d+)", claim["metadata"]["name"])
+        return match[1] if match and match[1] not in self.pods else ""
+
+    def is_helper(self, pod: Object) -> bool:
+        return bool(pod["metadata"].get("labels", {}).get("raftkv/recovery-of") == self.name)
+
+    def progress_manifest(self, progress: Progress, version: str) -> Object:
+        """The pods read `join` as `--join`, so empty volumes bootstrap no cluster during a recovery."""
+        data = {"progress": msgspec.json.encode(progress).decode()}
+        data |= {} if progress.stage == "finished" else {"join": "true"}
+        metadata = self._metadata(name=self.progress_map) | ({"resourceVersion": version} if version else {})
+        return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
+
+    def helper_manifest(self, pod: str, machine: str) -> Object:
+        """Returns an idle copy of a member's pod. Without `pod`, it mounts no member's volume, and is large
+        enough for a drill. `machine` is where the volume is attached, if anywhere."""
+        template = copy.deepcopy(self.template)
+        spec, container = template["spec"], node_container(template)
+        for field in ("args", "ports", "startupProbe", "readinessProbe", "livenessProbe", "lifecycle"):
+            container.pop(field, None)
+        container["command"] = ["tini", "--", "sleep", str(HELPER_SECONDS_MAX)]
+        container["workingDir"] = "/"  # The default is on the volume, which may be broken.
+        container["resources"] = _helper_resources(container.get("resources", {}), is_drill=not pod)
+        spec["containers"] = [container]
+        # The user's own init containers may fetch credentials, but must not touch the data of a running node.
+        spec["initContainers"] = [
+            each
+            for each in spec.get("initContainers", ())
+            if all(mount["name"] != "data" for mount in each.get("volumeMounts", ()))
+        ]
+        spec.pop("topologySpreadConstraints", None)
+        spec["affinity"] = {
+            kind: rule for kind, rule in spec.get("affinity", {}).items() if kind == "nodeAffinity"
+        }
+        if any(
+            "persistentVolumeClaim" in each for each in spec["volumes"]
+        ):  # It may attach to only one machine.
+            beside = {
+                "topologyKey": "kubernetes.io/hostname",
+                "labelSelector": {"matchLabels": self._selector},
+            }
+            rules = [{"weight": 100, "podAffinityTerm": beside}]
+            spec["affinity"]["podAffinity"] = {"preferredDuringSchedulingIgnoredDuringExecution": rules}
+        data = {"persistentVolumeClaim": {"claimName": f"data-{pod}"}} if pod else {"emptyDir": {}}
+        spec["volumes"] = [each for each in spec["volumes"] if each["name"] != "tmp"]
+        spec["volumes"] += [{"name": "tmp", "emptyDir": {}}, {"name": "data", **data}]
+        # With a grace period of 0, the object would disappear while its processes still run.
+        spec |= {"restartPolicy": "Never", "terminationGracePeriodSeconds": 1}
+        spec |= {"nodeName": machine} if machine else {}
+        # The NetworkPolicy admits these labels as a client, but no Service selects them.
+        labels = template["metadata"]["labels"] | {_COMPONENT: "recovery", "raftkv/recovery-of": self.name}
+        annotations = template["metadata"].get("annotations", {}) | {"raftkv/volume-of": pod}
+        metadata = self._metadata(
+            generateName=f"{self.name}-recovery-", labels=labels, annotations=annotations
+        )
+        return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+
+    def _metadata(self, **fields: object) -> Object:
+        """An owned object is deleted with the StatefulSet, and GitOps controllers don't prune it."""
+        owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": self.name}
+        owner["uid"] = self.statefulset["metadata"]["uid"]
+        return {"namespace": self.namespace, "ownerReferences": [owner], **fields}
+
+    @property
+    def suspend_advice(self) -> str:
+        metadata = self.statefulset["metadata"]
+        marks = metadata.get("labels", {}) | metadata.get("annotations", {})
+        for group, kind in (("helm", "helmrelease"), ("kustomize", "kustomization")):
+            if name := marks.get(f"{group}.toolkit.fluxcd.io/name"):
+                namespace = marks.get(f"{group}.toolkit.fluxcd.io/namespace", self.namespace)
+                return f"Suspend Flux with `flux suspend {kind} {name} --namespace {namespace}`"
+        if tracked := marks.get("argocd.argoproj.io/tracking-id") or marks.get("argocd.argoproj.io/instance"):
+            application = tracked.partition(":")[0].replace("_", "/")
+            return f"Suspend Argo CD with `argocd app set {application} --sync-policy none`"
+        return f"Suspend any GitOps controller or pipeline that applies the StatefulSet {self.name}"
+
+
+def _helper_resources(node: Object, *, is_drill: bool) -> Object:
+    """A member's helper must fit on that member's machine, so it requests little. It loads data only while
+    the node is stopped, whose request is then unused."""
+    limits, requests = (
+        {name: amount for name, amount in node.get(kind, {}).items() if name in ("cpu", "memory")}
+        for kind in ("limits", "requests")
+    )
+    if not is_drill:
+        requests = {"cpu": "50m", "memory": "64Mi"}
+    elif match := re.fullmatch(r"([0-9.]+)(.*)", str(limits.get("memory", ""))):
+        limits["memory"] = f"{Decimal(match[1]) * DRILL_MEMORY_FACTOR}{match[2]}"
+    return {"limits": limits, "requests": requests}

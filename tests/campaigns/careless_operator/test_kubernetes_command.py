@@ -1,0 +1,361 @@
+"""Drives `raftkv kubernetes recover` in `simulation.py`, which checks its properties after every change."""
+
+import random
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from itertools import count
+
+import pytest
+
+from cluster.commands.members import kubernetes as command
+from cluster.kubernetes import plan
+from cluster.kubernetes.plan import RecoveryError, Rejected, Request
+from cluster.kubernetes.procedure import Procedure
+from cluster.kubernetes.workload import Workload
+from tests.campaigns.careless_operator.simulation import STORE, Simulation
+from tests.chart.rendering import NAME
+from tests.model.history import Violation
+from tests.support.seeds import seeds
+
+DEFAULT = Request()
+TO_REVISION_3 = Request(point=("--to-revision=3",))
+DISASTERS = (
+    *(f"{extent} {how}" for extent in ("member", "quorum", "all") for how in ("wiped", "damaged", "broken")),
+    *("stale_survivor wiped", "stale_backup broken", "single broken", "five wiped", "mistake none"),
+)
+
+
+class Killed(BaseException):
+    pass
+
+
+def recover(world, request=DEFAULT, *, name=NAME, token="", dry_run=False, yes=True):
+    with closing(Procedure(world, name, token=token, volume_timeout_s=180, report=print)) as procedure:
+        command.run(procedure, request, dry_run=dry_run, yes=yes)
+
+
+def killed(world, request, is_due):
+    """Kills the command before the first change at which `is_due()`. Returns False if it finished first."""
+    is_dead = False
+
+    def before_request(is_change):
+        nonlocal is_dead
+        if is_dead := is_dead or (is_change and is_due()):
+            raise Killed
+
+    world.before_request = before_request
+    with suppress(Killed):
+        recover(world, request)
+    world.before_request = lambda _: None
+    return is_dead
+
+
+def after_steps(number):
+    steps = count()
+    return lambda: next(steps) == number
+
+
+def strike(disaster, seed=0):
+    """Returns a cluster after the disaster, and the request that recovers it."""
+    extent, how = disaster.split()
+    replicas = {"single": 1, "five": 5}.get(extent, 3)
+    world = Simulation(seed, replicas=replicas, persistence={"replaceLost": seed % 2 == 1})
+    ordinals = world.rng.sample(range(replicas), replicas)
+    if extent == "mistake":
+        world.waived = range(4, sys.maxsize)
+        return world, TO_REVISION_3
+    if extent in ("stale_survivor", "five"):
+        world.lose("broken", ordinals[-1])
+    world.backs_up = extent not in ("stale_backup", "five")
+    world.settle()
+    world.disk(world.pods[ordinals[-1]]).is_broken = False
+    world.lose(how, *ordinals[: {"member": 1, "all": 3, "five": 3}.get(extent, 2)])
+    world.backs_up, world.may_bootstrap, world.takes_writes = True, True, disaster != "all wiped"
+    world.settle()
+    world.may_bootstrap = False
+    return world, DEFAULT
+
+
+def check_recovered(world, request=DEFAULT):
+    ((cluster, members),) = world.serving().items()
+    assert sorted(members) == world.pods
+    assert 3 in cluster.backup
+    assert (4 in cluster.backup) == (request != TO_REVISION_3)
+    assert not any(world.disk(pod).is_held for pod in world.pods)
+    world.changes.clear()
+    recover(world, request)
+    assert not world.changes
+
+
+@pytest.mark.parametrize("disaster", DISASTERS)
+def test_the_command_is_killed_at_every_step(disaster):
+    for step in count():
+        world, request = strike(disaster, seeds(1)[0] + step)
+        earlier = len(world.served)
+        was_killed = killed(world, request, after_steps(step))
+        world.apply(**world.values)
+        if step % 3:
+            world.settle()
+        recover(world, request)
+        check_recovered(world, request)
+        assert len(world.served) == earlier + (not disaster.startswith("member"))
+        if not was_killed and step > 10:
+            break
+
+
+@pytest.mark.parametrize(
+    "seed", [*seeds(56), *(pytest.param(-each, marks=pytest.mark.soak) for each in seeds(1500))]
+)
+def test_two_commands_run_at_once_while_the_manifests_are_applied(seed):
+    rng = random.Random(str(seed))
+    world, request = strike(DISASTERS[seed % len(DISASTERS)], rng.getrandbits(32))
+    earlier = len(world.served)
+    # Only one thread runs at a time, so a seed repeats exactly.
+    turns, finished, own = [threading.Semaphore(1), threading.Semaphore(0)], set(), threading.local()
+    switch_chance, meddle_chance = rng.choice((0.01, 0.03, 0.3)), rng.choice((0, 0.02))
+
+    def before_request(_is_change):
+        if rng.random() < meddle_chance:
+            meddle(world, rng)
+        if not finished and rng.random() < switch_chance:
+            turns[1 - own.number].release()
+            turns[own.number].acquire()
+
+    def run(number):
+        own.number = number
+        turns[number].acquire()
+        try:
+            with suppress(RecoveryError):
+                recover(world, request)
+        finally:
+            finished.add(number)
+            turns[1 - number].release()
+
+    world.before_request = before_request
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(run, (0, 1)))
+    killed(world, request, after_steps(rng.randrange(40)))
+    recover(world, request)
+    check_recovered(world, request)
+    assert len(world.served) <= earlier + 1
+
+
+def meddle(world, rng):
+    """Applies changed manifests, prunes a helper, or restarts a member."""
+    if rng.random() < 0.3:
+        world.apply(**world.values | {"leaveSeconds": rng.randrange(2)})
+    else:
+        pods = [*world.helpers(), *(world.objects[f"pod/{pod}"] for pod in world.pods)]
+        rng.choice(pods)["metadata"]["deletionTimestamp"] = "now"
+
+
+def test_the_seed_is_lost_at_every_step():
+    for step in count():
+        world = Simulation(step)
+        world.lose("damaged", 1, 2)
+        if not killed(world, DEFAULT, after_steps(step)):
+            break
+        world.lose("damaged", 0)
+        recover(world)
+        check_recovered(world)
+
+
+def test_the_lost_majority_returns_at_every_step_until_the_new_cluster_is_written():
+    for step in count():
+        world, _ = strike("quorum broken", step)
+
+        def bring_back(is_change, world=world, is_due=after_steps(step)):  # noqa: B008
+            if is_change and is_due() and not any(each.startswith("build") for each in world.changes):
+                for disk in world.disks.values():
+                    disk.is_broken = False
+                world.settle()
+
+        world.before_request = bring_back
+        with suppress(RecoveryError):
+            recover(world)
+        recover(world)
+        check_recovered(world)
+        if any(disk.is_broken for disk in world.disks.values()):
+            break
+        assert len(world.served) == 1
+
+
+@pytest.mark.parametrize(
+    ("violation", "disaster", "owner", "name", "bug"),
+    [
+        ("no loss", "stale_survivor wiped", plan, "_is_ahead", lambda *_: False),
+        ("no loss", "member broken", Simulation, "retain", lambda *_, **__: None),
+        ("no loss", "mistake none", Procedure, "_delete", lambda *_: None),
+        (
+            "own objects",
+            "member damaged",
+            Workload,
+            "is_helper",
+            lambda _, pod: "database" in str(pod["metadata"]),
+        ),
+    ],
+)
+def test_the_campaign_finds_a_planted_bug(monkeypatch, violation, disaster, owner, name, bug):
+    world, request = strike(disaster)
+    monkeypatch.setattr(owner, name, bug)
+    monkeypatch.setattr(Procedure, "_helpers_of", lambda *_: [])
+    with pytest.raises(Violation) as found:
+        recover(world, request)
+    assert found.value.kind == violation
+
+
+def rejected(world, message, request=DEFAULT, kind=Rejected, **options):
+    world.changes.clear()
+    with pytest.raises(kind, match=message):
+        recover(world, request, **options)
+    assert not world.changes
+
+
+@pytest.mark.parametrize("disaster", DISASTERS)
+def test_nothing_changes_without_consent(disaster):
+    world, request = strike(disaster)
+    recover(world, request, dry_run=True)
+    assert not world.changes
+    rejected(world, "--yes", request, yes=False)
+    world.settle()
+    assert not world.helpers()
+    assert not any(disk.is_retained for disk in world.disks.values())
+
+
+def test_a_new_shell_continues_a_restore_without_its_options():
+    world, request = strike("mistake none")
+    killed(world, request, lambda: f"build {NAME}-0" in world.changes)
+    recover(world)
+    check_recovered(world, request)
+
+
+def test_a_restore_that_stopped_nothing_is_not_continued_later(capsys):
+    world = Simulation()
+    killed(world, TO_REVISION_3, lambda: f"hold {NAME}-0" in world.changes)
+    world.settle()
+    world.lose("damaged", 1, 2)
+    recover(world)
+    check_recovered(world)
+    assert "did not take place" in capsys.readouterr().out
+
+
+def test_deleting_the_record_abandons_a_restore():
+    world = Simulation()
+    killed(world, TO_REVISION_3, lambda: f"build {NAME}-0" in world.changes)
+    del world.objects[f"configmap/{NAME}-recovery"]
+    recover(world)
+    check_recovered(world)
+
+
+def test_a_failed_drill_stops_nothing_and_a_failed_restore_restarts_the_members():
+    world = Simulation()
+    world.failing_operations = {"drill"}
+    rejected(world, "drill has failed", TO_REVISION_3, RecoveryError)
+    world.failing_operations = {"build"}
+    with pytest.raises(RecoveryError, match="build has failed"):
+        recover(world, TO_REVISION_3)
+    world.settle()
+    assert len(world.serving()[world.clusters[0]]) == 3
+
+
+@pytest.mark.parametrize("accepts", [False, True])
+def test_a_leftover_cluster_id_does_not_discard_its_successor(accepts):
+    world, _ = strike("quorum wiped")
+    recover(world)
+    first, second = world.served
+    rejected(world, "specify a restore point", Request(first.id))
+    world.lose("damaged", 0, 1, 2)
+    revision = second.backup[-1]
+    rejected(world, f"--accept-loss {revision}", Request(first.id, accept_loss=revision - 1))
+    world.waived = second.backup[len(first.backup) :] if accepts else ()
+    recover(world, Request(first.id, accept_loss=revision) if accepts else DEFAULT)
+    assert (revision in world.served[-1].backup) != accepts
+
+
+def test_an_unreadable_store_stops_a_recovery_but_not_a_repair():
+    world, _ = strike("member damaged")
+    world.is_store_readable = False
+    recover(world)
+    world.lose("wiped", 0, 1)
+    rejected(world, f"--lost-store {STORE}")
+    recover(world, Request(lost_stores=(STORE,)))
+    check_recovered(world)
+
+
+def test_an_empty_cluster_is_not_called_healthy_while_the_store_is_unreadable():
+    world, _ = strike("all wiped")
+    world.is_store_readable = False
+    rejected(world, "not mounted")
+
+
+def test_writes_to_an_accidental_cluster_are_not_discarded(monkeypatch, capsys):
+    world, _ = strike("all wiped")
+    monkeypatch.setattr(command, "confirm", lambda *_, **__: setattr(world, "takes_writes", True))
+    with pytest.raises(RecoveryError, match="no longer applies"):
+        recover(world)
+    recover(world)
+    original, accidental = world.served
+    assert f"--cluster {original.id} --id latest" in capsys.readouterr().out
+    rejected(world, "--accept-loss", Request(original.id, ("--id=latest",)))
+    world.waived = range(accidental.backup[1], 1000)
+    recover(world, Request(original.id, ("--id=latest",), accept_loss=1000))
+    check_recovered(world)
+
+
+def test_only_an_unusable_volume_needs_more_than_namespace_permissions():
+    world, _ = strike("quorum damaged")
+    world.may_retain = False
+    recover(world)
+    world.lose("broken", 0)
+    rejected(world, "can't be retained")
+
+
+def test_a_pod_on_a_silent_machine_is_not_taken_for_lost():
+    world = Simulation()
+    world.dead_machines = {world.objects[f"pod/{pod}"]["spec"]["nodeName"] for pod in world.pods[:2]}
+    rejected(world, "kubectl delete node machine-")
+
+
+def test_a_pod_whose_claim_is_being_deleted_is_not_stopped():
+    world = Simulation()
+    world.objects[f"persistentvolumeclaim/data-{NAME}-1"]["metadata"]["deletionTimestamp"] = "now"
+    rejected(world, "is being deleted", TO_REVISION_3)
+
+
+def test_volumes_from_scaling_down_are_never_overlooked():
+    world = Simulation()
+    world.apply(replicas=1)
+    for ordinal in (1, 2):
+        world.delete(world.objects[f"pod/{NAME}-{ordinal}"])
+    world.settle()
+    rejected(world, "previous number of replicas")
+    recover(world, Request(point=("--id=latest",)))
+    assert world.disk(f"{NAME}-2").data.cluster is None
+
+
+@pytest.mark.parametrize(
+    ("values", "advice"),
+    [
+        (
+            {"commonAnnotations": {"argocd.argoproj.io/tracking-id": "shop:apps/StatefulSet:prod/kv"}},
+            "argocd app set shop ",
+        ),
+        ({"commonLabels": {"helm.toolkit.fluxcd.io/name": "shop"}}, "flux suspend helmrelease shop "),
+    ],
+)
+def test_the_controller_that_interferes_is_named(values, advice):
+    world = Simulation(**values)
+    world.before_request = lambda _: world.changes and world.apply(leaveSeconds=1, **values)
+    with pytest.raises(RecoveryError, match=advice):
+        recover(world, TO_REVISION_3)
+
+
+def test_the_deployment_is_checked_first():
+    world = Simulation(auth={"enabled": True, "inPods": False}, persistence={"replaceLost": False})
+    rejected(world, f"has {NAME}", name="other")
+    rejected(world, "--token-file")
+    recover(world, name="kv", token="rkv_token")
+    world.statefulset["spec"]["replicas"] = 0
+    rejected(world, "kubectl scale")
