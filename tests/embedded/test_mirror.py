@@ -71,7 +71,8 @@ async def test_updates_end_when_the_mirror_closes(client: Client) -> None:
 
 
 def stream(*messages: dict) -> Reply:
-    return Reply(200, b"".join(json.dumps(message).encode() + b"\n" for message in messages))
+    lines = b"".join(json.dumps(message).encode() + b"\n" for message in messages)
+    return Reply(200, lines, {"Raftkv-Revision": "1"})
 
 
 def page(revision: int, *keys: str) -> dict:
