@@ -326,6 +326,13 @@ def test_a_loss_ends_the_time_to_finish(holder: Holder) -> None:
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (6, False)
 
 
+def test_on_a_terminal_a_reload_signal_reaches_only_the_command(holder: Holder) -> None:
+    script = "trap : USR1; touch finish; sh child.sh & wait; kill $!; wait; test -e terminated"
+    holder.start("lock", script, terminal=True)
+    holder.signal(signal.SIGUSR1)
+    assert holder.process.wait(HANG_S) == 0
+
+
 def test_a_failure_is_not_blamed_on_an_earlier_reload(holder: Holder) -> None:
     holder.start("lock", "trap : USR1; setsid sh child.sh & wait; exit 3", grace_s=0)
     holder.signal(signal.SIGUSR1)

@@ -141,7 +141,7 @@ class Supervisor:
         forwarded, stop_at = 0, math.inf
         while (code := child.wait(POLL_INTERVAL_S)) is None and is_held():
             for number in self.signals[forwarded:]:
-                child.forward(number)
+                child.forward(number, may_reload=not self._is_worker and number not in STOP_SIGNALS)
                 forwarded += 1
                 if self._is_worker:
                     stop_at = min(stop_at, time.monotonic() + KILL_AFTER_S)
@@ -237,13 +237,16 @@ class _Child:
         readers = _with_descendants(processes, lambda pid: pipe_of(pid, 0) not in (None, self._input))
         return [process for process in processes if process.pid not in readers]
 
-    def forward(self, number: int) -> None:
+    def forward(self, number: int, *, may_reload: bool) -> None:
         """Signals the command's process group. A command that creates other groups, as a database server
         does, gets the chance to shut them down in its own order."""
         processes = self._processes(include_daemons=True)
         group = next((process.group for process in processes if process.pid == self._process.pid), None)
-        if number in KEYBOARD_SIGNALS and group == os.getpgrp() and is_in_foreground():
-            return  # The terminal has sent it to the whole group.
+        if group == os.getpgrp() and is_in_foreground():
+            if number in KEYBOARD_SIGNALS:
+                return  # The terminal has sent it to the whole group.
+            if may_reload:  # It would kill the current step of a script that handles it.
+                processes = [process for process in processes if process.pid == self._process.pid]
         self._send(number, [process for process in processes if process.group == group])
         if number == signal.SIGTERM:
             self._terminated_group = group
