@@ -24,7 +24,7 @@ import msgspec
 from raftkv.backup.buckets.bucket import Register
 from raftkv.backup.expiry.retention import Window
 from raftkv.backup.layout import publishing, snapshots, store, stored_log
-from raftkv.backup.layout.ranges import Clock
+from raftkv.backup.layout.ranges import Clock, decode_range
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
 from raftkv.backup.restore.moments import AmbiguousTime, NotRestorable, Span
@@ -310,6 +310,7 @@ class BackupWorld(World):
         self.had_gap = False  # entries were dropped before the store had them
         self.overflowed_index = 0  # the last unarchived entry that a full backlog has displaced
         self.damaged: list[str] = []
+        self._lost_entries = range(0)  # those of the log segment that `damage_object` has destroyed
         self._interrupts_repair = seed % 100 >= 90  # One seed in ten has no other fault of the store.
         # For each term whose leader's clock reached the store, the last index that this leader sent.
         self.last_sent: dict[int, int] = {}
@@ -398,6 +399,9 @@ class BackupWorld(World):
         name = rng.choice(own)
         self.damaged.append(name)
         data = self.store.objects.pop(name)
+        if name.endswith(".range"):
+            head = decode_range(data).head
+            self._lost_entries = range(head.first, head.last + 1)
         if rng.random() < 0.5 and data:
             at = rng.randrange(len(data))
             self.store.objects[name] = data[:at] + (
@@ -582,7 +586,7 @@ class BackupWorld(World):
         if self._names_a_restore_point(history, last, time_ms):
             self.counts["ambiguous times that name a restore point"] += 1
             return
-        pruned = self._pruned_before_clock_went_back(history, last, time_ms)
+        gone = self._gone_before_clock_went_back(history, last, time_ms)
         equivalent = self._last_with_same_keys(history, last, time_ms)
         latest_ms = 0
         for index, entry in enumerate(self.invariants.committed, 1):
@@ -594,7 +598,7 @@ class BackupWorld(World):
             dates_ms = self._permitted_dates_ms(index, entry.term)
             if index <= last:
                 self._require(
-                    min(dates_ms) <= time_ms + TOLERANCE_MS or index <= pruned,
+                    min(dates_ms) <= time_ms + TOLERANCE_MS or index in gone,
                     f"{time_ms}: entry {index} of {created_ms} is later",
                 )
             elif index <= equivalent:
@@ -634,12 +638,16 @@ class BackupWorld(World):
             (each.index, each.time_ms) == (last, time_ms) for each in history.listed_points()
         )
 
-    def _pruned_before_clock_went_back(self, history: History, last: int, time_ms: int) -> int:
-        """Another exception there. Returns the last pruned index if a restored entry that is still in the log
-        was written by this time, and otherwise 0."""
-        pruned = history.catalogue.log[0].first - 1 if history.catalogue.log else 0
-        dates_ms = (date_ms for index, date_ms in self._dates_ms().items() if pruned < index <= last)
-        return pruned if any(date_ms <= time_ms + TOLERANCE_MS for date_ms in dates_ms) else 0
+    def _gone_before_clock_went_back(self, history: History, last: int, time_ms: int) -> set[int]:
+        """Another exception there. Returns the pruned and lost entries that precede a restored entry which is
+        still in the log, and was written by this time."""
+        gone = {*range(history.catalogue.log[0].first if history.catalogue.log else 0), *self._lost_entries}
+        in_time = (
+            index
+            for index, date_ms in self._dates_ms().items()
+            if index <= last and index not in gone and date_ms <= time_ms + TOLERANCE_MS
+        )
+        return gone.intersection(range(max(in_time, default=0)))
 
     def _permitted_dates_ms(self, index: int, term: int) -> set[int]:
         """Returns the times that the store may give an entry. That is its leader's time, with one exception,
