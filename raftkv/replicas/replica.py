@@ -134,6 +134,7 @@ class Replica:
         self._read: set[int] = set()  # the objects that were read completely
         # The objects known to be damaged. They are read again if the store loses its record of them.
         self._damaged: Collection[int] = ()
+        self._searched: set[int] = set()  # the indexes of the snapshots that the record of those reflects
         # The first index of each stored log segment (*range*) in the last listing, if there was one.
         self._ranges: set[int] | None = None
         self._relist_at = -math.inf  # monotonic
@@ -452,17 +453,24 @@ class Replica:
         self.remove(deleted)  # The repair may have recreated a part after its deletion.
         own, compared = work.outcome.catalogue, work.settings.compared
         before = {each.number: each for each in own.damaged_values}
-        catalogue = own if compared is None else compared.origin.catalogue
-        tables = self._tables_of(self.store if compared is None else compared.origin.store)
+        # Either store may have snapshots that the other lacks, such as one that is pinned only in a mirror.
+        stores = [(self._tables_of(self.store), own)]
+        if compared is not None:
+            stores.insert(0, (self._tables_of(compared.origin.store), compared.origin.catalogue))
+        snapshots = {upload.index for _, catalogue in stores for upload in catalogue.intact}
+        unsearched = snapshots - self._searched
         for number, each in work.damage.items():
             known = before.get(number)
             # The object table does not record when the last key stopped referring to the object, so the
-            # snapshots are searched for that index.
-            if each.last != NO_END and (known is None or known.last == NO_END):
-                work.damage[number] = replace(each, last=tables.last_use(number, each.extent, catalogue))
+            # snapshots are searched for that index. One that is uploaded or repaired later may lower it.
+            is_new = known is None or known.last == NO_END
+            if each.last != NO_END and (is_new or any(each.first <= at <= each.last for at in unsearched)):
+                for tables, catalogue in stores:
+                    each = replace(each, last=tables.last_use(number, each.extent, catalogue))
+                work.damage[number] = each
             if each.is_lost and not (known and known.is_lost) and work.settings.is_primary:
                 log.error("object_lost error=%s", self.describe(each))
-        self._damaged = work.damage.keys()
+        self._damaged, self._searched = work.damage.keys(), snapshots
         if work.damage != before:
             backups = (each for each in own.damage if each.kind != "value")
             work.outcome.catalogue = self._record((*work.damage.values(), *backups))

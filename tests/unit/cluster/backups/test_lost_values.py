@@ -13,10 +13,12 @@ from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.catalogue import LOST_VALUES
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.errors import SnapshotDamaged
+from raftkv.kv.operations import Delete
 from raftkv.node import snapshots as node_snapshots
+from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.cluster.commands.test_cli import run
-from tests.unit.leader import OLD, Leader
-from tests.unit.snapshot_samples import CLUSTER
+from tests.unit.leader import MIRROR, OLD, Leader
+from tests.unit.snapshot_samples import CLUSTER, publish
 
 
 def copy_of_store(leader: Leader, directory: Path) -> DirectoryBucket:
@@ -102,3 +104,41 @@ async def test_removing_a_cluster_needs_consent_for_values_that_no_listing_shows
             assert run(*command, "--delete-values").exit_code == 0
 
     assert bool(bucket.names("values.")) == (has_values and backups == "unreadable")
+
+
+@pytest.mark.parametrize("is_needed", [False, True])
+async def test_a_pin_in_the_mirror_raises_an_alarm_only_if_its_keys_need_a_lost_value(
+    tmp_path, is_needed
+) -> None:
+    leader = Leader(tmp_path, mirror=MIRROR)
+    number, before = leader.upload(b"a"), leader.take_snapshot()
+    leader.apply(Delete(b"a"))
+    after = leader.take_snapshot()
+    leader.append_no_op()
+    leader.take_snapshot()
+    await leader.run("mirror")
+    PublishedSnapshots(leader.store(MIRROR), CLUSTER).pin(before if is_needed else after, "audit")
+    for name, url in ((before, OLD), (after, MIRROR)):
+        PublishedSnapshots(leader.store(OLD), CLUSTER).delete(name)
+        leader.objects(url).remove(number, 5)
+
+    for job in ("scrub", "mirror"):
+        await leader.run(job)
+
+    assert leader.store(MIRROR).catalogue(CLUSTER).damaged_values
+    assert ("unpin" in leader.maintenance.explained(leader.values.backup.status()).damage) == is_needed
+
+
+async def test_a_snapshot_that_arrives_after_a_loss_is_judged_by_its_own_keys(tmp_path: Path) -> None:
+    leader, disk = Leader(tmp_path), DirectoryStore.open(tmp_path / "disk")
+    leader.objects(OLD).remove(leader.upload(b"a"), 5)
+    leader.apply(Delete(b"a"))
+    late = publish(disk, leader.machine, term=1)
+    leader.append_no_op()
+    await leader.run("scrub")
+
+    PublishedSnapshots(leader.store(OLD), CLUSTER).copy(disk, late.id)
+    await leader.run("scrub")
+
+    catalogue = leader.store(OLD).catalogue(CLUSTER)
+    assert (len(catalogue.damaged_values), catalogue.lost_snapshots) == (1, [])
