@@ -82,6 +82,10 @@ class Stores:
         """Tells routes with the same URL apart."""
         return f"{store.url} #{self._all_routes().index(store)}"
 
+    def with_bucket(self, guarded: Bucket) -> BackupStore:
+        """Returns the route that a job's bucket belongs to, even if the cluster has switched stores since."""
+        return next(each for each in self._all_routes() if each is not None and each.guarded is guarded)
+
     def _all_routes(self) -> list[BackupStore | None]:
         return [self.own, self.mirror, *chain(*self._opened.values())]
 

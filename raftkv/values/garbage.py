@@ -38,6 +38,8 @@ from typing import Final
 
 from raftkv.backup.buckets.timeouts import ObjectUnreadable
 from raftkv.backup.expiry.restorable import Restorable
+from raftkv.backup.layout.catalogue import Catalogue, with_findings
+from raftkv.backup.layout.damage import Damage, Extent
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move
@@ -220,10 +222,13 @@ class Collector:
         may be newer than the decision to condemn it, or belong to a mirror that has become the cluster's
         store since."""
         self._store.check_identity(objects)  # Deleting from a directory that is not mounted would succeed.
-        if Restorable.of(BackupStore(objects.bucket).catalogue(objects.cluster)).is_pinned(garbage):
+        store = self._store.stores.with_bucket(objects.bucket)
+        catalogue = store.catalogue(objects.cluster)
+        if Restorable.of(catalogue).is_pinned(garbage):
             return False
         with suppress(ObjectUnreadable):  # An object whose requests hang must not hold up the others.
             objects.remove(garbage.number, garbage.size)
+            _record_expiry(garbage, store, catalogue)
             return True
         return False
 
@@ -258,3 +263,20 @@ class Collector:
         with suppress(ObjectUnreadable):  # The next sweep finds it again.
             objects.remove_parts(orphans)
         return len(orphans)
+
+
+def _record_expiry(deleted: StoredObject, store: BackupStore, catalogue: Catalogue) -> None:
+    """A full store gives up expired values even if a snapshot needs them. That snapshot stays for its other
+    keys, but must no longer be listed as restorable. Blocks."""
+    states = Extent(deleted.first_index, deleted.retired_index - 1)
+    offered = (each.index for each in catalogue.snapshots if not catalogue.problem_of(each))
+    oldest = next((index for index in offered if states.overlaps(index, index)), None)
+    if oldest is None:
+        return
+    tables = BackupReferences(PublishedSnapshots(store.with_object_errors(), catalogue.cluster))
+    last = tables.last_use(deleted.number, states, catalogue)
+    if last >= oldest:
+        loss = Damage("value", str(deleted.number), states.first, last, "has expired", is_lost=True)
+        store.record_finding(
+            catalogue.cluster, loss.key, lambda known: with_findings(known, (*known.findings, loss))
+        )

@@ -15,6 +15,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.older.markers import MoveRecord, save_move
 from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.kv.objects import ObjectTable, StoredObject
+from raftkv.kv.operations import Delete
 from raftkv.kv.operations.values import CondemnObjects, RetireObjects, TrimHistory
 from raftkv.model import Item, Reference
 from raftkv.values import garbage
@@ -161,6 +162,15 @@ def test_a_damaged_base_keeps_every_object_until_it_is_repaired() -> None:
     assert (snapshots.object_table.call_count, snapshots.verify.called) == (2, False)
 
 
+@pytest.mark.parametrize("table", [SnapshotDamaged("rotten"), table_of(StoredObject(1, "live", 5, live=5))])
+@pytest.mark.parametrize(("pinned", "swept"), [("audit", []), ("", [1])])
+def test_a_damaged_snapshot_keeps_its_objects_while_it_is_pinned(table, pinned: str, swept) -> None:
+    backed_up = BackupReferences(Mock(**{"object_table.side_effect": [table]}))
+    catalogue = Catalogue(cluster=CLUSTER, uploads=(upload_at(5, pinned=pinned, damage="rotten"),))
+
+    assert backed_up.unpinned([1], catalogue) == swept
+
+
 def test_a_table_that_fails_for_a_moment_is_not_taken_for_damaged() -> None:
     error = StoreUnavailable("no response", reason="timed_out")
     snapshots = Mock(
@@ -262,3 +272,21 @@ async def test_an_inherited_object_goes_once_no_backup_needs_it(node: Node, monk
     await node.collector._sweep()
 
     assert node.numbers_in(OLD) == []
+
+
+async def test_a_snapshot_whose_value_has_expired_is_no_longer_listed_as_restorable(node: Node) -> None:
+    node.take_snapshot()
+    number, needy = node.upload(b"key"), node.take_snapshot()
+    node.apply(Delete(b"key"))
+    node.take_snapshot()  # Only its history refers to the value.
+    for command in (
+        TrimHistory(node.machine.revision),
+        RetireObjects((number,)),
+        CondemnObjects((number,), 0),
+    ):
+        node.apply(command)
+
+    await node.collector.collect()
+    await node.run("scrub")
+
+    assert [each.snapshot for each in node.store(OLD).catalogue(CLUSTER).lost_snapshots] == [needy]
