@@ -20,8 +20,10 @@ The binding is Debian's `python3-rados`, tested with 16.2, 18.2 and 20.2. Its pi
 - `read` returns 8192 bytes unless it gets a length.
 - An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
   more. Only an empty page marks the end.
-- An ioctx is bound to its pool's id. Once the pool is deleted, every object seems missing, even if a new pool
-  has that name. So an object is reported as missing only after checking that the pool still exists.
+- An ioctx is bound to its pool's id. It follows a pool that is renamed, and once the pool is deleted, every
+  object seems missing. So a result counts only if the pool still has its name afterwards.
+- An idle handle does not learn of such changes, nor of a configuration that now names another Ceph cluster.
+  So a bucket gives up every handle that leads elsewhere than its newest one.
 - A write that timed out may happen later. Each attempt to upload a snapshot has its own object names, log
   ranges are created exclusively, and registers use compare-and-swap, so such late writes do no harm.
 - `rados.OSError` is not the builtin one. `rados.Error` is caught.
@@ -150,7 +152,10 @@ class RadosBucket:
         self._rados = load_binding()
         self._location = location
         self._timeouts = AdaptiveTimeout(OPERATION_S)
-        self._connections = {each: Connection(self._rados, location, each * OPERATION_S) for each in FACTORS}
+        newest = _NewestPool()
+        self._connections = {
+            each: Connection(self._rados, location, each * OPERATION_S, newest) for each in FACTORS
+        }
 
     @property
     def url(self) -> str:
@@ -204,7 +209,6 @@ class RadosBucket:
             try:
                 yield io
             except self._rados.ObjectNotFound as error:
-                io.get_pool_name()  # This fails if the pool has been deleted.
                 raise SnapshotMissing(f"there is no {name!r} in {self.url}") from error
 
     def remove(self, names: Iterable[str]) -> None:
@@ -265,7 +269,6 @@ class RadosBucket:
             except self._rados.Error as error:
                 # The register has another version, exists although it should not, or is gone.
                 if error.errno in (errno.ECANCELED, errno.EEXIST, errno.ENOENT):
-                    io.get_pool_name()  # This fails if the pool has been deleted.
                     return None
                 raise
         return new
@@ -360,6 +363,13 @@ def has_new_key_type(keyring: str | None) -> bool:
         return False
 
 
+@dataclass(slots=True)
+class _NewestPool:
+    """Where the newest handle of a bucket leads: the ids of its Ceph cluster and of its pool."""
+
+    ids: tuple[str, int] | None = None
+
+
 class Connection:
     """Lends the current handle to each operation. `rados` is the binding's module.
 
@@ -369,8 +379,11 @@ class Connection:
     may be the only one that knows where the monitors are.
     """
 
-    def __init__(self, rados: Any, location: Location, timeout_s: float) -> None:
+    def __init__(
+        self, rados: Any, location: Location, timeout_s: float, newest: _NewestPool | None = None
+    ) -> None:
         self._rados = rados
+        self._newest = newest or _NewestPool()
         self._timeout_s = timeout_s
         self._location = location
         self._lock = threading.Lock()  # guards `_handle` and `_connecting`
@@ -384,13 +397,30 @@ class Connection:
         assert self._pid == os.getpid(), "a rados handle hangs in a child of fork"
         handle = self._acquire()
         try:
-            yield handle.io
+            try:
+                yield handle.io
+            finally:  # That an object is missing, or exists already, is a result too.
+                self._check_pool(handle)
         except self._rados.Error as error:
             if explain(error, self._location, connecting=False).reconnects:
                 handle.is_suspect = True
             self._raise_unavailable(error, connecting=False)
         finally:
             handle.release()
+
+    def _leads_to_pool(self, handle: _Handle) -> bool:
+        """Sends no request: a handle has a map of the pools, which OSDs update along with their responses."""
+        with contextlib.suppress(self._rados.Error):  # The pool has been deleted.
+            return handle.pool_ids == self._newest.ids and handle.io.get_pool_name() == self._location.pool
+        return False
+
+    def _check_pool(self, handle: _Handle) -> None:
+        if not self._leads_to_pool(handle):
+            raise StoreUnavailable(
+                f"{self._location.url}: pool {self._location.pool} has been renamed, replaced or deleted. "
+                "The next attempt uses the pool that has this name now",
+                reason="no_pool",
+            )
 
     def close(self) -> None:
         with self._lock:
@@ -400,8 +430,9 @@ class Connection:
 
     def _acquire(self) -> _Handle:
         with self._lock:
-            if self._handle is None or self._handle.is_suspect:
+            if self._handle is None or self._handle.is_suspect or not self._leads_to_pool(self._handle):
                 replaced, self._handle = self._handle, self._connect()
+                self._newest.ids = self._handle.pool_ids
                 if replaced is not None:
                     replaced.release()
             self._handle.borrow()
@@ -495,6 +526,7 @@ class _Handle:
         try:
             self._cluster.connect()
             self.io = self._cluster.open_ioctx(location.pool)
+            self.pool_ids: tuple[str, int] = self._cluster.get_fsid(), self.io.get_pool_id()
         except BaseException:
             self._cluster.shutdown()
             raise
@@ -607,7 +639,9 @@ _ERRORS: Final = {
         "io", "an OSD can't read or write the object: see `ceph health detail`", reconnects=False
     ),
     errno.ENOENT: Handling(
-        "no_pool", "there is no pool {pool}: create it with `ceph osd pool create {pool}`"
+        "no_pool",
+        "there is no pool {pool}: create it with `ceph osd pool create {pool}`, or if it was renamed, put "
+        "its new name in the URL",
     ),
     errno.EOPNOTSUPP: Handling(
         "erasure_coded",

@@ -28,6 +28,8 @@ class Binding:
         self.objects: dict[str, bytes] = {}
         self.omaps: dict[str, dict[str, bytes]] = {}
         self.handles: list[Handle] = []
+        self.fsid = "first"
+        self.pool_id = 1  # A change means that the pool was renamed, and another has taken its name.
         self.monitor = ""  # its address, once it has left that of the configuration
         self.before: Callable[[str], object] = lambda request: None
 
@@ -90,7 +92,14 @@ class Handle:
         return 0, json.dumps({"mons": [monitor]}).encode(), ""
 
     def open_ioctx(self, pool: str) -> Handle:
+        self._name, self._id = pool, self._pool.pool_id
         return self
+
+    def get_fsid(self) -> str:
+        return self._pool.fsid
+
+    def get_pool_id(self) -> int:
+        return self._id
 
     def set_namespace(self, namespace: str) -> None:
         self.events.append(f"namespace {namespace}")
@@ -104,8 +113,10 @@ class Handle:
     def shutdown(self) -> None:
         self.events.append("shutdown")
 
-    def get_pool_name(self) -> None:
-        self._pool.before("get_pool_name")
+    def get_pool_name(self) -> str:
+        if self._pool.pool_id is None:
+            raise Binding.ObjectNotFound("the pool was deleted", errno.ENOENT)
+        return self._name if self._id == self._pool.pool_id else "renamed"
 
     def _object(self, request: str, name: str) -> bytes:
         self._pool.before(request)

@@ -7,6 +7,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -93,7 +94,7 @@ def test_an_object_is_missing_only_while_its_pool_exists(binding: Binding, bucke
         bucket.read("a")
     assert (bucket.load("a"), bucket.swap("a", b"", "version")) == (None, None)
 
-    binding.fail("get_pool_name", errno.ENOENT)
+    binding.pool_id = None
 
     assert reason_of(bucket.read, "a") == reason_of(bucket.swap, "a", b"", "version") == "no_pool"
 
@@ -296,3 +297,40 @@ def test_a_url_gains_the_monitors_only_if_one_responds(binding: Binding, bucket,
 
     binding.handles[0].mon_command = MagicMock(side_effect=Binding.TimedOut("no monitor", errno.ETIMEDOUT))
     assert rados.with_current_monitors(url, {}) == url
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        ("write", [("b", b"")]),
+        ("create", "a", b""),
+        ("read", "a"),
+        ("read", "b"),
+        ("remove", ["b"]),
+        ("names", ""),
+        ("swap", "b", b"", None),
+    ],
+    ids=str,
+)
+def test_no_result_counts_from_a_pool_that_has_lost_its_name(binding, bucket, request_) -> None:
+    bucket.create("a", b"1")
+    binding.before = lambda _: setattr(binding, "pool_id", 2)
+
+    assert reason_of(getattr(bucket, request_[0]), *request_[1:]) == "no_pool"
+
+    assert bucket.read("a") == b"1"
+    assert list(map(events_of, binding.handles)) == [ENDED, SET_UP]
+
+
+@pytest.mark.parametrize("change", [{}, {"pool_id": 2}, {"fsid": "second"}], ids=str)
+def test_an_idle_handle_is_replaced_once_another_has_found_a_different_pool(binding, bucket, change) -> None:
+    bucket._timeouts.transfer = lambda size: nullcontext(rados.FACTORS[bool(size)])
+    large = [("large", b"data")]
+    bucket.write(large)
+    binding.handles[0].get_pool_name = lambda: PLACE.pool  # It has heard of no change.
+    vars(binding).update(change)
+
+    bucket.names("")
+    bucket.write(large)
+
+    assert events_of(binding.handles[0]) == (ENDED if change else SET_UP)
