@@ -97,6 +97,8 @@ def open_journal(
         on_failure.callback(disk.close)
         disk.lock()
         recovered = read_all(disk, keys, overflow)
+        if overflow is not None:
+            overflow.accept(recovered.entries, has_journal=recovered.journal_id is not None)
         writer = prepare_writer(recovered)
         try:
             _copy_log(writer, recovered, overflow)

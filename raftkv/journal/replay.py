@@ -53,6 +53,9 @@ class Overflow(Protocol):
     def apply(self, entries: Sequence[LogEntry]) -> None:
         """Receives consecutive committed entries. The last one stays, as the first entry of the log."""
 
+    def accept(self, entries: Sequence[LogEntry], *, has_journal: bool) -> None:
+        """Receives the rest of the log before any file is changed, and raises if it must not be used."""
+
     def commit(self) -> None:
         """Makes the effect of those entries durable, because the journal is about to drop them. After
         DiskFull, the journal keeps them, and it is as if `apply` had never been called."""

@@ -29,13 +29,21 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.reserve import DiskWithReserve, Reserve
 from raftkv.journal.writer import data_removed
+from raftkv.model import Membership
 from raftkv.node import in_place, startup
 from raftkv.node.copies import Original, load_original
 from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
 from raftkv.node.succession import Verdict, load_verdict
 from raftkv.peers.forming import Persist
 from raftkv.peers.identity import FILE as IDENTITY_FILE
-from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
+from raftkv.peers.identity import (
+    Stored,
+    begin_join,
+    check_same_node,
+    load_or_create,
+    reconcile,
+    record_founding,
+)
 from raftkv.raft.engine_setup import InitialState
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
@@ -84,6 +92,15 @@ class DataDirectory:
             (path / "reserve").mkdir(exist_ok=True)  # without its parents: `verify` must notice their loss
             return OsDisk(path / "reserve")
 
+        def watermarks_for(membership: Membership | None) -> dict[str, int]:
+            found = {} if membership is None else load_watermarks(path, membership.cluster)
+            return enforced_watermarks(found, stored.identity.instance, membership)
+
+        def check(membership: Membership | None, last_index: int) -> None:
+            in_place.check_not_running(path)
+            check_same_node(path, stored, membership)
+            check_watermark(watermarks_for(membership), name, stored.identity.instance, last_index)
+
         # If `cluster recover` was interrupted here, this brings back the data that it had set aside.
         in_place.check_not_running(path)  # Opening the journal already writes to it.
         in_place.put_back(path)
@@ -94,9 +111,10 @@ class DataDirectory:
                 disk = on_failure.enter_context(closing(OsDisk(path / "journal", kernel_sync)))
                 reserve = on_failure.enter_context(closing(Reserve(open_reserve)))
                 journal = DiskWithReserve(disk, reserve.release_for_journal, reserve.reclaim)
-                opened = startup.open_state(journal, open_snapshots, keys=keys, log_bytes_kept=log_bytes_kept)
+                opened = startup.open_state(
+                    journal, open_snapshots, keys=keys, log_bytes_kept=log_bytes_kept, check=check
+                )
                 on_failure.callback(opened.wal.close)
-                in_place.check_not_running(path)
                 renewed = opened.store.renew_encryption()
             except OSError as error:
                 raise Fatal(
@@ -107,11 +125,7 @@ class DataDirectory:
             if renewed:
                 log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
             stored = reconcile(path, stored, opened.membership)
-            watermarks = load_watermarks(path, stored.identity.cluster)
-            watermarks = enforced_watermarks(watermarks, stored.identity.instance, opened.membership)
-            if len(opened.wal):
-                _, last_index, _ = opened.wal[-1]
-                check_watermark(watermarks, name, stored.identity.instance, last_index)
+            watermarks = watermarks_for(opened.membership)
             on_failure.pop_all()
         return cls(path, stored, opened, disk, reserve, watermarks, verdict, original)
 

@@ -5,7 +5,7 @@ can't be told apart. So salvage takes the whole log of the disk with the highest
 would (Raft §5.4.1). That makes it unsafe. It therefore creates a new cluster (`restore.restore`), which
 rejects any member of the old one that returns, and stops it (`succession.py`).
 
-The data directory is only read, except for locking the journal and removing unfinished snapshots.
+The data directory is only read, except for locking the journal.
 """
 
 from __future__ import annotations

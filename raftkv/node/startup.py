@@ -11,6 +11,9 @@ snapshot's index S:
     starts above S, or is missing    fail, because entries are missing
 
 Keeping a stale suffix above S would lower the log's last term, and the node would grant wrong votes.
+
+Every check comes before the first write (`_Checkpoint.accept`). The operator of a node that refuses to start
+can therefore put the missing files back, and finds the others as they were.
 """
 
 from __future__ import annotations
@@ -43,6 +46,9 @@ from raftkv.snapshot.store import write_snapshot
 
 log = logging.getLogger("raftkv.snapshot")
 
+# Receives the disk's committed membership, if it has one, and its last log index. Raises to refuse the start.
+Check = Callable[[Membership | None, int], None]
+
 
 def open_wal(disk: Volume, keys: DiskKeys, overflow: Overflow | None) -> Wal:
     return Wal.open(disk, keys=keys, overflow=overflow)
@@ -55,29 +61,23 @@ def open_state(
     *,
     keys: DiskKeys = NOT_ENCRYPTED,
     log_bytes_kept: int = sys.maxsize,
+    check: Check = lambda *_: None,
 ) -> InitialState:
     """Recovers the journal and loads the latest snapshot.
 
-    `open_store` is called only once the journal is locked, because it removes unfinished snapshots, which
-    could be those of another process. `keys` decrypt the journal. If the log is longer than `log_bytes_kept`,
+    `open_store` is called only once the journal is locked, because another process could be writing a
+    snapshot there until then. `keys` decrypt the journal. If the log is longer than `log_bytes_kept`,
     its older part is applied and becomes a new snapshot.
 
     Raises JournalDamaged, JournalLocked, JournalFailed, SnapshotDamaged, ReleaseTooOld or ConfigError.
     """
-    checkpoint = _Checkpoint(open_store, log_bytes_kept, disk.directory)
+    checkpoint = _Checkpoint(open_store, log_bytes_kept, disk.directory, check)
     wal = open_wal(disk, keys, checkpoint)
     try:
         store, snapshot, machine = checkpoint.store, checkpoint.snapshot, checkpoint.load()
         if snapshot is not None:
-            if wal.recovery.created:
-                raise JournalDamaged(
-                    f"{disk.directory} contains no journal, but snapshot {snapshot.id} exists: the votes and "
-                    f"entries of this node are lost. Restore the journal in its latest state, or {READMIT}"
-                )
             align(wal, snapshot, disk.directory)
         configurations = configurations_of(wal, snapshot, disk.directory)
-        for _, membership in configurations:
-            protocol.check_level(membership, disk.directory)
         return InitialState(wal, store, machine, snapshot, configurations)
     except BaseException:
         wal.close()
@@ -93,19 +93,24 @@ def bootstrap(wal: Wal, membership: Membership) -> None:
 
 def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
     """Reconciles the log with the snapshot, following the table in the module docstring."""
-    verdict = reconcile_log([(index, term) for _, index, term in wal[:]], snapshot.index, snapshot.term)
-    if verdict == "refuse":
-        raise JournalDamaged(
-            f"the journal in {directory} starts at index {wal[0][INDEX] if len(wal) else 'none'}, the newest "
-            f"snapshot ends at {snapshot.index}: entries between are missing. Restore the missing newer "
-            f"snapshot, or {READMIT}"
-        )
-    if verdict == "reset":
+    if not _continues(wal[:], snapshot, directory):
         # The snapshot came from a leader whose term the journal had not recorded yet.
         if snapshot.term > wal.term:
             wal.set_hard_state(snapshot.term, None)
         wal.reset(snapshot.index, snapshot.term, NO_OP)
         sync(wal)
+
+
+def _continues(entries: Sequence[LogEntry], snapshot: Manifest, directory: str) -> bool:
+    """Whether the log continues the snapshot, rather than being superseded by it. Raises JournalDamaged."""
+    verdict = reconcile_log([(index, term) for _, index, term in entries], snapshot.index, snapshot.term)
+    if verdict == "refuse":
+        raise JournalDamaged(
+            f"the journal in {directory} starts at index {entries[0][INDEX] if entries else 'none'}, the "
+            f"newest snapshot ends at {snapshot.index}: entries between are missing. Restore the missing "
+            f"newer snapshot, or {READMIT}"
+        )
+    return verdict == "keep"
 
 
 def reconcile_log(
@@ -132,7 +137,7 @@ def sync(wal: Wal) -> None:
 
 
 def configurations_of(
-    wal: Wal, snapshot: Manifest | None, directory: str
+    wal: Wal | Sequence[LogEntry], snapshot: Manifest | None, directory: str
 ) -> tuple[tuple[int, Membership], ...]:
     """Returns each membership in the snapshot and the log, with its index, oldest first. The membership at
     the snapshot's index comes from the snapshot, because the log's first entry may be a placeholder with only
@@ -150,12 +155,18 @@ def configurations_of(
         base_index, base = index, _read_membership(payload, index, directory)
     else:
         base_index, base = snapshot.index, snapshot.membership
-    later = [
+    later = _memberships_after(base_index, wal[:], directory)
+    return ((base_index, base), *later)
+
+
+def _memberships_after(
+    base_index: int, entries: Sequence[LogEntry], directory: str
+) -> list[tuple[int, Membership]]:
+    return [
         (index, _read_membership(payload, index, directory))
-        for payload, index, _ in wal[:]
+        for payload, index, _ in entries
         if index > base_index and payload[:1] == MEMBERSHIP
     ]
-    return ((base_index, base), *later)
 
 
 def _read_membership(payload: bytes, index: int, directory: str) -> Membership:
@@ -178,13 +189,18 @@ class _Checkpoint:
     old journal, which is read again, or the new snapshot with a journal that reaches it.
 
     While it is being opened, the journal keeps the last `bytes_kept` of the log in memory. It calls
-    `apply` for the entries before those, and then `commit`. Nothing is read from disk until it is first
-    needed, because the snapshot directory may be opened only once the journal is locked.
+    `apply` for the entries before those, and then `accept` and `commit`. Nothing is read from disk until it
+    is first needed, because the snapshot directory may be opened only once the journal is locked.
     """
 
     def __init__(
-        self, open_store: Callable[[], DirectoryStore], bytes_kept: int, journal_directory: str
+        self,
+        open_store: Callable[[], DirectoryStore],
+        bytes_kept: int,
+        journal_directory: str,
+        check: Check = lambda *_: None,
     ) -> None:
+        self._check = check
         self.bytes_kept = bytes_kept
         self._open_store = open_store
         self._journal_directory = journal_directory
@@ -246,17 +262,42 @@ class _Checkpoint:
                 "newer release wrote it, run that release"
             ) from error
 
+    def accept(self, entries: Sequence[LogEntry], *, has_journal: bool) -> None:
+        """Raises like `open_state` if the node can't start from the snapshot and these entries. Otherwise
+        removes unfinished snapshots, whose space the journal may need."""
+        directory, snapshot, machine = self._journal_directory, self.snapshot, self.load()
+        if snapshot is not None and not has_journal:
+            raise JournalDamaged(
+                f"{directory} contains no journal, but snapshot {snapshot.id} exists: the votes and entries "
+                f"of this node are lost. Restore the journal in its latest state, or {READMIT}"
+            )
+        if self._term is None:
+            if snapshot is not None and not _continues(entries, snapshot, directory):
+                entries = ()
+            memberships = [each for _, each in configurations_of(entries, snapshot, directory)]
+        else:  # `apply` has checked the log up to these entries.
+            later = _memberships_after(machine.applied_index, entries, directory)
+            memberships = [self._applied_membership, *(each for _, each in later)]
+        for membership in memberships:
+            protocol.check_level(membership, directory)
+        last_index = entries[-1][INDEX] if entries else machine.applied_index
+        self._check(memberships[0] if memberships else None, last_index)
+        self.store.remove_unfinished()
+
+    @property
+    def _applied_membership(self) -> Membership:
+        if self._membership is not None:
+            return self._membership
+        assert self.snapshot is not None, "every log begins with a membership"
+        return self.snapshot.membership
+
     def commit(self) -> None:
         """Makes what was applied durable as a snapshot, so that the journal may drop those entries."""
         if self._term is None:
             return
-        membership = self._membership
-        if membership is None:
-            assert self.snapshot is not None, "every log begins with a membership"
-            membership = self.snapshot.membership
         try:
             self.store.retain(SNAPSHOTS_KEPT - 1)  # to make space for the new one
-            self._written = write_snapshot(self.store, self.load(), self._term, membership)
+            self._written = write_snapshot(self.store, self.load(), self._term, self._applied_membership)
         except OSError as error:
             action = "replacing the older entries with a snapshot"
             failure = journal_failure(error, self._journal_directory, action, self.load().bytes)

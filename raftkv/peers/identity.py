@@ -145,9 +145,18 @@ def record_founding(
 def reconcile(directory: Path, stored: Stored, membership: Membership | None) -> Stored:
     """Reconciles the identity with `membership`, the membership in this disk's snapshot or first log entry.
 
-    Raises Fatal if the two cannot belong to the same node. A node that joined, or was removed and added
-    again, may find a membership that lacks it or names another disk, because the later entries have yet to
-    arrive.
+    Raises like `check_same_node`.
+    """
+    check_same_node(directory, stored, membership)
+    if membership is None or stored.founding is not None:
+        return stored
+    return record_founding(directory, stored, membership, stored.joined)
+
+
+def check_same_node(directory: Path, stored: Stored, membership: Membership | None) -> None:
+    """Raises Fatal if the identity and the disk's `membership` cannot belong to the same node. A node that
+    joined, or was removed and added again, may find a membership that lacks it or names another disk, because
+    the later entries have yet to arrive.
 
     `membership` is None if the disk has neither a snapshot nor a log entry.
     """
@@ -158,17 +167,13 @@ def reconcile(directory: Path, stored: Stored, membership: Membership | None) ->
                 f"{directory / FILE} says that {identity.name} belongs to cluster {identity.cluster}, but "
                 f"there is no journal and no snapshot: restore them in their latest state, or {READMIT}"
             )
-        return stored
-    if not _belongs_to(stored, membership):
+    elif not _belongs_to(stored, membership):
         raise Fatal(
             f"the data in {directory} belongs to cluster {membership.cluster}, which registered "
             f"{identity.name} as instance {membership.instance(identity.name)}; {FILE} says instance "
             f"{identity.instance}, cluster {identity.cluster or 'none'}: they come from different nodes. "
             "Restore the whole data directory from a single node"
         )
-    if stored.founding is not None:
-        return stored
-    return record_founding(directory, stored, membership, stored.joined)
 
 
 def _belongs_to(stored: Stored, membership: Membership) -> bool:

@@ -8,7 +8,7 @@ without all of its chunks. So to publish, the store syncs each chunk, the manife
 and the directory. Then it renames the manifest and syncs the directory again. To delete, it removes the
 manifest first, syncs the directory, and then removes the chunks.
 
-The directory belongs to one node. Opening it removes unfinished snapshots, and leaves other files alone.
+The directory belongs to one node. Opening it changes nothing. Files of other programs are left alone.
 """
 
 from __future__ import annotations
@@ -63,7 +63,6 @@ class DirectoryStore:
         self._transfer: _Transfer | None = None  # from the last call of `receive`
         # The snapshots under `hold`, once for each holder. It is a tuple, because another thread reads it.
         self._held: tuple[str, ...] = ()
-        self._remove_unfinished()
 
     @classmethod
     def open(cls, directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> DirectoryStore:
@@ -150,7 +149,9 @@ class DirectoryStore:
             held.remove(snapshot)
             self._held = tuple(held)
 
-    def _remove_unfinished(self) -> None:
+    def remove_unfinished(self) -> None:
+        """Removes the files of snapshots that have no manifest. A lost manifest looks like an interrupted
+        write, so call this only once the node is known to do without them."""
         names = set(self._disk.names())
         for name in sorted(names):
             snapshot = codec.snapshot_of_file(name)

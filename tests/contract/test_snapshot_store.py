@@ -165,7 +165,7 @@ def test_a_chunk_is_read_in_parts(store: DirectoryStore) -> None:
         store.read_chunk(manifest.id, len(manifest.chunks))
 
 
-def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
+def test_an_unfinished_snapshot_is_unlisted_and_removed_on_request(
     store: DirectoryStore, reopen: Reopen, tmp_path: Path
 ) -> None:
     finished = publish(store, random_machine(1, 5))
@@ -179,6 +179,7 @@ def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
     assert store.list() == [finished]
     reopened = reopen()
     assert reopened.list() == [finished]
+    reopened.remove_unfinished()
     names = {path.name for path in (tmp_path / "snapshots").iterdir()}
     assert names - {path.name for path in foreign} == {manifest_name(finished.id)} | {
         c.name for c in finished.chunks

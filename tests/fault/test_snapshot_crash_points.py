@@ -102,6 +102,7 @@ class Run:
 
     def check_restart(self) -> set[int]:
         store = DirectoryStore(self.disk, clock=lambda: 6.0, keys=PLAIN)
+        store.remove_unfinished()
         listed = store.list()
         indexes = {manifest.index for manifest in listed}
         assert self.committed <= indexes <= self.committed | self.maybe
@@ -227,7 +228,7 @@ def test_a_restart_resumes_an_interrupted_cleanup(sent: tuple[Manifest, list[byt
         run.disk.kill()
         run.disk.crash_at = run.disk.operations + at
         with contextlib.suppress(Crash):
-            DirectoryStore(run.disk)
+            DirectoryStore(run.disk).remove_unfinished()
         run.disk.power_cut()
         run.check_restart()
 

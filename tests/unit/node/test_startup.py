@@ -8,22 +8,26 @@ from itertools import pairwise, product
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from raftkv.encryption import NOT_ENCRYPTED
-from raftkv.errors import JournalDamaged, JournalLocked, ReleaseTooOld, SnapshotDamaged
+from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
+from raftkv.errors import JournalDamaged, JournalLocked, RaftkvError, ReleaseTooOld, SnapshotDamaged
+from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import Member, Membership
-from raftkv.node import startup
+from raftkv.node import data_directory, startup
 from raftkv.node.data_directory import DataDirectory
+from raftkv.node.salvage import read_salvaged
 from raftkv.node.startup import bootstrap, open_state, reconcile_log, sync
+from raftkv.peers.identity import adopt
 from raftkv.raft.engine_setup import InitialState
 from raftkv.raft.membership import encode_membership
 from raftkv.raft.messages import NO_OP
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.store import SnapshotWriter
+from raftkv.snapshot.store import SnapshotWriter, write_snapshot
 from tests.sim.disk import MemoryDisk
 from tests.unit.core_bench import StockNode, membership_of
 
@@ -197,7 +201,7 @@ def test_founding_entry_is_written_once(disks: Disks) -> None:
 
 
 def test_a_second_process_does_not_touch_the_files_of_the_first(tmp_path: Path) -> None:
-    """Opening the snapshot store removes unfinished snapshots, and the first process may be writing one."""
+    """Startup removes unfinished snapshots, and the first process may be writing one."""
 
     def start() -> DataDirectory:
         return DataDirectory.open(tmp_path, "n1", NOT_ENCRYPTED, None)
@@ -253,7 +257,85 @@ def test_a_long_journal_is_refused_for_the_same_reasons_as_a_short_one(payload, 
         wal.add(payload, index, 0)
     else:
         wal.reset(index, 0, payload)
+    sync(wal)
+    wal.close()
     with pytest.raises(error):
-        startup.open_state(disk, lambda: store, lambda *_: wal)
+        startup.open_state(disk, lambda: store)
     with pytest.raises(error):
         startup._Checkpoint(lambda: store, 0, "journal").apply([(payload, index, 0)])
+
+
+def add_snapshot(directory: Path, index: int, membership: Membership = MEMBERSHIP) -> None:
+    machine = Machine()
+    machine.apply(index, 0, Put(b"key", b"value"))
+    with closing(DirectoryStore.open(directory / "snapshots")) as store:
+        write_snapshot(store, machine, 1, membership)
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    """Leaves out empty files, such as the lock."""
+    paths = (*directory.glob("journal/*"), *directory.glob("snapshots/*"))
+    return {path: data for path in paths if (data := path.read_bytes())}
+
+
+def remove(directory: Path, pattern: str) -> None:
+    for path in directory.glob(pattern):
+        path.unlink()
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    """Has a snapshot at index 5, the log from there to index 9, and a chunk that a crash has left."""
+    adopt(tmp_path, "n1", MEMBERSHIP)
+    add_snapshot(tmp_path, 7)
+    remove(tmp_path, "snapshots/*.manifest")
+    add_snapshot(tmp_path, 5)
+    with closing(Wal.open(OsDisk(tmp_path / "journal"))) as wal:
+        wal.set_hard_state(1, "n1")
+        wal.reset(5, 1, NO_OP)
+        for index in range(6, 10):
+            wal.add(NO_OP, index, 1)
+        wal.set_commit_hint(8)
+        sync(wal)
+    return tmp_path
+
+
+@pytest.mark.parametrize("log_bytes_kept", [0, 1 << 20])
+@pytest.mark.parametrize(
+    "fault",
+    ["snapshots/*.manifest", "snapshots/*.chunk", "journal/*", "other cluster", "newer release", "outdated"],
+)
+def test_a_refused_start_changes_no_file(directory: Path, monkeypatch, fault: str, log_bytes_kept) -> None:
+    match fault:
+        case "other cluster":
+            add_snapshot(directory, 50, replace(MEMBERSHIP, cluster="d" * 32))
+        case "newer release":
+            add_snapshot(directory, 50, replace(MEMBERSHIP, level=PROTOCOL + 1))
+        case "outdated":
+            monkeypatch.setattr(data_directory, "load_watermarks", lambda *_: {"1" * 32: 10, "2" * 32: 10})
+        case _:
+            remove(directory, fault)
+    before = files_in(directory)
+
+    with pytest.raises(RaftkvError):
+        DataDirectory.open(directory, "n1", DiskKeys((b"k" * 32,), encrypts=True), None, log_bytes_kept)
+
+    assert files_in(directory) == before
+
+
+@pytest.mark.parametrize("log_bytes_kept", [0, 1 << 20])
+def test_a_successful_start_removes_unfinished_snapshots(directory: Path, log_bytes_kept: int) -> None:
+    (unfinished,) = directory.glob("snapshots/*0007-*.chunk")
+
+    with closing(DataDirectory.open(directory, "n1", NOT_ENCRYPTED, None, log_bytes_kept)) as disk:
+        assert (log_of(disk.opened)[-1], unfinished.exists()) == ((9, 1), False)
+
+
+def test_a_recovery_that_rejects_a_disk_changes_no_file(directory: Path) -> None:
+    remove(directory, "snapshots/*.manifest")
+    before = files_in(directory)
+
+    with pytest.raises(JournalDamaged):
+        read_salvaged(directory)
+
+    assert files_in(directory) == before

@@ -139,6 +139,7 @@ def test_a_missing_key_is_not_taken_for_damage_and_costs_no_file(setting: str) -
         with pytest.raises(ConfigError):
             use()
 
+    store.remove_unfinished()
     assert verify(DirectoryStore(disk, keys=SETTINGS["key"]), manifest.id) == manifest
     assert len(disk.names()) == 1 + len(manifest.chunks)
 
