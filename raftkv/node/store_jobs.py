@@ -152,19 +152,31 @@ class StoreJobs:
         before = backup.log_status()
         await after
         self.advance(engine, local)
-        while before and (missing := backup.shortfall()) and (status := backup.log_status()):
+        if before is None:
+            await self._warn_of_later_writes(engine, backup.store, deadline)
+            return
+        while (missing := backup.shortfall()) and (status := backup.log_status()):
             if loop.time() >= deadline or status.failures > before.failures:
-                log.warning(
-                    "backup_incomplete node=%s store=%s: the backup is missing %s (%s). Keep the data "
-                    "directories until a running cluster has caught up",
-                    engine.name,
-                    backup.store.url,
-                    missing,
-                    status.error or backup.status().error or "the upload did not finish in time",
-                )
+                cause = status.error or backup.status().error or "the upload did not finish in time"
+                _warn_incomplete(engine, backup.store, missing, cause)
                 return
             await asyncio.sleep(FLUSH_POLL_S)
             self.advance(engine, local)
+
+    async def _warn_of_later_writes(self, engine: Engine, store: BackupStore, deadline: float) -> None:
+        """Without a log, the backup ends at its newest snapshot. The store is asked for that, because only a
+        leader keeps track of it, and the last node to stop may not be one."""
+        read = partial(store.catalogue, engine.membership.cluster)
+        timeout_s = max(deadline - asyncio.get_running_loop().time(), 0)
+        try:
+            newest = (await self._executors.call_store(read, timeout_s=timeout_s)).newest_intact
+        except RaftkvError as error:
+            _warn_incomplete(engine, store, "any writes after its newest snapshot", str(error))
+            return
+        stored = 1 if newest is None else newest.revision  # The first write has revision 2.
+        if engine.machine.revision > stored:
+            cause = "with --archive-interval 0, run `raftkv backup create` before you stop the cluster"
+            _warn_incomplete(engine, store, f"the writes after revision {stored}", cause)
 
     def _ensure_backup(self, engine: Engine, local: DirectoryStore) -> Backup:
         """Returns the backup. Creates it at first, and again when the cluster has moved to another store."""
@@ -324,6 +336,17 @@ class StoreProbe:
     def _finished(self, thread: str, outcome: bool | BaseException) -> None:
         self._idle_threads.append(thread)
         self._outcomes.put_nowait(outcome)
+
+
+def _warn_incomplete(engine: Engine, store: BackupStore, missing: str, cause: str) -> None:
+    log.warning(
+        "backup_incomplete node=%s store=%s: the backup is missing %s (%s). Keep the data directories until "
+        "a running cluster has caught up",
+        engine.name,
+        store.url,
+        missing,
+        cause,
+    )
 
 
 def warn_if_backups_stopped(membership: Membership, settings: NodeSettings, *, has_store: bool) -> None:

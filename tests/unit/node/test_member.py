@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -34,6 +35,7 @@ from raftkv.node.copies import Original, mark_as_copy
 from raftkv.node.raft_node import RaftNode
 from raftkv.node.settings import NodeSettings
 from raftkv.node.store_jobs import StoreProbe, _EngineView
+from raftkv.node.threads import Executors
 from raftkv.peers.admission import DUPLICATE, AdmissionState, Rejection
 from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.transport import Limits
@@ -47,7 +49,7 @@ from raftkv.replicas.maintenance import MaintenanceSettings
 from raftkv.system.clock import deadline_in, now_s
 from tests.sim.bucket import MemoryBucket
 from tests.support.waiting import until
-from tests.unit.leader import Leader
+from tests.unit.leader import OLD, Leader
 from tests.unit.node.test_node import UNREACHABLE, form, started
 from tests.unit.node.test_rollback_detection import Inline
 from tests.unit.raft_port import Node, instance_of
@@ -362,3 +364,20 @@ def test_a_start_with_fewer_stores_than_before_is_logged(caplog, before: int, no
     settings = Mock(maintenance=MaintenanceSettings(mirror=Mock() if now == 2 else None))
     store_jobs.warn_if_backups_stopped(membership, settings, has_store=now > 0)
     assert [each.url for each in (store, mirror) if each.url in caplog.text] == missing
+
+
+@pytest.mark.parametrize("backup", ["current", "behind", "unreachable"])
+async def test_a_shutdown_without_log_archiving_warns_of_later_writes(tmp_path, caplog, backup) -> None:
+    leader = Leader(tmp_path)
+    leader.apply(Put(b"early", b""))
+    leader.take_snapshot()
+    leader.apply(Put(b"late", b"")) if backup == "behind" else leader.append_no_op()
+    leader.buckets[OLD].reachable = backup != "unreachable"
+    settings = NodeSettings("n1", tmp_path, ALONE, (), ("", 0), archive_interval_s=0)
+    core = Mock(leading=False, committed_membership=leader.membership)
+    follower = Mock(core=core, machine=leader.machine, membership=leader.membership)
+    jobs = store_jobs.StoreJobs(settings, leader.store(OLD), Executors(), lambda: follower)
+
+    await jobs.flush(follower, Mock(), asyncio.get_running_loop().time() + 600, after=asyncio.sleep(0))
+
+    assert ("backup_incomplete" in caplog.text) == (backup != "current")
