@@ -52,6 +52,9 @@ def status(url: str, output: str) -> None:
 def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
     history = History(store, cluster)
     move, _ = load_move(store, cluster)
+    # A renamed store keeps its ID. So does a copy of its files, but an outdated one leaves a gap in the log.
+    has_same_id = bool(move.previous) and move.previous[0].id == store.id()
+    is_renamed = has_same_id and not (move.took_backups or move.unreadable or history.catalogue.lost)
     return {
         **describe_backups(history),
         "stale": staleness_of(history) or None,
@@ -64,7 +67,8 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "former_url": move.former_url or None,
         "move_finished": move.is_finished,
         "move_finished_at": text_of(move.finished_ms) if move.is_finished else None,
-        "move_took_backups": move.took_backups,
+        "move_took_backups": move.took_backups or is_renamed,
+        "move_had_backups": move.had_backups or is_renamed,
         "move_unreadable": list(move.unreadable),
         "move_left_behind": list(move.left_behind),
     }
@@ -148,6 +152,12 @@ def _print_move(document: dict[str, Any], url: str) -> None:
         click.echo(f"That was at {document['move_finished_at']}. It says nothing about a later move.")
     if unreadable := ", ".join(document["move_unreadable"]):
         click.echo(f"These backups were not copied, because they can't be read there: {unreadable}.")
+    elif document["move_had_backups"] and document["move_took_backups"]:
+        click.echo("This is that store under a new name, or a copy of its files, so it has its backups.")
+    elif document["move_had_backups"]:
+        click.echo(
+            "This store had the backups below already. Any others, and recent pins, are only in that one."
+        )
     elif not document["move_took_backups"]:
         click.echo("Its backups were not copied, so earlier moments and pins may be only there.")
     if url in document["moved_from"]:

@@ -52,6 +52,7 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
     is_finished: bool = False
     finished_ms: int = 0  # Unix time
     took_backups: bool = False  # whether all backups in the previous store were copied
+    had_backups: bool = False  # whether none were copied, but this store had its own, as a mirror does
     unreadable: tuple[str, ...] = ()  # the backups that were left there because they could not be read
     left_behind: tuple[str, ...] = ()  # the other clusters in the previous stores, which did not move
     attempt: str = ""  # random, to tell whether two URLs lead to the same place
@@ -128,7 +129,11 @@ def record_switch(
     next value object."""
     record, version = load_move(target, cluster)
     record = replace(
-        record, took_backups=unreadable == (), unreadable=unreadable or (), inherited_below=next_number
+        record,
+        took_backups=unreadable == (),
+        had_backups=unreadable is None and target.has_backups(cluster),
+        unreadable=unreadable or (),
+        inherited_below=next_number,
     )
     save_move(target, cluster, record, version)
     clear_superseded(target, cluster)  # The cluster may have left this store before.

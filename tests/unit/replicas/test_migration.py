@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cluster.commands.backups import status as backup_status
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.older.markers import Loss, MoveRecord, load_move, save_move, successor_of
 from raftkv.backup.restore.recovery import Target, recover
@@ -519,3 +520,29 @@ async def test_a_damaged_snapshot_moves_from_the_mirror_or_is_named(tmp_path: Pa
     )
     expected = (["audit", ""], True, ()) if mirror else ([""], False, (f"pinned snapshot {pinned}",))
     assert (pins, record.took_backups, record.unreadable) == expected
+
+
+@pytest.mark.parametrize("kind", ["renamed", "an outdated copy", "the mirror", "empty"])
+async def test_the_status_says_which_backups_a_store_has_of_an_unreachable_one(
+    tmp_path, capsys, kind
+) -> None:
+    leader = Leader(tmp_path, mirror=NEW if kind == "the mirror" else None)
+    leader.take_snapshot()
+    if kind == "the mirror":
+        await leader.run("mirror")
+    elif kind != "empty":
+        files = leader.buckets[OLD].intact.objects
+        leader.buckets[NEW].intact.objects = files if kind == "renamed" else files.copy()
+    leader.apply(Put(b"later", b""))
+    leader.back_up()
+    leader.compact()
+    leader.buckets[OLD].reachable = False
+    leader.restart(NEW)
+    for _ in range(2):
+        await leader.run("switch_store")
+
+    document = backup_status._describe(leader.store(NEW), CLUSTER)
+    backup_status._print_summary(document, NEW)
+
+    assert (document["moved_from"], document["move_took_backups"]) == ([OLD], kind == "renamed")
+    assert ("were not copied" in capsys.readouterr().out) == (kind == "empty")
