@@ -136,3 +136,11 @@ class MoveStatus:
     """Previous backup stores from which values are still being copied (leader only)."""
     error: str
     """Error that is blocking the migration, or empty (leader only)."""
+
+
+def as_setting(url: str) -> str:
+    """Words a store's URL for advice to restart a node with it. Members exchange URLs without Ceph options,
+    whose paths may differ from one machine to the next."""
+    return (
+        f"{url} (with any conf, keyring and user options that it needs)" if url.startswith("rados:") else url
+    )

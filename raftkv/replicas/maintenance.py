@@ -20,7 +20,7 @@ from typing import Final
 
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.shipping.backup import Run
-from raftkv.backup.status import ArchiveStatus, MirrorStatus
+from raftkv.backup.status import ArchiveStatus, MirrorStatus, as_setting
 from raftkv.backup.stores import Addresses, OpenBucket
 from raftkv.errors import StoreFenced
 from raftkv.levels import WITH_STORE_LIST
@@ -153,8 +153,8 @@ class Maintenance:
         url = max(urls, key=urls.count)  # the one that most of them name
         error = (
             f"this node has no --mirror, unlike {' and '.join(mirrors)}, so nothing is mirrored while it is "
-            f"the leader: restart it with --mirror {url}. To remove the mirror, restart every member without "
-            "it"
+            f"the leader: restart it with --mirror {as_setting(url)}. To remove the mirror, restart every "
+            "member without it"
         )
         return MirrorStatus(url, None, error, self._values.mirror.unmirrored_bytes)
 

@@ -343,8 +343,8 @@ class Migration:
             raise StoreUnavailable(
                 f"{target.url} is missing the values of {self._loss.key_count} keys, and they can't be read "
                 f"from {previous[0].url}. Bring that store back if it is down. If they are permanently "
-                f"lost, list the keys and accept the loss: raftkv backup accept-loss --from {target.url} "
-                f"--cluster {cluster}{target.key_option}",
+                f"lost, list the keys and accept the loss: raftkv backup accept-loss {target.options} "
+                f"--cluster {cluster}",
                 reason="values_missing",
             )
 

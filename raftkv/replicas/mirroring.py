@@ -189,7 +189,7 @@ class Mirroring:
         known.losses, known.damaged_in_store = done.catalogue.losses, damaged_in_store
         pinned = {each.snapshot for each in compared.origin.catalogue.snapshots if each.pinned}
         only_here = (each for each in done.catalogue.lost_snapshots if each.snapshot not in pinned)
-        self.pinned_snapshot_alarm = describe_lost_pin(only_here, self._mirror.url)
+        self.pinned_snapshot_alarm = describe_lost_pin(only_here, self._mirror.options)
         await self._job.call(prune)
         return done
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftkv.access.audit import Audit
-from raftkv.backup.status import MoveStatus
+from raftkv.backup.status import MoveStatus, as_setting
 from raftkv.disk.stages import WARNING_BYTES, running_out_of
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.health.records import Alarm
@@ -127,9 +127,9 @@ def _move_alarms(move: MoveStatus) -> Iterator[Alarm]:
     # `--snapshots`. `move.needed` lists earlier stores that the cluster still depends on.
     if move.wanted != move.store:
         advice = (
-            f"To migrate to the new backup store, restart every node with --snapshots {move.wanted}, and "
-            "keep the old store until the alarms have cleared. Otherwise restart this node with --snapshots "
-            f"{move.store}"
+            "To migrate to the new backup store, restart every node with --snapshots "
+            f"{as_setting(move.wanted)}, and keep the old store until the alarms have cleared. Otherwise "
+            f"restart this node with --snapshots {as_setting(move.store)}"
         )
         yield Alarm(
             "store_mismatch",

@@ -177,6 +177,15 @@ class WrappedBucket:
         self._bucket.close()
 
 
+def layers_of(bucket: Bucket) -> Iterator[Bucket]:
+    """Yields a bucket and those that it wraps. It opens no `LazyBucket`, and so never blocks."""
+    yield bucket
+    if isinstance(bucket, WrappedBucket):
+        inner = bucket._opened if isinstance(bucket, LazyBucket) else bucket._wrapped
+        if inner is not None:
+            yield from layers_of(inner)
+
+
 class KnownCatalogues(WrappedBucket):
     """Caches each cluster's catalogue (its index of backups), which the leader would otherwise download for
     every periodic check.

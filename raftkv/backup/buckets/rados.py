@@ -70,6 +70,7 @@ FIRST_READ_BYTES: Final = 16 << 10
 READ_BYTES: Final = (8 << 20) + 1  # so that one read gets an object of 8 MiB, and shows that it ends there
 
 DEFAULT_CONF: Final = "/etc/ceph/ceph.conf"
+DEFAULT_USER: Final = "raftkv"
 
 _OPTIONS: Final = ("conf", "keyring", "user")
 _KEY: Final = re.compile(rb"^\s*key\s*=\s*(\S+)", re.MULTILINE)
@@ -102,7 +103,7 @@ class Location:
     namespace: str = ""
     conf: str | None = None
     keyring: str | None = None
-    user: str = "raftkv"
+    user: str = DEFAULT_USER
     monitors: str = ""
 
     @classmethod
@@ -122,12 +123,21 @@ class Location:
             value = options.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")
             if value:
                 options[name] = value
-        options["user"] = options.get("user", "raftkv").removeprefix("client.")
+        options["user"] = options.get("user", DEFAULT_USER).removeprefix("client.")
         return cls(unquote(parts.netloc), namespace, **options)
 
     @property
     def url(self) -> str:
         return f"rados://{self.pool}/{self.namespace}".rstrip("/")
+
+    @property
+    def url_with_options(self) -> str:
+        """The URL for a command that has neither this process's settings nor its working directory."""
+        paths = {"conf": self.conf, "keyring": self.keyring}
+        options = {name: os.path.abspath(path) for name, path in paths.items() if path}
+        if self.user != DEFAULT_USER:
+            options["user"] = self.user
+        return f"{self.url}?{urlencode(options, safe='/')}" if options else self.url
 
 
 def load_binding() -> Any:
@@ -151,6 +161,7 @@ class RadosBucket:
     def __init__(self, location: Location) -> None:
         self._rados = load_binding()
         self._location = location
+        self.url_with_options = location.url_with_options  # The working directory may be deleted later.
         self._timeouts = AdaptiveTimeout(OPERATION_S)
         newest = _NewestPool()
         self._connections = {

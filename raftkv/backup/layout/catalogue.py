@@ -220,13 +220,13 @@ def names_of(snapshots: Iterable[Upload], log: Iterable[Extent]) -> tuple[str, .
     return (*names, *(f"log entries {first} to {last}" for first, last in log))
 
 
-def describe_lost_pin(lost: Iterable[Upload], url: str) -> str:
+def describe_lost_pin(lost: Iterable[Upload], store_options: str) -> str:
     """Returns the text of the alarm about the first of these snapshots that is pinned, or ""."""
     if (snapshot := next((each for each in lost if each.pinned), None)) is None:
         return ""
     return (
         f"the pinned snapshot {snapshot.snapshot} {'is damaged' if snapshot.damage else 'has lost values'}. "
-        f"If no copy of it remains, unpin it: raftkv backup unpin {snapshot.snapshot} --from {url}"
+        f"If no copy of it remains, unpin it: raftkv backup unpin {snapshot.snapshot} {store_options}"
     )
 
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import re
 import secrets
+import shlex
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
@@ -32,8 +33,9 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, is_full
+from raftkv.backup.buckets.bucket import CHANGES_MAX, RECORD, Bucket, is_full, layers_of
 from raftkv.backup.buckets.encrypted import EncryptedBucket
+from raftkv.backup.buckets.rados import RadosBucket
 from raftkv.backup.buckets.timeouts import BlockedRegisters, ExceptDenials, ObjectErrors
 from raftkv.backup.layout.catalogue import Catalogue, decode
 from raftkv.backup.layout.damage import VALUES_UNVERIFIED
@@ -93,9 +95,12 @@ class BackupStore:
         return self.bucket.url
 
     @property
-    def key_option(self) -> str:
-        """What a command in a message needs to open this store, besides its URL."""
-        return " --backup-key-file FILE" if isinstance(self.bucket, EncryptedBucket) else ""
+    def options(self) -> str:
+        """The options with which a command in a message opens this store, quoted for a shell."""
+        layers = list(layers_of(self.bucket))
+        url = layers[-1].url_with_options if isinstance(layers[-1], RadosBucket) else self.url
+        is_encrypted = any(isinstance(each, EncryptedBucket) for each in layers)
+        return f"--from {shlex.quote(url)}" + (" --backup-key-file FILE" if is_encrypted else "")
 
     def now_ms(self) -> int:
         return int(self._clock() * 1000)
@@ -159,8 +164,8 @@ class BackupStore:
             raise StoreUnavailable(
                 f"{self.url}: backup store {recorded.id} not found (this location contains {actual}): is "
                 "the right file system mounted? Backups are suspended. If that store is permanently lost, "
-                f"create an empty one in its place: raftkv backup create-store --from {self.url} --store-id "
-                f"{recorded.id}{self.key_option}",
+                f"create an empty one in its place: raftkv backup create-store {self.options} --store-id "
+                f"{recorded.id}",
                 reason="other_store",
             )
         self._check_accepted(record)

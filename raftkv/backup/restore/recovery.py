@@ -161,7 +161,7 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
         listing = ", ".join(map(_describe, backups))
         raise BadRequest(
             f"{store.url} contains {len(named)} clusters: {listing}. Choose one with --cluster ID. `raftkv "
-            f"backup status --from {store.url}` lists their backups"
+            f"backup status {store.options}` lists their backups"
         )
     return matching[0]
 

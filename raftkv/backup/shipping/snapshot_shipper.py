@@ -42,6 +42,7 @@ from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention, Window,
 from raftkv.backup.layout.catalogue import Catalogue, describe_lost_pin, restorable_since_s
 from raftkv.backup.layout.publishing import OLD_MS
 from raftkv.backup.layout.snapshots import PublishedSnapshots
+from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
 from raftkv.backup.layout.uploads import Pin, Upload
 from raftkv.backup.shipping.worker import LONG_AGO, Failures, Run, Worker
@@ -327,7 +328,7 @@ class SnapshotShipper:
             age_s=schedule.age_s,
             restorable_since=restorable_since_s(schedule.catalogue),
             lost=schedule.catalogue.losses,
-            damage=schedule.describe_damage(url),
+            damage=schedule.describe_damage(self._snapshots.store),
         )
 
     @property
@@ -482,12 +483,12 @@ class SnapshotSchedule:
             return now.revision > 0 or now.retired_index > 0
         return now.revision > self.published.revision or now.retired_index > self.published.index
 
-    def describe_damage(self, url: str) -> str:
+    def describe_damage(self, store: BackupStore) -> str:
         """Returns the text of the alarm about damage that no later snapshot makes up for, or ""."""
         catalogue, snapshot_index = self._last_seen()
         if catalogue.damaged_index > max(snapshot_index, self.now.gap):  # A gap has an alarm of its own.
-            return f"{url} has lost {', '.join(catalogue.losses)}, and has no later snapshot yet"
-        return describe_lost_pin(catalogue.lost_snapshots, url)
+            return f"{store.url} has lost {', '.join(catalogue.losses)}, and has no later snapshot yet"
+        return describe_lost_pin(catalogue.lost_snapshots, store.options)
 
 
 @dataclass(frozen=True, slots=True)

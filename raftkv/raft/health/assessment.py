@@ -20,6 +20,8 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
+from raftkv.backup.status import as_setting
+
 # In order of how much each harms a leader, the worst first.
 Reason = Literal[
     "stopping",
@@ -151,5 +153,6 @@ def _store_defects(condition: Condition) -> Iterator[Defect]:
     if condition.agreed_store:
         yield Defect(
             "store_mismatch",
-            f"most voters use a different backup store: restart with --snapshots {condition.agreed_store}",
+            "most voters use a different backup store: restart with --snapshots "
+            + as_setting(condition.agreed_store),
         )

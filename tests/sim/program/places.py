@@ -20,6 +20,7 @@ class Place(WrappedBucket):
     def __init__(self, address: str) -> None:
         self.address = address  # with options, which tell places with one URL apart
         self.intact = MemoryBucket(address.partition("?")[0])
+        super().__init__(self.intact)
         self.exists = False
         self.is_down = False
         self.is_full = False

@@ -140,7 +140,7 @@ def test_the_command_for_a_new_store_names_the_key() -> None:
     for bucket, key in ((encrypted(MemoryBucket()), True), (UnencryptedBucket(MemoryBucket()), False)):
         with pytest.raises(StoreUnavailable) as refused:
             BackupStore(bucket).ensure_identity("c" * 32, StoreIdentity(bucket.url, "5" * 32))
-        assert str(refused.value).endswith(" --backup-key-file FILE") == key
+        assert (" --backup-key-file FILE" in str(refused.value)) == key
 
 
 def test_keys_rotate(tmp_path: Path) -> None:

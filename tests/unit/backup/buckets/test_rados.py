@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import shlex
 import sys
 import threading
 import weakref
@@ -17,6 +18,8 @@ import pytest
 from raftkv.backup.buckets import rados
 from raftkv.backup.buckets.bucket import Register
 from raftkv.backup.buckets.rados import INDEX_OBJECT_OF_FORMAT_1, Connection, Location, RadosBucket
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.layout.store import BackupStore
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 from tests.unit.backup.buckets.mock_rados import Binding, Handle
 
@@ -334,3 +337,15 @@ def test_an_idle_handle_is_replaced_once_another_has_found_a_different_pool(bind
     bucket.write(large)
 
     assert events_of(binding.handles[0]) == (ENDED if change else SET_UP)
+
+
+@pytest.mark.parametrize("keys", [(), (b"k" * 32,)])
+def test_a_suggested_command_opens_the_store_without_the_settings_of_the_node(binding, keys) -> None:
+    settings = {"RAFTKV_CEPH_KEYRING": "my keys & more", "RAFTKV_CEPH_USER": "kv"}
+    store = BackupStore(open_bucket("rados://p/n?conf=/ceph.conf", settings, keys))
+
+    _, url, *rest = shlex.split(store.for_restore().options)
+
+    assert Location.parse(url, {}) == Location("p", "n", "/ceph.conf", f"{Path.cwd()}/my keys & more", "kv")
+    assert rest == ["--backup-key-file", "FILE"] * len(keys)
+    assert BackupStore(RadosBucket(PLACE)).options == f"--from {PLACE.url}"
