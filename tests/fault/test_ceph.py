@@ -38,6 +38,7 @@ from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
 from tests.support.ceph import Ceph
+from tests.support.waiting import wait_until
 from tests.unit.backup_samples import manifests, open_snapshots
 from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
@@ -558,3 +559,28 @@ def test_a_key_that_librados_cannot_decode_is_blamed_but_not_printed(tmp_path, c
 
     assert ("aes256k" in str(caught.value)) == rejects_bad_keys_itself()
     assert key not in capfd.readouterr().err + str(caught.value)
+
+
+def test_a_bucket_leaves_a_pool_whose_name_another_has_taken(ceph: Ceph) -> None:
+    for pool in ("swapped", "swapped-new"):
+        ceph.admin("osd", "pool", "create", pool, "1")
+    location = Location("swapped", "prod", str(ceph.conf), str(ceph.user("swap", "allow rwx")), "swap")
+    with (
+        contextlib.closing(RadosBucket(location)) as running,
+        contextlib.closing(RadosBucket(location)) as fresh,
+    ):
+
+        def has_left() -> bool:
+            with contextlib.suppress(StoreUnavailable):
+                return running.load("before") is None
+            return False
+
+        running.write([("before", bytes(4 << 20))])
+        assert not has_left()
+        ceph.admin("osd", "pool", "rename", "swapped", "swapped-old")
+        ceph.admin("osd", "pool", "rename", "swapped-new", "swapped")
+
+        wait_until(has_left)
+        running.write([("after", bytes(4 << 20))])
+
+        assert fresh.names("") == ["after"]
