@@ -7,6 +7,7 @@ survivors.py        counts the keys and leases that a restored cluster will have
 branches.py         finds the other clusters whose writes a restore would discard
 later_writes.py     finds the members and backups that are ahead of a surviving disk
 drill.py            restores into scratch nodes, and compares them with the backup
+latest.py           verifies the latest state in a store, or turns it into a snapshot
 comparison.py       the differences between two states, and the writes that revert them
 node_snapshots.py   reads a snapshot through a node, instead of from a store
 freshness.py        chooses that node, and says how old its data may be

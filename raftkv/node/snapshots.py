@@ -190,6 +190,13 @@ class Snapshots:
         finally:
             self._verifying.pop(name, None)
 
+    async def log_damage(self, manifest: Manifest) -> str:
+        """Like `Check.log_after`. Call it only if this node `publishes`."""
+        published = self.published()
+        assert published is not None
+        check_log = partial(Check(published.store).log_after, manifest)
+        return await self._executors.call_store(check_log, timeout_s=None)
+
     def verified_share(self, name: str) -> float:
         return self._verifying.get(name, 0.0)
 

@@ -26,13 +26,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.backup.buckets.timeouts import is_permission_denied
-from raftkv.backup.layout.catalogue import Catalogue, with_findings
+from raftkv.backup.layout.catalogue import LOST_VALUES, Catalogue, with_findings
 from raftkv.backup.layout.damage import NO_END, VALUES_UNVERIFIED, Damage, Extent
 from raftkv.backup.layout.snapshots import PublishedSnapshots, read_object_table
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import report_suspects
 from raftkv.backup.restore.recovery import Recovered, Target, recover
 from raftkv.backup.restore.replay import Progress, Reporter
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
@@ -110,6 +111,24 @@ class Check:
             for cluster, index in sorted(suspects):
                 with _if_possible():
                     StoredBackups(self.store.for_recording_damage(), cluster).verify_state(index)
+
+    def log_after(self, manifest: Manifest) -> str:
+        """If this is the newest snapshot, reads the log after it, and returns why the latest state can't be
+        restored, or "". Unlike `state`, this needs little memory, but it reads no offloaded value."""
+        timeline, index = Timeline(self.store, manifest.cluster), manifest.index
+        if any(each.index > index for each in timeline.catalogue.intact):
+            return ""
+        if index < timeline.last_index and (log := timeline.chain_with(index + 1)) is not None:
+            with suppress(SnapshotDamaged):
+                for log_range in timeline.log.walk(log, index, timeline.newest):
+                    index = log_range.head.last
+        if index < timeline.last_index and timeline.is_current():
+            with _if_possible():
+                StoredBackups(self.store.for_recording_damage(), manifest.cluster).verify_state(index + 1)
+            return f"entry {index + 1} of the log in {self.store.url} is missing or damaged"
+        if timeline.end_is_unknown and timeline.catalogue.written_by_format > 1:
+            return f"the newest part of the log in {self.store.url} is missing or damaged"
+        return LOST_VALUES if index > manifest.index and timeline.lacks_values(index) else ""
 
     def values(self, cluster: str, machine: Machine) -> str:
         """Reads the values of a state. Returns why it is not intact, or ""."""

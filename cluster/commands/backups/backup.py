@@ -20,6 +20,7 @@ from cluster.commands.backups.snapshot_sources import opened_source
 from cluster.commands.backups.store_options import store_option
 from cluster.commands.connection import client_settings, with_client
 from cluster.commands.group import Group
+from cluster.commands.output import output_option, print_json
 from cluster.commands.progress import showing_progress
 from raftkv.client import BadRequest, SyncClient, Unavailable
 from raftkv.snapshot.codec import cluster_of
@@ -68,8 +69,11 @@ Examples:
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False)
 @partial(store_option, required=False)
 @click.option("--store-id", hidden=True, help="Deprecated. Use `raftkv backup create-store`.")
+@output_option
 @with_client
-def create(directory: Path | None, url: str | None, store_id: str | None, client: SyncClient) -> None:
+def create(
+    directory: Path | None, url: str | None, store_id: str | None, output: str, client: SyncClient
+) -> None:
     """Create an on-demand backup in the cluster's backup store or in DIRECTORY.
 
     Nodes that run with --snapshots are backed up continuously. For those nodes, an on-demand backup only
@@ -93,13 +97,17 @@ def create(directory: Path | None, url: str | None, store_id: str | None, client
         raise click.UsageError(
             f"{node['name']} has no backup store: give a DIRECTORY, or start the nodes with --snapshots URL"
         )
-    if directory is None:
-        click.echo(f"{_take_snapshot(client)}: now in {node['archive']['store']}")
+    if directory is not None:
+        _create_copy(client, node, url, directory, output)
+    elif output == "json":
+        print_json({**_take_snapshot(client), "store": node["archive"]["store"], "stale": None})
     else:
-        _create_copy(client, node, url, directory)
+        click.echo(f"{_take_snapshot(client)['id']}: now in {node['archive']['store']}")
 
 
-def _create_copy(client: SyncClient, node: Mapping[str, Any], url: str | None, directory: Path) -> None:
+def _create_copy(
+    client: SyncClient, node: Mapping[str, Any], url: str | None, directory: Path, output: str
+) -> None:
     """Takes a snapshot and downloads it. Normally the leader takes it and uploads it to the backup store.
     Without a leader or a store, it comes from one node's own disk."""
     timeout_s = click.get_current_context().params["timeout_s"]
@@ -109,12 +117,12 @@ def _create_copy(client: SyncClient, node: Mapping[str, Any], url: str | None, d
 
     def copy_from_disk(chosen: ChosenNode) -> bool:
         try:
-            name = _take_snapshot(client, chosen.url, local=has_store)
+            name = _take_snapshot(client, chosen.url, local=has_store)["id"]
         except BadRequest as error:  # A node before 0.6.0 needs both its store and a leader.
             click.echo(f"raftkv: warning: {error}", err=True)
             return False
         with connect(chosen.url) as only, opened_source(None, "", only, local=has_store) as snapshots:
-            copy_snapshot(snapshots, name, directory, chosen.warning)
+            copy_snapshot(snapshots, name, directory, output, chosen.warning)
         return True
 
     # `chosen` is the member to copy from. It has a `warning` only if its data may be stale.
@@ -123,22 +131,24 @@ def _create_copy(client: SyncClient, node: Mapping[str, Any], url: str | None, d
         return
     with connect(chosen.url, *client.endpoints) as current:
         try:
-            name = _take_snapshot(current)
+            name = _take_snapshot(current)["id"]
         except Unavailable as error:
             click.echo(f"raftkv: warning: trying a node's disk instead of the store: {error}", err=True)
             if copy_from_disk(choose_node(client, client.status())):  # The quorum may be lost by now.
                 return
             raise
         with opened_source(url, cluster_of(name), current) as snapshots:
-            copy_snapshot(snapshots, name, directory, staleness="")
+            copy_snapshot(snapshots, name, directory, output, staleness="")
 
 
-def _take_snapshot(client: SyncClient, endpoint: str | None = None, *, local: bool = False) -> str:
+def _take_snapshot(
+    client: SyncClient, endpoint: str | None = None, *, local: bool = False
+) -> Mapping[str, Any]:
     with showing_progress("taking the backup") as on_progress:
         created = client.create_snapshot(endpoint, on_progress=on_progress, local=local)
     if "damage" in created:
         click.echo(f"raftkv: warning: {created['id']} is incomplete: {created['damage']}", err=True)
-    return str(created["id"])
+    return created
 
 
 def _create_store(ctx: click.Context, url: str | None, store_id: str) -> None:
@@ -148,7 +158,9 @@ def _create_store(ctx: click.Context, url: str | None, store_id: str) -> None:
         raise click.UsageError("--store-id needs --from")
     assert ctx.parent is not None
     assert isinstance(ctx.parent.command, click.Group)
-    ctx.invoke(ctx.parent.command.commands["create-store"], url=url, store_id=store_id)
+    ctx.invoke(
+        ctx.parent.command.commands["create-store"], url=url, store_id=store_id, output=ctx.params["output"]
+    )
 
 
 for _command in (

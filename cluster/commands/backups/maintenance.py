@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 import click
 from msgspec.structs import replace
 
+from cluster.commands.backups.snapshot_sources import checking
 from cluster.commands.backups.store_options import (
     cluster_option,
     cluster_store_option,
@@ -25,7 +26,7 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.confirmation import confirm, is_unattended, yes_option
 from cluster.commands.exit_codes import EXIT_OTHER
-from cluster.commands.output import escaped
+from cluster.commands.output import escaped, output_option, print_json
 from raftkv.backup.buckets.bucket import RECORD
 from raftkv.backup.buckets.encrypted import EncryptedBucket
 from raftkv.backup.layout.ranges import object_name
@@ -54,22 +55,41 @@ _FULL_ID = re.compile(r"[0-9a-f]{32}")  # Store IDs and cluster IDs have the sam
 )
 @cluster_store_option
 @cluster_option
-def pin(snapshot: str, reason: str, url: str, cluster: str) -> None:
-    """Pin a snapshot so that it is retained regardless of its age."""
+@output_option
+def pin(snapshot: str, reason: str, url: str, cluster: str, output: str) -> None:
+    """Pin a snapshot so that it is retained regardless of its age, and verify it.
+
+    If the snapshot or any of its offloaded values is damaged, the command exits with code 1. The pin remains,
+    so that the leader can repair the snapshot from a mirror.
+    """
     if not reason:
         raise click.UsageError("--reason is empty; to remove a pin, use `raftkv backup unpin`")
     with opened_snapshots(url, cluster or cluster_of(snapshot)) as snapshots:
-        snapshots.pin(snapshot, reason)
+        snapshots.pin(snapshot, reason)  # This comes first, so that nothing expires during the check.
+        try:
+            with checking(snapshots.store) as check:
+                check.snapshot(snapshots.cluster, snapshot)
+        except SnapshotDamaged as error:
+            raise SnapshotDamaged(
+                f"{snapshot} is damaged, and can't be restored: {error}\nIt is pinned, so that the leader "
+                f"can repair it from a mirror. Otherwise, run: raftkv backup unpin {snapshot} "
+                f"{snapshots.store.options}"
+            ) from error
+    if output == "json":
+        print_json({"id": snapshot, "pinned": reason})
 
 
 @click.command(epilog="Example: raftkv backup unpin ID --from rados://raftkv/prod")
 @click.argument("snapshot", metavar="ID")
 @cluster_store_option
 @cluster_option
-def unpin(snapshot: str, url: str, cluster: str) -> None:
+@output_option
+def unpin(snapshot: str, url: str, cluster: str, output: str) -> None:
     """Unpin a snapshot so that the normal retention policy applies to it."""
     with opened_snapshots(url, cluster or cluster_of(snapshot)) as snapshots:
         snapshots.unpin(snapshot)
+    if output == "json":
+        print_json({"id": snapshot, "pinned": None})
 
 
 @click.command(
@@ -82,7 +102,8 @@ def unpin(snapshot: str, url: str, cluster: str) -> None:
     metavar="HEX",
     help="ID of the lost backup store, as shown in the cluster alarm.",
 )
-def create_store(url: str, store_id: str) -> None:
+@output_option
+def create_store(url: str, store_id: str, output: str) -> None:
     """Create an empty backup store to replace one that is permanently lost. The cluster then uploads its
     current state.
 
@@ -94,13 +115,16 @@ def create_store(url: str, store_id: str) -> None:
         identity = store.create(store_id, awaits_leader=True)
     if identity.id != store_id:
         raise click.UsageError(f"{url} is already a store with another identity: {identity.id}")
+    if output == "json":
+        print_json({"store": store.url, "id": store_id})
 
 
 @click.command(name="accept-loss", epilog="Example: raftkv backup accept-loss --from s3://raftkv-mirror/prod")
 @store_option
 @cluster_option
 @yes_option
-def accept_loss(url: str, cluster: str, yes: bool) -> None:
+@output_option
+def accept_loss(url: str, cluster: str, yes: bool, output: str) -> None:
     """Accept the loss of offloaded values so that a migration to a new backup store can finish.
 
     Use this command only if the old backup store is permanently lost, and specify the new one with --from.
@@ -118,9 +142,9 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
         if not loss.objects:
             raise SnapshotMissing(f"no move of cluster {cluster} to {store.url} is waiting for lost values")
         for key in loss.keys:
-            click.echo(f"lost: {escaped(key_text(key))}")
+            click.echo(f"lost: {escaped(key_text(key))}", err=output == "json")
         if loss.key_count > len(loss.keys):
-            click.echo(f"and {loss.key_count - len(loss.keys)} more")
+            click.echo(f"and {loss.key_count - len(loss.keys)} more", err=output == "json")
         if is_unattended(yes=yes):  # A script may have run this only to see the list.
             raise click.UsageError(
                 "cannot prompt for confirmation without a terminal, so nothing was changed: add --yes"
@@ -128,6 +152,8 @@ def accept_loss(url: str, cluster: str, yes: bool) -> None:
         confirm("Accept the loss of these values?", yes=yes)
         accepted = tuple(sorted({*move.accepted, *loss.objects}))
         save_move(store, cluster, replace(move, accepted=accepted), version)
+    if output == "json":
+        print_json({"cluster": cluster, "lost_keys": loss.key_count})
 
 
 @click.command(
@@ -148,7 +174,8 @@ def new_key() -> None:
 
 @click.command(epilog="Example: raftkv backup rekey --from rados://raftkv/prod --backup-key-file backup-keys")
 @cluster_store_option
-def rekey(url: str) -> None:
+@output_option
+def rekey(url: str, output: str) -> None:
     """Re-encrypt the backup store with the first backup key, so that older keys can be retired.
 
     Before you run this command, put the new key first in the key file and restart all nodes. If you use a
@@ -167,7 +194,10 @@ def rekey(url: str) -> None:
         if changed == 1 and sys.stdout.isatty()
         else "objects had another key, and now have"
     )
-    click.echo(f"{changed} {subject} the first one")
+    if output == "json":
+        print_json({"rekeyed": changed, "damaged": problems})
+    else:
+        click.echo(f"{changed} {subject} the first one")
     sys.exit(EXIT_OTHER if problems else 0)
 
 
@@ -210,7 +240,8 @@ def _rekey_all(store: BackupStore, on_damage: Callable[[str], None]) -> int:
 )
 @cluster_store_option
 @yes_option
-def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> None:
+@output_option
+def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool, output: str) -> None:
     """Delete all backups of a decommissioned cluster.
 
     ID is the cluster ID shown by `raftkv backup status`, or a prefix of that ID.
@@ -239,6 +270,8 @@ def remove_cluster(id_prefix: str, delete_values: bool, url: str, yes: bool) -> 
         confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
         listed = {name for name in names if name.startswith(f"{cluster}.")}
         store.remove_cluster(cluster, [*values, *(listed | _backup_object_names(history))])
+    if output == "json":
+        print_json({"removed": cluster})
 
 
 def _cluster_to_remove(store: BackupStore, id_prefix: str) -> str:
@@ -254,7 +287,9 @@ def _check_not_in_use(history: History, newest_ms: int, now_ms: int, *, yes: boo
     cluster, snapshots = history.cluster, history.catalogue.snapshots
     pinned = [snapshot.snapshot for snapshot in snapshots if snapshot.pinned]
     if pinned:
-        raise BadRequest(f"{pinned[0]} is pinned: run `raftkv backup unpin {pinned[0]}` first")
+        raise BadRequest(
+            f"{pinned[0]} is pinned: run `raftkv backup unpin {pinned[0]} {history.store.options}` first"
+        )
     if newest_ms > now_ms - ENDED_MS:
         raise BadRequest(
             f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it is permanently shut down, try "

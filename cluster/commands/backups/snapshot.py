@@ -10,8 +10,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +22,12 @@ from msgspec.structs import replace
 from cluster.backups.branches import LossPolicy
 from cluster.backups.drill import drill
 from cluster.backups.freshness import NODE_S
+from cluster.backups.latest import as_snapshot, has_later_log, verify_latest
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import snapshot_has_values
 from cluster.commands.arguments import Number
 from cluster.commands.backups.restore import loss_options
-from cluster.commands.backups.snapshot_sources import Snapshots, with_snapshots
+from cluster.commands.backups.snapshot_sources import Snapshots, checking, warn, with_snapshots
 from cluster.commands.backups.store_options import (
     backup_keys,
     cluster_store_option,
@@ -44,13 +46,14 @@ from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import Target
+from raftkv.backup.restore.moments import NotRestorable, text_of
+from raftkv.backup.restore.recovery import LATEST, Target
 from raftkv.backup.restore.tokens import Download, load_download, save_download
 from raftkv.client import ClientError, SyncClient
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.image import Section
 from raftkv.replicas.check import Check
+from raftkv.rest.schemas.snapshots import describe_snapshot
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader
@@ -58,6 +61,7 @@ from raftkv.system.phrases import byte_size, counted, phrase
 from raftkv.values.objects import Objects
 
 _COLUMNS = ("id", "index", "term", "revision", "time", "keys", "bytes")
+_VERIFIED = ("id", "index", "revision", "time", "keys", "bytes")
 _ID = click.argument("name", metavar="ID")
 
 
@@ -153,18 +157,47 @@ Examples:
   raftkv backup verify latest --from rados://raftkv/prod && echo ok"""
 )
 @click.argument("name", metavar="[ID]", default="latest")
+@output_option
 @with_snapshots
-def verify(name: str, snapshots: Snapshots) -> None:
-    """Verify the checksums of a snapshot. The default is the latest snapshot.
+def verify(name: str, output: str, snapshots: Snapshots) -> None:
+    """Verify that a backup can be restored.
 
-    The command also verifies offloaded values, and records any corruption in the backup store. With --from,
-    it lists all keys whose values are lost.
+    By default, the command reads everything that a restore of the latest state needs: a snapshot, the log
+    after it, and the offloaded values. With an ID, it verifies only that snapshot and its values.
+
+    Any corruption is recorded in the backup store. With --from, the command lists all keys whose values are
+    lost.
     """
     started_at = time.monotonic()
-    document = snapshots.verify(name)
+    document = _verify_latest(snapshots) if name == LATEST else snapshots.verify(name)
     seconds = time.monotonic() - started_at
-    keys, size = counted(document["keys"], "key"), byte_size(document["bytes"])
-    report(phrase(f"{document['id']}: sound: ", keys, ", ", size, f", in {seconds:.1f} s"))
+    for damage in document.get("bypassed_damage", ()):
+        warn(f"a restore succeeds only by skipping a damaged snapshot: {damage}")
+    if output == "json":
+        defaults = {"log_entries": 0, "bypassed_damage": []}
+        print_json({field: document.get(field, defaults.get(field)) for field in (*_VERIFIED, *defaults)})
+        return
+    keys = counted(document["keys"], "key")
+    if document["id"] is None:
+        size = counted(document["log_entries"], "entry", "entries")
+    else:
+        size = byte_size(document["bytes"])
+    report(phrase(f"{document['id'] or 'log'}: sound: ", keys, ", ", size, f", in {seconds:.1f} s"))
+    if document.get("log_entries"):
+        click.echo(f"raftkv: that includes the log up to revision {document['revision']}", err=True)
+
+
+def _verify_latest(snapshots: Snapshots) -> Mapping[str, Any]:
+    with exit_on_raftkv_error():
+        with snapshots.replayable("the writes after the newest snapshot are not fully verified") as found:
+            if found is not None:
+                store, timeline = found
+                with checking(store) as check:
+                    return verify_latest(check, timeline.cluster)
+        document = snapshots.verify(LATEST)
+        if damage := document.get("log_damage"):
+            raise SnapshotDamaged(f"{document['id']} is intact, but the latest state is not: {damage}")
+        return document
 
 
 @snapshot.command(
@@ -175,27 +208,35 @@ Examples:
 )
 @_ID
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@output_option
 @with_snapshots
-def download(name: str, directory: Path, snapshots: Snapshots) -> None:
-    """Download a snapshot to DIRECTORY and verify it. You can then use the directory as a backup store with
+def download(name: str, directory: Path, output: str, snapshots: Snapshots) -> None:
+    """Download a backup to DIRECTORY and verify it. You can then use the directory as a backup store with
     --from DIRECTORY.
 
-    The latest snapshot might not include recent writes. To create a new one, run `raftkv snapshot create`
-    first. Offloaded values are also downloaded, which requires access to the backup store from this machine.
+    With the ID `latest`, the download includes the writes that were archived after the newest snapshot. Those
+    writes and any offloaded values require access to the backup store from this machine.
 
     If no backup store is configured, each node has its own snapshots. Use --endpoints to select the node. The
     --timeout value applies to each chunk.
     """
-    copy_snapshot(snapshots, name, directory)
+    copy_snapshot(snapshots, name, directory, output)
 
 
-def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: str | None = None) -> None:
+def copy_snapshot(
+    snapshots: Snapshots, name: str, directory: Path, output: str, staleness: str | None = None
+) -> None:
     """Downloads a snapshot with its offloaded values. `staleness` says why the snapshot may be missing recent
     writes. If it is None, `snapshots` is asked for the reason."""
     target = directory.absolute().as_uri()
-    with opened_store(target) as store:
+    with opened_store(target) as store, ExitStack() as stack:
         try:
-            reader, manifest = snapshots.reader(name)
+            replayed = None
+            try:
+                replayed = _replay_log(snapshots, store, directory, stack) if name == LATEST else None
+            except NotRestorable as error:  # The snapshot alone is better than no backup.
+                staleness = f"the writes after this snapshot are missing: {error.reason}"
+            reader, manifest = replayed or snapshots.reader(name)
             # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download
             # would become the newest state in DIRECTORY, without its values or the record of revoked tokens.
             problem = _download_values(snapshots, reader, manifest, store)
@@ -205,19 +246,46 @@ def copy_snapshot(snapshots: Snapshots, name: str, directory: Path, staleness: s
             downloaded = PublishedSnapshots(store, manifest.cluster)
             downloaded.copy(reader, manifest.id)
         except SnapshotDamaged:
-            snapshots.note_damage(name)
+            if replayed is None:
+                snapshots.note_damage(name)
             raise
         _describe_download(downloaded, manifest, tokens, staleness)
         try:  # A copy with lost values stays: `restore --skip-lost-values` can use it.
             Check(store).snapshot(manifest.cluster, manifest.id)
         except SnapshotDamaged as error:
             raise SnapshotDamaged(problem or str(error)) from error
-    report(phrase(f"{manifest.id}: ", byte_size(manifest.bytes), f", now in {target}"))
-    if staleness:
-        click.echo(f"It has what was written up to revision {manifest.revision}")
-        click.echo(f"raftkv: warning: the backup may be stale: {staleness}", err=True)
+    if output == "json":
+        print_json({**describe_snapshot(manifest), "store": target, "stale": staleness or None})
     else:
-        click.echo(f"It has what was written up to {text_of(time_of(manifest.id))}")
+        report(phrase(f"{manifest.id}: ", byte_size(manifest.bytes), f", now in {target}"))
+        end = f"revision {manifest.revision}" if staleness else text_of(time_of(manifest.id))
+        click.echo(f"It has what was written up to {end}")
+    if staleness:
+        warn(f"the backup may be stale: {staleness}")
+
+
+def _replay_log(
+    snapshots: Snapshots, target: BackupStore, directory: Path, stack: ExitStack
+) -> tuple[Reader, Manifest] | None:
+    """Returns the latest state as a snapshot that lasts as long as `stack`, or None to use the newest stored
+    one. Raises NotRestorable."""
+    found = stack.enter_context(
+        snapshots.replayable("the writes after the newest snapshot are not downloaded")
+    )
+    if found is None:
+        return None
+    source, timeline = found
+    if not has_later_log(timeline):
+        return None
+    with checking(source) as check:
+        recovered = check.state(Target(cluster=timeline.cluster))
+    base = recovered.snapshot
+    if base is not None and base.state_hash and base.state_hash == recovered.machine.state_hash.hex():
+        return snapshots.reader(base.id)  # The later entries, such as those of an election, changed nothing.
+    if not recovered.entries or (membership := timeline.last_membership()) is None:
+        return None
+    target.bucket.prepare()
+    return stack.enter_context(as_snapshot(recovered, membership, directory, backup_keys()))
 
 
 def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
@@ -261,8 +329,9 @@ Examples:
     "--age-seconds", type=click.FloatRange(0), hidden=True, help="Deprecated. Also delete older snapshots."
 )
 @yes_option
+@output_option
 @with_snapshots
-def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: Snapshots) -> None:
+def prune(keep: int, age_seconds: float | None, yes: bool, output: str, snapshots: Snapshots) -> None:
     """Delete old snapshots of a cluster. Prompts for confirmation on a terminal.
 
     The oldest snapshot to be retained is verified first, including its offloaded values. If there is no valid
@@ -279,6 +348,9 @@ def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: Snapshots)
         keep = max(1, min(keep, _count_younger(snapshots, age_seconds)))
     confirm(f"Delete all snapshots but the newest {keep}?", yes=yes)
     deleted, unfinished = snapshots.prune(keep)
+    if output == "json":
+        print_json({"deleted": deleted, "unfinished": unfinished})
+        return
     for snapshot_id in deleted:
         click.echo(snapshot_id)
     click.echo(f"{len(deleted)} deleted, {unfinished} unfinished removed", err=True)
@@ -303,7 +375,8 @@ Examples:
 @click.option("--nodes", type=Number(1, NODES_MAX), default=3, show_default=True, help="Number of nodes.")
 @loss_options
 @click.option("--copy", is_flag=True, help="Test a restore with --copy, which accepts a superseded cluster.")
-def drill_command(url: str, target: Target, nodes: int, loss: LossPolicy, copy: bool) -> None:
+@output_option
+def drill_command(url: str, target: Target, nodes: int, loss: LossPolicy, copy: bool, output: str) -> None:
     """Test a backup by restoring it to temporary local nodes and comparing their state with the backup.
 
     Exits with code 0 if the states match, and with a nonzero code otherwise. Any corruption is recorded in
@@ -317,12 +390,16 @@ def drill_command(url: str, target: Target, nodes: int, loss: LossPolicy, copy: 
                 nodes,
                 Path(directory),
                 keys=backup_keys(),
-                report=report,
+                report=partial(report, err=output == "json"),
                 loss=None if copy else loss,
             )
         except NodeFailed as error:
             click.echo(f"FAILED: {error}", err=True)
             sys.exit(EXIT_OTHER)
+    if output == "json":
+        for each in checks:
+            print_json({"check": each.name, "expected": each.expected, "found": each.found, "ok": each.ok})
+        sys.exit(0 if all(each.ok for each in checks) else EXIT_OTHER)
     rows = [(check.name, check.expected, check.found, "ok" if check.ok else "DIFFERS") for check in checks]
     rows = [
         (name, expected, worded(found) if isinstance(found, str) else found, state)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property, partial, wraps
 from typing import Any, Final, NamedTuple, Protocol
 
 import click
 
 from cluster.backups.freshness import NODE_S, describe_staleness
+from cluster.backups.latest import fits_in_memory, has_later_log
 from cluster.backups.node_snapshots import NodeReader
 from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import open_store
@@ -44,7 +45,7 @@ from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUn
 from raftkv.levels import WITH_VERIFIED_VALUES
 from raftkv.replicas.check import Check
 from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
-from raftkv.snapshot.codec import Manifest, cluster_of, time_of
+from raftkv.snapshot.codec import Manifest, cluster_of
 from raftkv.snapshot.store import Reader
 
 # How long to wait for free space. Ceph accepts writes to a full pool again only after its OSDs have reported
@@ -67,7 +68,12 @@ class Snapshots(Protocol):
         """Returns the fields of the snapshot's manifest."""
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        """Reads the snapshot back, and returns its description. Raises an error if it is damaged."""
+        """Reads the snapshot back, and returns its description. Raises an error if it is damaged. For the
+        newest snapshot, the field `log_damage` says what is wrong with the log after it, if anything."""
+
+    def replayable(self, consequence: str) -> AbstractContextManager[tuple[BackupStore, Timeline] | None]:
+        """Opens the backups for a replay of their log. Yields None if this machine can't do that, and warns
+        of the `consequence` if there are writes after the newest snapshot."""
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         """Opens the snapshot for copying."""
@@ -119,6 +125,25 @@ class _NodeSnapshots:
     def store(self) -> AbstractContextManager[BackupStore]:
         return opened_store(store_of(self._client.status()))
 
+    @contextmanager
+    def replayable(self, consequence: str) -> Iterator[tuple[BackupStore, Timeline] | None]:
+        newest, node, found = self._newest, None, None
+        if newest is None or cluster_of(newest["id"]):
+            with suppress(ClientError):
+                node = self._client.status(self._client.node)
+        with ExitStack() as stack:
+            if node is not None and node.get("archive"):
+                try:
+                    store = stack.enter_context(open_store(node["archive"]["store"], backup_keys()))
+                    source = _StoreSnapshots(store, node["cluster_id"])
+                    if newest is not None:  # On this machine, the same URL may lead to an outdated copy.
+                        store.catalogue(node["cluster_id"]).snapshot(newest["id"])
+                    found = stack.enter_context(source.replayable(consequence))
+                except RaftkvError as error:
+                    if newest is None or node["revision"] > newest["revision"]:
+                        warn(f"{consequence}, because this machine can't read the backup store: {error}")
+            yield found
+
     def note_damage(self, name: str) -> None:
         """Does nothing, because the node has already recorded the damage."""
 
@@ -155,9 +180,12 @@ class _NodeSnapshots:
                 click.echo(f"kept: {error.problem.detail}", err=True)
         return Pruned(deleted, unfinished=0)
 
+    @cached_property
+    def _newest(self) -> Mapping[str, Any] | None:
+        return None if self._local else next(iter(self.list()), None)
+
     def _resolved(self, name: str) -> str:
-        newest_first = () if self._local else self.list()
-        return str(newest_first[0]["id"]) if name == "latest" and newest_first else name
+        return str(self._newest["id"]) if self._newest is not None and name == "latest" else name
 
     def _excess(self, keep: int) -> Sequence[str]:
         """Returns the ids to delete, after verifying the oldest snapshot kept. Damaged ones don't count."""
@@ -227,12 +255,18 @@ class _StoreSnapshots:
         return inspect_snapshot(self._find(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        def print_key(key: bytes) -> None:
-            bar.report(f"lost: {escaped(key_text(key))}")
+        with checking(self._store) as check:
+            manifest = check.snapshot(self._snapshots.cluster, self._resolved(name))
+            damage = check.log_after(manifest) if name == "latest" else ""
+        return {**describe_snapshot(manifest), "log_damage": damage}
 
-        with ProgressBar(click.echo) as bar:
-            check = Check(self._store, progress=bar.show, on_lost_key=print_key)
-            return describe_snapshot(check.snapshot(self._snapshots.cluster, self._resolved(name)))
+    @contextmanager
+    def replayable(self, consequence: str) -> Iterator[tuple[BackupStore, Timeline] | None]:
+        timeline = Timeline(self._store, self._snapshots.cluster)
+        fits = fits_in_memory(timeline)
+        if not fits and has_later_log(timeline):
+            warn(f"{consequence}, because this machine has too little free memory to replay the log")
+        yield (self._store, timeline) if fits else None
 
     def store(self) -> AbstractContextManager[BackupStore]:
         return nullcontext(self._store)
@@ -247,7 +281,7 @@ class _StoreSnapshots:
     def tokens(self, cluster: str) -> Download | None:
         history = History(self._store, cluster, partial(click.echo, err=True))
         # The tokens are as recent as the store's log or, without a log, as its newest snapshot.
-        time_ms = history.as_of_ms or time_of(history.catalogue.snapshots[-1].snapshot)
+        time_ms = history.as_of_ms or history.last_time_ms
         return Download(time_ms=time_ms, records=records_of(history.newest_tokens()))
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
@@ -324,9 +358,23 @@ class _StoreSnapshots:
             return name
         catalogue = self._snapshots.catalogue()
         if not catalogue.snapshots:
-            advice = ", but it has a log, which `raftkv backup drill` tests" if catalogue.log else ""
+            advice = ", but it has a log, which `raftkv backup verify` checks" if catalogue.log else ""
             raise SnapshotMissing(f"there is no snapshot in {self._snapshots.url}{advice}")
         return catalogue.snapshots[-1].snapshot
+
+
+def warn(text: str) -> None:
+    click.echo(f"raftkv: warning: {text}", err=True)
+
+
+@contextmanager
+def checking(store: BackupStore) -> Iterator[Check]:
+    """Yields a check that shows its progress, and lists the keys whose values are lost."""
+    prints_json = click.get_current_context().params.get("output") == "json"
+    with ProgressBar(partial(click.echo, err=prints_json)) as bar:
+        yield Check(
+            store, progress=bar.show, on_lost_key=lambda key: bar.report(f"lost: {escaped(key_text(key))}")
+        )
 
 
 def with_snapshots(command: Callable[..., None]) -> Callable[..., None]:

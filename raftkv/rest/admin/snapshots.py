@@ -125,7 +125,11 @@ class Operations:
         await snapshots.manifest(name)  # Fail with 404 now, rather than start an operation that fails.
 
         async def verify() -> dict[str, Any]:
-            return {**describe_snapshot(await snapshots.verify(name)), "verified": True}
+            manifest = await snapshots.verify(name)
+            result = {**describe_snapshot(manifest), "verified": True}
+            if snapshots.publishes and (damage := await snapshots.log_damage(manifest)):
+                result["log_damage"] = damage  # The snapshot itself can be restored all the same.
+            return result
 
         return self._join_or_start(f"verify-{name}", verify)
 

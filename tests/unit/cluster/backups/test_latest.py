@@ -1,0 +1,213 @@
+"""`backup verify`, `download` and `pin` judge a backup as a restore does."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+from collections import defaultdict
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from cluster.backups import latest, restore
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup.layout import stored_log
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.recovery import Target, recover
+from raftkv.node.snapshots import Snapshots
+from raftkv.node.threads import Executors
+from raftkv.raft.membership import encode_membership
+from tests.campaigns.backup_checks import URL, Past
+from tests.sim.bucket import MemoryBucket
+from tests.support.seeds import seeds
+from tests.unit.backup_samples import TERM, Source, same_state
+from tests.unit.cluster.backups.test_checks import member
+from tests.unit.cluster.backups.test_lost_values import copy_of_store
+from tests.unit.cluster.commands.test_cli import node, run, run_against
+from tests.unit.fake_node import Reply
+from tests.unit.leader import OLD, Leader
+from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP
+
+KINDS = (
+    r"^store$",
+    r"\.catalogue$",
+    r"\.log$",
+    r"\.range$",
+    r"\.manifest$",
+    r"\.\d{5}\.0$",
+    r"\.pin$",
+    r"^values\.",
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(10))
+def test_verify_succeeds_exactly_when_the_restore_does(tmp_path: Path, monkeypatch, seed: int) -> None:
+    rng, buckets = random.Random(seed), defaultdict(MemoryBucket)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", rng.choice((50, 400)))
+    monkeypatch.setattr(restore, "open_bucket", lambda url, *_: buckets[url])
+    monkeypatch.setattr(restore, "restore", Mock())  # It only writes the data directories.
+    past = Past(rng, tmp_path / "local")
+    for step in (past.write, past.ship) * 3:
+        step()
+    intact, buckets[URL] = dict(past.bucket.objects), past.bucket
+    assert all(re.search("|".join(KINDS), name) for name in intact)
+    new = ("--data-dir", str(tmp_path / "new"), "--member=n1=127.0.0.1:1,http://127.0.0.1:2")
+
+    def exit_code(changes: dict, *command: str) -> int:
+        past.bucket.objects = {name: data for name, data in (intact | changes).items() if data is not None}
+        return run("backup", *command, "--from", URL).exit_code
+
+    assert exit_code({}, "verify") == exit_code({}, "restore", *new) == 0
+    codes = set()
+    for kind in KINDS:
+        for name in [name for name in sorted(intact) if re.search(kind, name)][-2:]:
+            data, at = intact[name], rng.randrange(len(intact[name]))
+            for damaged in (None, data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
+                code = exit_code({name: damaged}, "verify")
+                assert code == exit_code({name: damaged}, "restore", *new), (name, at)
+                codes.add(code)
+    assert codes >= {0, 1}
+
+
+@pytest.fixture
+def source(tmp_path: Path, monkeypatch) -> Source:
+    """Has the log up to index 12, and no snapshot yet."""
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 1)
+    source = Source(tmp_path, count=12, bucket=DirectoryBucket(tmp_path / "store"))
+    source.log[5] = (TERM, encode_membership(MEMBERSHIP))
+    source.archive(8, 10, 12)
+    return source
+
+
+def lose(directory: Path, pattern: str) -> None:
+    for path in directory.glob(f"store/objects/{pattern}"):
+        path.unlink()
+
+
+def document_of(*words: object) -> dict:
+    result = run(*map(str, words), "-o", "json")
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def test_a_log_without_a_snapshot_is_a_backup(source: Source) -> None:
+    assert run("backup", "verify", "--from", source.store.url).stdout.startswith("log: sound: ")
+
+
+def test_damage_that_a_restore_bypasses_is_reported(source: Source, tmp_path: Path) -> None:
+    older, newer = source.publish(8), source.publish(10)
+    lose(tmp_path, f"*{newer.id}*.manifest")
+
+    verified = document_of("backup", "verify", "--from", source.store.url)
+
+    assert (verified["id"], verified["log_entries"], len(verified["bypassed_damage"])) == (older.id, 4, 1)
+    assert source.snapshots.catalogue().snapshot(newer.id).damage
+    assert run("backup", "verify", newer.id, "--from", source.store.url).exit_code == 1
+
+
+@pytest.mark.parametrize("memory_bytes", [0, None])
+@pytest.mark.parametrize(("lost", "code"), [("*02.range", 0), ("*09.range", 1), ("*.log", 1)])
+def test_the_log_after_the_snapshot_is_read_with_any_amount_of_memory(
+    source: Source, tmp_path: Path, monkeypatch, memory_bytes, lost: str, code: int
+) -> None:
+    monkeypatch.setattr(latest, "memory_available", lambda: memory_bytes)
+    name = source.publish(8).id
+    lose(tmp_path, lost)
+
+    result = run("backup", "verify", "--from", source.store.url)
+
+    assert (result.exit_code, "too little free memory" in result.stderr) == (code, memory_bytes == 0)
+    assert source.snapshots.catalogue().has_lost(9, 9) == (lost == "*09.range")
+    assert run("backup", "verify", name, "--from", source.store.url).exit_code == 0
+
+
+@pytest.mark.parametrize("is_mounted", [True, False])
+@pytest.mark.parametrize("is_damaged", [True, False])
+def test_the_log_counts_through_a_node_too(source: Source, tmp_path: Path, is_mounted, is_damaged) -> None:
+    entry = {"id": source.publish(8).id, "revision": 2, "keys": 1, "bytes": 1}
+    if is_damaged:
+        lose(tmp_path, "*09.range")
+        entry |= {} if is_mounted else {"log_damage": "entry 9 is missing"}
+    reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
+    url = source.store.url if is_mounted else (tmp_path / "absent").as_uri()
+
+    with node(member(lambda _: reply, archive={"store": url}, revision=3)) as fake:
+        result = run_against(fake, "backup", "verify")
+
+    assert (result.exit_code, "not fully verified" in result.stderr) == (is_damaged, not is_mounted)
+
+
+@pytest.mark.parametrize("snapshots", [(), (8,), (12,)])
+def test_a_download_has_the_latest_state(source: Source, tmp_path: Path, snapshots) -> None:
+    stored, copy = [source.publish(index).id for index in snapshots], tmp_path / "copy"
+
+    first, second = (
+        document_of("backup", "download", "latest", copy, "--from", source.store.url) for _ in range(2)
+    )
+
+    assert (first, first["id"] in stored, list(copy.glob(".*"))) == (second, snapshots == (12,), [])
+    assert same_state(
+        recover(BackupStore(open_bucket(first["store"], {})), Target()).machine, source.machine(12)
+    )
+
+
+def test_a_download_that_lacks_the_log_is_marked_as_stale(source: Source, tmp_path: Path) -> None:
+    name, copy = source.publish(8).id, tmp_path / "copy"
+    lose(tmp_path, "*09.range")
+
+    assert document_of("backup", "download", "latest", copy, "--from", source.store.url)["id"] == name
+    assert "09.range is missing" in document_of("backup", "status", "--from", copy)["stale"]
+
+
+def test_a_download_has_the_values_that_only_the_log_refers_to(tmp_path: Path) -> None:
+    leader, copy = Leader(tmp_path), tmp_path / "copy"
+    leader.take_snapshot()
+    leader.upload(b"a")
+    leader.back_up()
+
+    document_of("backup", "download", "latest", copy, "--from", copy_of_store(leader, tmp_path).url)
+
+    assert document_of("backup", "verify", "--from", copy)["keys"] == 1
+
+
+def test_a_pin_fails_only_for_a_snapshot_whose_values_are_gone(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
+    sound, number, needy = leader.take_snapshot(), leader.upload(b"a"), leader.take_snapshot()
+    leader.objects(OLD).remove(number, 5)
+    store = ("--from", copy_of_store(leader, tmp_path).url)
+
+    assert document_of("backup", "pin", sound, *store) == {"id": sound, "pinned": "by hand"}
+    result = run("backup", "pin", needy, *store)
+
+    assert (result.exit_code, result.stdout) == (1, "lost: a\n")
+    status = document_of("backup", "status", *store)
+    assert (list(status["pinned"]), list(status["damaged"])) == ([sound, needy], [needy])
+    assert document_of(*result.stderr.rpartition("run: raftkv ")[2].split()) == {"id": needy, "pinned": None}
+
+
+def test_the_commands_that_change_a_store_print_json(source: Source, tmp_path: Path) -> None:
+    older, _, store = source.publish(8), source.publish(10), ("--from", source.store.url)
+    reply = {"name": "n1", "archive": {"store": "file:///s"}, "state": "done", "result": {"id": "s9"}}
+
+    with node(Reply(200, json.dumps(reply).encode())) as fake:
+        created = document_of("backup", "create", "--endpoints", fake.url)
+
+    assert created == {"id": "s9", "store": "file:///s", "stale": None}
+    assert document_of("snapshot", "prune", "--keep", 1, *store) == {"deleted": [older.id], "unfinished": 0}
+    assert document_of("backup", "remove-cluster", CLUSTER, *store) == {"removed": CLUSTER}
+    assert document_of("backup", "create-store", "--from", tmp_path, "--store-id", "e" * 32)["id"] == "e" * 32
+
+
+@pytest.mark.parametrize("is_damaged", [True, False])
+async def test_a_node_reads_the_log_after_its_newest_snapshot(source, tmp_path, is_damaged: bool) -> None:
+    older, newest = source.publish(8), source.publish(10)
+    lose(tmp_path, "*11.range" if is_damaged else "*09.range")
+    stores = Mock(**{"values.stores.of.return_value": source.store})
+    snapshots = Snapshots(Mock(), stores, Executors(), running=Mock(), cluster=lambda: CLUSTER)
+
+    assert await snapshots.log_damage(older) == ""
+    assert ("entry 11 of the log" in await snapshots.log_damage(newest)) == is_damaged
