@@ -119,9 +119,8 @@ class RequestLog:
 
 
 def _failed(request: CompletedRequest) -> bool:
-    """Whether to log the request as failed. A 500 is left out, since `pipeline.error_response` logs
-    unexpected exceptions. 501 and 505 are not this node's failures."""
-    return request.status >= 502 and request.status != 505 and not request.probe
+    """Whether to log the request as failed. 501 and 505 are not this node's failures."""
+    return request.status >= 500 and request.status not in (501, 505) and not request.probe
 
 
 class _Problem(msgspec.Struct):

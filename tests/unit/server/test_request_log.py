@@ -104,13 +104,14 @@ def test_a_slow_request_is_logged_with_its_identifiers(caplog: pytest.LogCapture
 
 def test_a_failed_request_is_logged_with_its_code(caplog: pytest.LogCaptureFixture) -> None:
     requests = RequestLog()
-    for status in (200, 404, 412, 429, 500, 501, 505):
+    for status in (200, 404, 412, 429, 501, 505):
         requests.ended(finished_request(status, body=b'{"code":"-"}'))
     requests.ended(finished_request(503, probe=True))
     assert caplog.messages == []
     requests.ended(finished_request(504, body=b'{"title": "x", "code": "commit_timeout"}'))
     requests.ended(finished_request(503, body=b"not JSON"))
-    assert [message.split()[0] for message in caplog.messages] == ["request_failed"] * 2
+    requests.ended(finished_request(500, body=b'{"code":"value_lost"}'))
+    assert [message.split()[0] for message in caplog.messages] == ["request_failed"] * 3
     assert "code=commit_timeout" in caplog.messages[0]
     assert "code=-" in caplog.messages[1]
 
