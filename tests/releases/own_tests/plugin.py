@@ -255,3 +255,9 @@ def _fail_on_hang() -> Iterator[None]:
     signal.alarm(int(TEST_HANG_S))
     yield
     signal.alarm(0)
+
+
+@pytest.fixture
+def patient_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The `tests/conftest.py` of 0.8.0 has this fixture."""
+    monkeypatch.setattr("raftkv.client.queues.CLAIM_S", 3_600, raising=False)
