@@ -435,7 +435,7 @@ class Queue:
             if not (isinstance(error, ClientError) and is_unreadable(error)):
                 await _release_briefly(claim, protocol)
                 raise
-            log.warning("job_unreadable key=%r reason=%s", claim.keys.job, error)
+            log.warning("job_lost key=%r reason=%s", claim.keys.job, error)
             ending = protocol.fail(claim, _reason_of(error))
         with suppress(LockLost):
             await ending
