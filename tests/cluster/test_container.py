@@ -329,7 +329,7 @@ def test_redirects_can_be_followed_from_the_host_and_from_a_container(backed_up:
 
 
 @pytest.mark.needs("compose v2")
-@pytest.mark.parametrize("lost", [pytest.param(1, marks=pytest.mark.soak), 2, 3])
+@pytest.mark.parametrize("lost", [2, *(pytest.param(lost, marks=pytest.mark.soak) for lost in (1, 3))])
 def test_a_recovery_procedure_works_and_can_be_repeated(backed_up: Compose, lost: int) -> None:
     compose, page = backed_up, section("docs/containers.md", "Recover a Compose cluster")
     block = re.findall(r"(?s)```sh\n(.*?)```", page)[lost - 1]

@@ -235,8 +235,10 @@ def up(
         warn_if_auth_is_undecided(data_dir)
         options = _store_options(store if backups else None, backup_key_file, values_in_store)
         warn_of_dropped_flags(data_dir, passed_on.union(*options))
+        notices = BackupNotices(data_dir)
 
         def on_ready() -> None:
+            notices.show("store_has_other_cluster")
             save_flags(data_dir, passed_on)
             if not is_key_wrong:
                 save()
@@ -255,7 +257,6 @@ def up(
                 _renew_certificates(local.tls_dir)
             _warn_of_other_cluster(local)
             brief = detach or sys.stdout.isatty()
-            notices = BackupNotices(data_dir)
             supervisor = Supervisor(local, values_in_store=values_in_store, brief=brief, caller=caller)
             code = supervisor.run(on_ready=on_ready)
             notices.show("backup_incomplete")
