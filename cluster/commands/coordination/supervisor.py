@@ -42,7 +42,7 @@ from cluster.commands.coordination.user_command import (
     is_in_foreground,
     original_umask,
 )
-from raftkv.client import Job, Lock, SyncClient
+from raftkv.client import BadRequest, Job, Lock, SyncClient
 from raftkv.client.coordination import KEEPALIVES_PER_TTL, extend_leases
 from raftkv.client.wrappers import asynchronous_of
 
@@ -128,7 +128,14 @@ class Supervisor:
             while not is_over.wait(self._ttl_s / KEEPALIVES_PER_TTL):
                 # Without a response, the lease decides. The client may also be closed during the call.
                 with suppress(Exception):
-                    if self._client.lock_holder(claim.name)["token"] != claim.token:
+                    try:
+                        lock = self._client.lock_holder(claim.name)
+                    except BadRequest as error:
+                        if error.problem.code == "forbidden":
+                            return  # A lock needs only write access, and each denial counts toward an alert.
+                        raise
+                    # An older key under the prefix is listed first once it gets a TTL, but admits no waiter.
+                    if all(each["token"] != claim.token for each in (lock, *lock["waiting"])):
                         is_over.set()
 
         threading.Thread(target=check_holder, daemon=True).start()
