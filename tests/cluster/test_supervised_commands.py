@@ -362,17 +362,29 @@ def test_a_failure_is_reported_even_if_the_caller_ignores_sigchld(holder: Holder
     assert holder.process.wait(HANG_S) == 3
 
 
-@pytest.mark.parametrize(("command", "waits"), [("lock", False), ("lock", True), (WORK, False)])
-def test_ctrl_c_ends_the_calling_script(holder: Holder, command: str, waits: bool) -> None:
+@pytest.mark.parametrize(
+    ("command", "has_command", "waits", "code"),
+    [
+        ("lock", True, False, None),
+        ("lock", True, True, None),
+        ("lock", False, True, 1),
+        (WORK, True, False, 0),
+    ],
+)
+def test_ctrl_c_ends_only_a_script_that_runs_a_command_under_a_lock(
+    holder, command, has_command, waits, code
+) -> None:
     if waits:
         holder.client.put("name/other", "", ttl_s=600)
     # The terminal must stay open until raftkv has exited, so bash is its only shell.
-    caller = f'exec setsid --ctty --wait bash -c \'"$@"; touch continued\' bash "$@" <&{holder.terminal}'
-    holder.start(command, f"exec {sys.executable} -c '{SLEEPER}'", caller=caller)
+    caller = f'exec setsid --ctty --wait bash -c \'"$@"; echo $? > code\' bash "$@" <&{holder.terminal}'
+    setup = "" if has_command else "del sys.argv[sys.argv.index('--') :]"
+    holder.start(command, f"exec {sys.executable} -c '{SLEEPER}'", caller=caller, setup=setup)
     wait_until(lambda: len(holder.claims()) == 2 if waits else holder.read("child"), "the claim")
     os.write(holder.keyboard, b"\x03")
     holder.process.wait(HANG_S)
-    assert ((holder.directory / "continued").exists(), len(holder.claims())) == (False, waits)
+    reported = int(holder.read("code")) if (holder.directory / "code").exists() else None
+    assert (reported, len(holder.claims())) == (code, waits)
 
 
 @pytest.mark.parametrize(

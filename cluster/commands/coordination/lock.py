@@ -82,7 +82,7 @@ def lock(
         click.echo(f"raftkv: taking the lock {name!r}. {hint}", err=True)
     claim = asynchronous_of(client).lock(name, ttl_s=ttl_s, wait_s=wait_s)
     supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
-    with _signals_while_waiting(is_standby=bool(command) and retry_forever):
+    with _signals_while_waiting(command, is_service=retry_forever):
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
@@ -127,14 +127,15 @@ def elect(
         return
     claim = asynchronous_of(client).election(name, value, ttl_s=ttl_s, wait_s=wait_s)
     supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
-    with _signals_while_waiting(is_standby=bool(command)):
+    with _signals_while_waiting(command, is_service=True):
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
 @contextmanager
-def _signals_while_waiting(*, is_standby: bool) -> Iterator[None]:
+def _signals_while_waiting(command: tuple[str, ...], *, is_service: bool) -> Iterator[None]:
     """Handles signals while no command is running. A reload signal goes to every instance of a service, and a
     standby has nothing to reload. It gets a handler, because the command would inherit SIG_IGN."""
+    is_standby = is_service and bool(command)
     ignored = [signal.SIGUSR1, signal.SIGUSR2] if is_standby else []
     if is_standby and foreground_group() is None:  # On a terminal, SIGHUP means that the user has left.
         ignored.append(signal.SIGHUP)
@@ -145,7 +146,8 @@ def _signals_while_waiting(*, is_standby: bool) -> Iterator[None]:
         try:
             yield
         except KeyboardInterrupt:
-            pass_on_ctrl_c()
+            if command:  # Otherwise Ctrl-C is the normal way to end, and the calling script continues.
+                pass_on_ctrl_c()
             raise
 
 
@@ -190,9 +192,8 @@ def _revoke_previous_lease(client: SyncClient, claim: Lock) -> None:
             try:
                 client.end_lease(claim.lease)
             except BadRequest as error:
-                if (
-                    error.problem.status != HTTPStatus.FORBIDDEN
-                ):  # It may belong to a token that was replaced.
+                # The lease may belong to a token that was replaced.
+                if error.problem.status != HTTPStatus.FORBIDDEN:
                     raise
 
 

@@ -20,7 +20,6 @@ from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_on_signal,
     handling_signals,
-    pass_on_ctrl_c,
     stop_children_option,
     ttl_option,
 )
@@ -144,9 +143,6 @@ def work(
                     message = f"raftkv: attempt {job.attempt} at {job.key} failed: {error}"
                     click.echo(escaped(message), err=True)
             _exit_if_signaled(supervisor)
-        return
-    if count is not None:  # Otherwise, Ctrl-C is the normal way to end a worker.
-        pass_on_ctrl_c()
 
 
 def _exit_if_signaled(supervisor: Supervisor) -> None:
