@@ -83,7 +83,8 @@ ERROR_CHARACTERS_MAX: Final = 1000
 
 # A worker notices a frozen node only when its long poll is overdue, but short polls by many workers are
 # expensive. So a poll has a random length, whose range grows with the number of workers that are waiting.
-POLL_S_MIN: Final = 5.0
+# The shortest one lets a worker recover within 10 s, even if a proxy sends its next claim to the same node.
+POLL_S_MIN: Final = 3.0
 POLL_S_PER_WAITER: Final = 0.5
 # Envoy cuts off a silent request after 15 s, and many other proxies after 30 s. nginx then avoids the node.
 POLL_S_MAX: Final = 14.0
@@ -395,7 +396,8 @@ class Queue:
         clock = asyncio.get_running_loop().time
         while True:
             longest_s = min(POLL_S_MIN + POLL_S_PER_WAITER * self._protocol.waiters, POLL_S_MAX)
-            wait_s = max(0.0, min(self._requests.random.uniform(POLL_S_MIN, longest_s), until - clock()))
+            poll_s = self._requests.random.uniform(max(POLL_S_MIN, longest_s / 2), longest_s)
+            wait_s = max(0.0, min(poll_s, until - clock()))
             try:
                 claim, protocol = await self._try_claim(delivery, wait_s)
             except (OutcomeUnknown, Unavailable):

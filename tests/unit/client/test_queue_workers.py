@@ -77,7 +77,23 @@ async def test_an_idle_worker_sends_only_long_polls() -> None:
     cluster = Cluster(ready_at=math.inf)
     with pytest.raises(QueueEmpty):
         await work(cluster.queue("q"), timeout_s=8)
-    assert (cluster.calls, now_s()) == ([("claim", 0), ("claim", 5)], 8)
+    assert (cluster.calls, now_s()) == ([("claim", 0), ("claim", 3), ("claim", 6)], 8)
+
+
+@in_virtual_time
+async def test_a_worker_recovers_in_time_if_a_proxy_picks_a_paused_node_twice(monkeypatch) -> None:
+    is_paused = [True, True]
+
+    async def request(*_: object, link, **__: object) -> Response:
+        link.established = True
+        if is_paused and is_paused.pop():
+            await asyncio.Future()
+        body = {"job": JOB, "waiters": 0, "dead_letters": [], "waited_ms": 0}
+        return Response(200, {}, json.dumps(body).encode())
+
+    monkeypatch.setattr(Connections, "request", request)
+    async with Client(N1) as client, client.queue("q").take():
+        assert now_s() < 10
 
 
 @in_virtual_time
@@ -166,10 +182,10 @@ async def test_a_job_that_is_read_from_its_key_keeps_its_claim() -> None:
 
 @in_virtual_time
 async def test_a_claim_is_renewed_from_the_end_of_its_wait_until_the_end_of_its_block() -> None:
-    cluster = Cluster(ready_at=4)
+    cluster = Cluster(ready_at=2)
     assert await work(cluster.queue("q", ttl_s=3), seconds=2.5)
     await asyncio.sleep(10)
-    assert cluster.calls == [("claim", 0), ("keepalive", 5), ("keepalive", 6), ("complete", 6.5)]
+    assert cluster.calls == [("claim", 0), ("keepalive", 3), ("keepalive", 4), ("complete", 4.5)]
 
 
 @in_virtual_time
