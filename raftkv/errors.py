@@ -349,13 +349,15 @@ class TransferFailed(RaftkvError):
 
 class StoreUnavailable(Unavailable):
     """The backup store is unreachable, slow or full, or rejected the request. `reason` is a code for
-    programs. After `timed_out`, the operation may have happened, or may still happen.
+    programs. After `timed_out`, the operation may have happened, or may still happen. `cause` is
+    `value_unreadable` if the store works, but can't deliver one value that may still be intact.
     """
 
     code = "store_unavailable"
 
-    def __init__(self, message: str, *, reason: str) -> None:
+    def __init__(self, message: str, *, reason: str, cause: str | None = None) -> None:
         super().__init__(message)
+        self.cause = cause
         self.reason = reason
 
 

@@ -142,6 +142,11 @@ class JobRequest:
                 return await self._with_value(claimed)
             except ValueLost as error:
                 await self._fail(claimed, error)
+            except StoreUnavailable as error:
+                if error.cause != "value_unreadable":  # An outage of the whole store costs no attempt.
+                    self._release(claimed)
+                    raise
+                await self._fail(claimed, error)
 
     async def _claim_next(self, worker: Worker) -> JobClaimed | None:
         request = self._request
@@ -244,19 +249,14 @@ class JobRequest:
         )
 
     async def _with_value(self, claimed: JobClaimed) -> JobClaimed:
-        """Fetches the job's value if it is offloaded. If the backup store is down, the job is given back
-        without counting the attempt. Raises ValueLost."""
+        """Fetches the job's value if it is offloaded. Raises StoreUnavailable or ValueLost."""
         if claimed.job.reference is None:
             return claimed
-        try:
-            claimed = await self._request.service.resolver.items(claimed, self._step_deadline)
-        except StoreUnavailable:
-            self._release(claimed)
-            raise
+        claimed = await self._request.service.resolver.items(claimed, self._step_deadline)
         self._queue.recheck()
         return claimed
 
-    async def _fail(self, claimed: JobClaimed, cause: ValueLost) -> None:
+    async def _fail(self, claimed: JobClaimed, cause: RaftkvError) -> None:
         """Fails the attempt on the worker's behalf. If the worker got the error, it would retry or release
         the claim, and the job would block the queue forever."""
         request, queue = self._request, self._command.queue

@@ -230,6 +230,12 @@ def is_unreadable(error: ClientError) -> bool:
     return error.problem.code in ("value_lost", "stream_cut", "digest_mismatch")
 
 
+def is_undeliverable(error: ClientError) -> bool:
+    """Like `is_unreadable`, but includes a value that may still be intact. Each read of such a value is
+    retried until its timeout, which a listing can't afford."""
+    return is_unreadable(error) or error.problem.fields.get("cause") == "value_unreadable"
+
+
 async def next_keys(client: QueueClient, queue: str) -> JobKeys:
     """Allocates an ID. It may be in use, because a revert or an import can lower the counter."""
     return JobKeys(queue, (await client.incr(f"{queue}/last")).value)

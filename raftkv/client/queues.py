@@ -48,6 +48,7 @@ from raftkv.client.queue_protocol import (
     count_of,
     is_absent,
     is_too_large,
+    is_undeliverable,
     is_unreadable,
     is_unsupported,
     put_job,
@@ -434,7 +435,7 @@ class Queue:
         except NotFound:  # The job was deleted, so only its other keys are left.
             ending = protocol.complete(claim)
         except (ClientError, asyncio.CancelledError) as error:
-            if not (isinstance(error, ClientError) and is_unreadable(error)):
+            if not (isinstance(error, ClientError) and is_undeliverable(error)):
                 await _release_briefly(claim, protocol)
                 raise
             log.warning("job_lost key=%r reason=%s", claim.keys.job, error)

@@ -215,9 +215,13 @@ class ValueStore:
         except ValueLost as error:
             # During a rotation of the backup key, another node may be able to read it.
             if error.reason == "other_key":
-                raise StoreUnavailable(str(error.__cause__), reason=error.reason) from error
+                raise StoreUnavailable(
+                    str(error.__cause__), reason=error.reason, cause="value_unreadable"
+                ) from error
             if error.reason == BLOCKED:  # Requests for this object hang, which may be temporary.
-                raise StoreUnavailable(str(error.__cause__), reason="timed_out") from error
+                raise StoreUnavailable(
+                    str(error.__cause__), reason="timed_out", cause="value_unreadable"
+                ) from error
             raise
 
 

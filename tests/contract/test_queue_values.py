@@ -10,6 +10,7 @@ from raftkv.client import BadRequest, Client, NotFound, Queue, QueueEmpty, Unava
 from raftkv.client.queue_protocol import QueueRequests
 from raftkv.client.responses import Problem, transient
 from raftkv.config.limits import Limits
+from raftkv.errors import StoreUnavailable
 from tests.contract.large_values import LARGE, FaultyBucket, large_node
 from tests.contract.test_cold_values import running_node
 from tests.contract.test_http_queues import offload
@@ -82,6 +83,32 @@ async def test_a_large_job_that_is_lost_blocks_no_other(client, queue, bucket, i
     (job,) = [job async for job in queue.jobs()]
     assert (job.state, job.attempts) == ("delayed" if is_fallback else "dead", 1)
     assert "value_lost" in job.error
+
+
+@pytest.mark.parametrize("reason", ["timed_out", "other_key"])
+async def test_an_offloaded_job_that_a_working_store_cannot_read_blocks_no_other(reason, monkeypatch):
+    """Ceph never responds to a request for an object of which it has no good copy."""
+    async with running_node() as node, client_of(node) as client:
+        queue = client.queue("q", ttl_s=600, attempts_max=1)
+        await queue.put(bytes(2_000))
+        await queue.put("next")
+        await offload(node, JOB.encode(), is_lost=False)
+        monkeypatch.setattr(node.store.bucket, "read", Mock(side_effect=StoreUnavailable("", reason=reason)))
+        monkeypatch.setattr(StoreUnavailable, "retryable", False)  # This saves waiting for the timeout.
+        assert await drain(queue) == [b"next"]
+        assert node.service.machine.get(DEAD.encode()) is not None
+
+
+@EITHER_PROTOCOL
+async def test_a_large_job_that_a_working_store_cannot_read_blocks_no_other(
+    client, queue, bucket, is_fallback, monkeypatch
+):
+    await client.put(JOB, LARGE)
+    await queue.put("next")
+    monkeypatch.setattr(bucket, "read", Mock(side_effect=StoreUnavailable("", reason="timed_out")))
+    monkeypatch.setattr(StoreUnavailable, "retryable", False)
+    assert await drain(queue) == [b"next"]
+    assert await states(queue) == [("delayed" if is_fallback else "dead", 1)]
 
 
 @EITHER_PROTOCOL
