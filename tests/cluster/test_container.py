@@ -39,7 +39,7 @@ SIZE_BYTES_MAX = 190_000_000
 NAMES = ("n1", "n2", "n3")
 LOAD_CLIENTS = 6
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak  # Building the image compiles raftkv a second time.
 
 
 def wait_for(what: str, condition: Callable[[], Any]) -> Any:
@@ -197,7 +197,6 @@ def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> No
     assert "pkg:pypi/pip" not in addresses, "it lists a build-time dependency"
 
 
-@pytest.mark.soak
 def test_raftkv_builds_from_the_files_that_the_dockerfile_copies(tmp_path: Path) -> None:
     """Links to other parts of the repository dangle in the build stage. One module stands in for all."""
     build_stage = (ROOT / "cluster/Dockerfile").read_text().partition("FROM scratch")[0]
@@ -329,7 +328,7 @@ def test_redirects_can_be_followed_from_the_host_and_from_a_container(backed_up:
 
 
 @pytest.mark.needs("compose v2")
-@pytest.mark.parametrize("lost", [2, *(pytest.param(lost, marks=pytest.mark.soak) for lost in (1, 3))])
+@pytest.mark.parametrize("lost", [1, 2, 3])
 def test_a_recovery_procedure_works_and_can_be_repeated(backed_up: Compose, lost: int) -> None:
     compose, page = backed_up, section("docs/containers.md", "Recover a Compose cluster")
     block = re.findall(r"(?s)```sh\n(.*?)```", page)[lost - 1]
@@ -487,7 +486,6 @@ def test_any_node_accepts_writes_from_host_and_container(compose: Compose) -> No
         assert client.get("written-at/inside").value == b"there"
 
 
-@pytest.mark.soak  # The demo below also kills a container, and tests/fault covers the rest.
 async def test_cluster_survives_a_killed_paused_or_disconnected_container(compose: Compose) -> None:
     """The faults happen under load, then all nodes restart. The history must be linearizable and all nodes
     must agree."""
@@ -569,7 +567,6 @@ def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
 # --- the profiles, whose images take minutes to build ----------------------------------------------------
 
 
-@pytest.mark.soak
 def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     """The nodes start long before Ceph and must find it. Ceph keeps its data across a restart."""
     compose.build("raftkv-ceph:dev", "--file", "cluster/images/ceph/Dockerfile", ".", suite="trixie")
@@ -590,7 +587,6 @@ def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
 
 
 @pytest.mark.needs("node", "npm")
-@pytest.mark.soak
 def test_postman_collection_passes(compose: Compose) -> None:
     """Runs from the host, which cannot reach the advertised addresses, with the previous test's store. It
     targets the leader, which serves the publishing operations."""
@@ -617,7 +613,6 @@ def _snapshot_created(compose: Compose) -> bool:
     return True
 
 
-@pytest.mark.soak
 def test_prometheus_profile_scrapes_every_node(compose: Compose) -> None:
     compose.build("raftkv-prometheus:dev", "cluster/images/prometheus")
     compose.wait_ready()
