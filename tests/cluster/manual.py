@@ -7,13 +7,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from tests.documentation.examples import blocks
-
-T = TypeVar("T")
 
 DOCS = Path(__file__).parents[2] / "docs"
 # page -> which of its headings are about stores
@@ -47,11 +43,6 @@ def commands_in(text: str) -> set[str]:
 
 SECTIONS = _sections()
 COMMANDS = set().union(*map(commands_in, SECTIONS.values()))
-
-
-def follows(*sections: str) -> Callable[[T], T]:
-    """Marks a test as doing what these sections say."""
-    return lambda test: test
 
 
 def quoted(line: str, replacements: dict[str, object]) -> str:

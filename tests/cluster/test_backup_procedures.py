@@ -13,7 +13,6 @@ import pytest
 from cluster.commands.backups import maintenance
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
-from tests.cluster.manual import follows
 from tests.cluster.store_site import SMALL_QUOTA, Site, running, under_writes
 from tests.deployed.cluster import deployed
 from tests.documentation.examples import Example
@@ -36,12 +35,6 @@ def own_store(site: Site) -> tuple[str, str]:
     return "--snapshots", (site.data_dir / "store").as_uri()
 
 
-@follows(
-    "backup-and-restore.md: Backup and restore",
-    "backup-and-restore.md: Continuous backups",
-    "backup-and-restore.md: Verify backups with restore drills",
-    "ceph.md: Snapshot uploads",
-)
 @soak
 def test_backups_are_taken_tested_and_downloaded(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, *SMALL_QUOTA, stores=stores) as site:
@@ -73,9 +66,6 @@ def test_backups_are_taken_tested_and_downloaded(tmp_path: Path, stores: str) ->
         new.starts_well(*own_store(new))
 
 
-@follows(
-    "backup-and-restore.md: Restore individual keys", "backup-and-restore.md: Point-in-time recovery (PITR)"
-)
 def test_deleted_keys_are_found_and_reverted(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, stores=stores) as site, under_writes(site):
         source = ("--prefix", "app/", "--from", site.url("store"))
@@ -95,7 +85,6 @@ def test_deleted_keys_are_found_and_reverted(tmp_path: Path, stores: str) -> Non
         site.check("app/large", "app/small")
 
 
-@follows("backup-and-restore.md: Recovery point objective (RPO)")
 @pytest.mark.parametrize("archives", [True, False])
 def test_the_last_write_before_a_shutdown_is_backed_up(tmp_path: Path, archives: bool) -> None:
     site = Site(tmp_path, 3)
@@ -110,11 +99,6 @@ def test_the_last_write_before_a_shutdown_is_backed_up(tmp_path: Path, archives:
     assert '"last"' in site.raftkv("backup", "export", "last", "--from", site.url("store"))
 
 
-@follows(
-    "backup-and-restore.md: Corruption detection and repair",
-    "backup-and-restore.md: Backup retention",
-    "operations.md: Alert: RaftkvBackupDamaged",
-)
 @soak
 def test_damage_that_a_command_finds_is_repaired_from_the_mirror(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, stores=stores) as site, under_writes(site):
@@ -129,7 +113,6 @@ def test_damage_that_a_command_finds_is_repaired_from_the_mirror(tmp_path: Path,
         site.manual("raftkv backup verify --from URL", pinned)
 
 
-@follows("operations.md: Alert: RaftkvValuesLost")
 @soak
 def test_lost_values_are_listed_and_reverted_and_block_no_others(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, *SMALL_QUOTA, "--scrub-interval", "1s", stores=stores) as site:
@@ -180,10 +163,6 @@ def snapshot_in(site: Site, directory: Path) -> str:
     return json.loads(site.raftkv("snapshot", "list", "--from", directory.as_uri(), "-o", "json"))["id"]
 
 
-@follows(
-    "backup-and-restore.md: Restore a cluster",
-    "backup-and-restore.md: Delete the backups of an old cluster",
-)
 @soak
 def test_several_machines_are_restored_at_once_or_one_by_one(
     tmp_path: Path, stores: str, monkeypatch: pytest.MonkeyPatch
@@ -233,7 +212,6 @@ def test_several_machines_are_restored_at_once_or_one_by_one(
         new.starts_well("--snapshots", site.url("store"))
 
 
-@follows("values-in-store.md: Enable tiered storage")
 @soak
 def test_a_local_cluster_is_started_and_restored(tmp_path: Path, stores: str) -> None:
     site = Site(tmp_path, 1, stores=stores)  # only for its URLs
@@ -264,7 +242,6 @@ def test_a_local_cluster_is_started_and_restored(tmp_path: Path, stores: str) ->
         walk_in("new", site.quoted(restore), download)
 
 
-@follows("backup-and-restore.md: Encrypt backups", "security.md: Rotate the encryption key")
 @soak
 def test_a_move_turns_encryption_on_and_the_key_is_changed(
     tmp_path: Path, stores: str, monkeypatch: pytest.MonkeyPatch
@@ -302,7 +279,6 @@ def test_a_move_turns_encryption_on_and_the_key_is_changed(
             site.raftkv("backup", "restore", "--from", url, *target)
 
 
-@follows("backup-and-restore.md: Limitations of backup encryption")
 @soak
 def test_a_store_that_has_lost_its_newest_writes_fails_a_restore_to_their_time(
     tmp_path: Path, stores: str
@@ -314,12 +290,6 @@ def test_a_store_that_has_lost_its_newest_writes_fails_a_restore_to_their_time(
     assert "Restorable" in site.raftkv("backup", "restore", "--from", site.url("store"), *later, code=1)
 
 
-@follows(
-    "backup-and-restore.md: Back up to Amazon S3 or S3-compatible storage",
-    "backup-and-restore.md: Missing or unmounted backup store",
-    "operations.md: Alert: RaftkvBackupFailing",
-    "operations.md: Alert: RaftkvBackupOld",
-)
 @soak
 def test_a_failing_backup_is_diagnosed_and_catches_up(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, stores=stores) as site, under_writes(site, 100):
@@ -336,7 +306,6 @@ def test_a_failing_backup_is_diagnosed_and_catches_up(tmp_path: Path, stores: st
         wait_until(lambda: "sound" in site.manual("raftkv backup verify --from URL", code=None))
 
 
-@follows("operations.md: Alert: RaftkvDrillFailing")
 @soak
 def test_a_new_backup_ends_the_alarm_of_a_drill(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, "--drill-interval", "2s", "--scrub-interval", "0", nodes=2, stores=stores) as site:

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.backup.buckets.rados import Location, RadosBucket
 from raftkv.errors import StoreUnavailable
-from tests.cluster.manual import follows, quoted
+from tests.cluster.manual import quoted
 from tests.cluster.store_site import COLD_BYTES, Site, running, under_writes
 from tests.support.ceph import Ceph, running_ceph
 from tests.support.waiting import wait_until
@@ -20,7 +20,6 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.soak
 
 
-@follows("ceph.md: Configure Ceph", "ceph.md: Support for aes256k keys", "ceph.md: Troubleshoot Ceph errors")
 def test_a_pool_and_a_user_are_set_up_and_used(
     tmp_path: Path, ceph: Ceph, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,7 +87,6 @@ def test_a_pool_and_a_user_are_set_up_and_used(
         assert "values: copied" in site.raftkv("backup", "restore", "--from", store, *second)
 
 
-@follows("ceph.md: Monitor address changes", "ceph.md: With cephadm")
 def test_backups_go_on_while_all_monitors_are_replaced(tmp_path: Path) -> None:
     with running_ceph() as ceph, Site(tmp_path, 3) as site:
         minimal = quoted("ceph config generate-minimal-conf > ceph.conf", {})
@@ -124,7 +122,6 @@ def url_for(ceph: Ceph, user: str, namespace: str, caps: str = "allow rwx pool=r
     return ceph.url(Location("raftkv", namespace, str(ceph.conf), str(ceph.user(user, caps)), user))
 
 
-@follows("ceph.md: Mirror to a second Ceph cluster")
 def test_a_cluster_moves_between_two_cephs_and_survives_the_loss_of_one(tmp_path: Path, ceph: Ceph) -> None:
     """Both have the same pool and namespace, and the users have capabilities only for that namespace."""
     with running_ceph() as doomed, Site(tmp_path, 3) as site:
@@ -174,7 +171,6 @@ def test_a_cluster_moves_between_two_cephs_and_survives_the_loss_of_one(tmp_path
     staging.starts_well("--snapshots", own)
 
 
-@follows("ceph.md: Unfound objects and inactive placement groups")
 def test_an_unfound_value_is_given_up_and_comes_back_from_the_mirror(tmp_path: Path) -> None:
     with running_ceph() as ceph, Site(tmp_path, 1) as site:
         store, mirror = ceph.url(ceph.new_location()), (tmp_path / "mirror").as_uri()

@@ -29,7 +29,6 @@ from raftkv.client import ClientError, SyncClient
 from raftkv.model import Item
 from raftkv.values.copying import read_pieces
 from raftkv.values.objects import Objects
-from tests.cluster.manual import follows
 from tests.cluster.store_site import LARGE_BYTES, SMALL_QUOTA, Site, running, under_writes
 from tests.cluster.test_values_in_store import command
 from tests.support.volumes import Volume
@@ -57,9 +56,6 @@ def check_restorable(site: Site, store: str, revision: int) -> None:
     command("restore", "--from", store, "--to-revision", revision, "--data-dir", target, "--nodes", 1)
 
 
-@follows(
-    "values-in-store.md: Migrate to another backup store", "operations.md: Alert: RaftkvStoreMoveUnfinished"
-)
 def test_a_move_under_writes_loses_nothing_and_a_forgotten_node_moves_nothing_back(
     tmp_path: Path, stores: str
 ) -> None:
@@ -118,7 +114,6 @@ def whole_value(item: Item, objects: Objects) -> bytes:
     return item.value if item.reference is None else b"".join(read_pieces(objects, item.reference))
 
 
-@follows("values-in-store.md: Mirror the backup store")
 @soak
 def test_a_mirror_is_added_and_repairs_the_store(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, *SMALL_QUOTA, "--scrub-interval", "1s", stores=stores) as site:
@@ -141,7 +136,6 @@ def test_a_mirror_is_added_and_repairs_the_store(tmp_path: Path, stores: str) ->
         site.is_well()
 
 
-@follows("values-in-store.md: Restore a cluster with offloaded values")
 @soak
 def test_a_cluster_is_restored_from_its_mirror_and_recovered_from_a_disk(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, *SMALL_QUOTA, stores=stores) as site:
@@ -179,7 +173,6 @@ def test_a_cluster_is_restored_from_its_mirror_and_recovered_from_a_disk(tmp_pat
     restored.starts_well("--snapshots", site.url("second"))
 
 
-@follows("values-in-store.md: Disable tiered storage")
 @soak
 def test_values_return_to_memory(tmp_path: Path, stores: str) -> None:
     with running(tmp_path, *SMALL_QUOTA, stores=stores) as site:
@@ -224,7 +217,6 @@ def full_pool(
         set_full(False)
 
 
-@follows("values-in-store.md: Recover from a full backup store")
 @soak
 @pytest.mark.parametrize("filled", [full_directory, full_pool])
 def test_a_full_store_frees_deleted_values(tmp_path: Path, request, monkeypatch, filled) -> None:
@@ -326,9 +318,6 @@ def test_an_outdated_copy_of_the_stores_files_is_adopted_only_with_what_it_lacks
         site.is_well()
 
 
-@follows(
-    "values-in-store.md: Recover from a lost backup store", "operations.md: Alert: RaftkvValuesUnprotected"
-)
 @pytest.mark.parametrize(
     "alarm",
     [
@@ -395,7 +384,6 @@ def test_a_switch_to_a_mirror_that_lacks_a_value_lists_its_key_and_waits(tmp_pat
         check_restorable(site, site.url("mirror"), revision)  # although its history has the lost value
 
 
-@follows("values-in-store.md: Storage outages", "operations.md: Alert: RaftkvValuesAtRisk")
 @soak
 def test_values_leave_memory_without_the_mirror_only_when_it_is_full(tmp_path: Path) -> None:
     with running(tmp_path, "--quota-bytes", "1MiB") as site:
@@ -438,7 +426,6 @@ def test_a_gap_in_the_stored_log_is_closed_once_the_store_is_back(tmp_path: Path
         check_restorable(site, site.url("store"), revision)
 
 
-@follows("values-in-store.md: Nodes started from outdated disks")
 @soak
 def test_a_node_from_an_older_disk_changes_nothing_and_moves_to_an_empty_store(
     tmp_path: Path, stores: str
