@@ -82,7 +82,7 @@ def test_a_restore_to_a_revision_survives_a_careless_operator(on_pods):
         old, kept = operator.status(), dict(operator.values)
         operator.check()
         before = operator.ids("pod/kv-raftkv-0 pod/kv-raftkv-1 pod/kv-raftkv-2")
-        (block,) = steps("Restore to a point in time", operator.deployment)
+        _, block = steps("Recover the cluster", operator.deployment)
         operator.fails(block.text)  # The variable is not set.
         assert "999999" in operator.fails(operator.command("--to-revision 999999"))
         restore = f"--to-revision {old['revision']}"
