@@ -45,6 +45,8 @@ PACKAGES = (
 
 REDACTED = "<redacted>"
 
+# Logs escape line breaks and quotes, so a word may follow `\n`, and a quote may follow backslashes.
+_WORD_START = r"(?:\b|(?<=\\[nrt]))"
 # Each pattern with its replacement. They are applied in this order.
 _PATTERNS = (
     # Private keys, whole.
@@ -54,24 +56,25 @@ _PATTERNS = (
         ),
         REDACTED,
     ),
-    (re.compile(r"(?i)\b(bearer|basic)\s+[A-Za-z0-9._~+/=-]+"), rf"\1 {REDACTED}"),
+    (re.compile(rf"(?i){_WORD_START}(bearer|basic)\s+[A-Za-z0-9._~+/=-]+"), rf"\1 {REDACTED}"),
     # name=value, name: value and "name": "value", if the name sounds like a secret.
     (
         re.compile(
             r"(?i)([\"']?\b[\w-]*(?:secret|token|password|passwd|authorization|api[_-]?key|keyring[_-]?key)"
-            r"(?![_-]?file)\b[\"']?\s*[=:]\s*)(\"[^\"]*\"|'[^']*'|\S+)"
+            r"(?![_-]?file)\b\\*[\"']?\s*[=:]\s*)(\\*\"[^\"]*\"|'[^']*'|\S+)"
         ),
         rf"\1{REDACTED}",
     ),
     (re.compile(r"://[^/@\s\"']*@"), f"://{REDACTED}@"),
-    # Keys: in an audit file, in a metric's label, in paths and in queries.
+    # Keys: in an audit file, in a metric's label, as a quota's prefix, in paths and in queries.
     (re.compile(r"^.*\bdata_access\b.*$", re.MULTILINE), f"data_access {REDACTED}"),
     (re.compile(r"(\bprefix=\")(?:[^\"\\]|\\.)+"), rf"\1{REDACTED}"),
+    (re.compile(r"(/v1/quotas/prefix\b.*?\btarget\"?[=:]).*"), rf"\1{REDACTED}"),
     (re.compile(r"(/v1/kv/)[^\s?\"'}{]+"), rf"\1{REDACTED}"),
     (re.compile(r"([?&](?:key|prefix|start|end|cursor)=)[^\s&\"']+"), rf"\1{REDACTED}"),
-    (re.compile(r"\brkv_([0-9a-z]+)_[0-9A-Za-z_-]+"), rf"rkv_\1_{REDACTED}"),  # a token's id is no secret
+    (re.compile(r"rkv_([0-9a-z]+)_[0-9A-Za-z_-]+"), rf"rkv_\1_{REDACTED}"),  # a token's id is no secret
     # Hex or base64 that is long enough to be a secret. A cluster's id has only 32 digits.
-    (re.compile(r"\b[0-9a-fA-F]{40,}\b"), REDACTED),
+    (re.compile(_WORD_START + r"[0-9a-fA-F]{40,}\b"), REDACTED),
     (
         re.compile(r"(?<![\w/+])(?=[\w+/]*\d)(?=[\w+/]*[A-Z])(?=[\w+/]*[a-z])[A-Za-z0-9+/_]{40,}={0,2}"),
         REDACTED,
