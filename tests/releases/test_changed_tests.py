@@ -76,3 +76,11 @@ def test_all_tests_of_a_deleted_file_are_selected(tmp_path):
 def test_a_test_that_reads_files_is_always_selected(tmp_path):
     both = tree(tmp_path, "[404]", "read(__file__)")
     assert changed_tests(both, both, FILE) == {"test_get"}
+
+
+def test_a_test_that_looks_up_globals_depends_on_its_whole_module(tmp_path):
+    released, today = (
+        tree(tmp_path / str(status), "201", f"globals()['STATUS']\nSTATUS = {status}")
+        for status in (201, 200)
+    )
+    assert changed_tests(released, today, FILE) == {"test_put"}

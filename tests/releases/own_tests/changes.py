@@ -52,6 +52,8 @@ def _definition(root: Path, module: str, name: str) -> tuple[str, set[Place], se
     statements, places, fixtures = defined.get(name, []), {(module, IMPLICIT)}, set()
     for node in (node for statement in statements for node in ast.walk(statement)):
         match node:
+            case ast.Name(id="globals"):
+                places.add((module, WHOLE_MODULE))
             case ast.Name(id=other) if other in defined:
                 places.add((module, other))
             case ast.arg(arg=word) | ast.Constant(value=str(word)) if word.isidentifier():
