@@ -255,7 +255,10 @@ SECTIONS = {
             ),
             ("Size of a request on a gRPC stream.", format_size(grpc.STREAMED_BYTES_MAX)),
             ("Requests per stream in the etcd JSON gateway.", gateway.STREAM_REQUESTS_MAX),
-        ]
+        ],
+        "After a client reads a large value over TLS, its connection keeps about 0.3 MB of buffers until it "
+        "is closed. Writing a large value can leave more. These buffers are not part of "
+        "`--buffered-body-bytes-max`, so use `--connections-max` to bound them.",
     ),
     "The Python client": Section(
         [
