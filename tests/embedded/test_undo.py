@@ -334,6 +334,26 @@ def test_a_revert_to_a_revision_warns_about_one_side_of_a_move(client) -> None:
     assert "warning" not in run_text(*words, "--all").stderr
 
 
+@pytest.mark.parametrize("consent", ["--yes", "--force"])
+@pytest.mark.parametrize("selection", ["b/0", "--all"])
+def test_a_script_reverts_the_only_copy_to_a_revision_only_with_consent(client, selection, consent) -> None:
+    words = ("kv", "revert", selection, f"--to-revision={client.put('a/0', 'x').revision}")
+    client.move("a/0", "b/0")
+    if selection == "--all":
+        client.put("a/0", "the revert skips this key", ttl_s=1000)
+    moved, refused = state(client), run_text(*words)
+    assert (refused.returncode, "only copy" in refused.stderr, state(client)) == (2, True, moved)
+    assert (run_text(*words, consent).returncode, "b/0" in state(client)) == (0, False)
+
+
+def test_a_script_rolls_back_a_newer_value_that_was_published_by_a_move(client) -> None:
+    revision = client.put("live", "good").revision
+    client.put("draft", "bad")
+    run_text("kv", "mv", "draft", "live", "--overwrite")
+    done = run_text("kv", "revert", "live", f"--to-revision={revision}")
+    assert (done.returncode, "only copy" in done.stderr, client.get("live").value) == (0, True, b"good")
+
+
 @pytest.mark.parametrize(
     "command",
     [

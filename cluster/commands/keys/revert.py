@@ -21,7 +21,7 @@ import click
 
 from cluster.backups.comparison import RevertPlan, from_client_item, with_digest
 from cluster.commands.arguments import Number, bytes_of
-from cluster.commands.confirmation import yes_option
+from cluster.commands.confirmation import is_unattended, yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
@@ -134,27 +134,35 @@ def _revert_to(request: Revert, revision: int, history: _History, *, force: bool
             click.echo(f"raftkv: {_nothing_at(request.keys, revision)}", err=True)
         plan = request.compare(history)
         if not force:
-            _check_renames(request, plan, history)
+            _check_renames(request, revision, plan, history)
         request.run_plan(plan, history)
     except Compacted:
         command = revert_command("backup", ["--to-revision", str(revision), *_flags(request)], [request.keys])
         _exit_compacted(revision, f"If the cluster has a backup store, run:\n  {command}")
 
 
-def _check_renames(request: Revert, plan: RevertPlan, history: _History) -> None:
-    """`--to-revision` is meant to discard later values, so this only warns. It must not prevent the revert,
-    which may be the repair for a value that the history can no longer supply."""
+def _check_renames(request: Revert, revision: int, plan: RevertPlan, history: _History) -> None:
+    """`--to-revision` is meant to discard later values, so only the loss of an older one needs consent. A
+    failed search must not prevent the revert, which may repair a value that the history can't supply."""
     written = [(write.revision, write.revision) for write in plan.writes if write.revision]
     if not written:
         return
-    with suppress(ClientError, TimeoutError):
+    try:
         linking = link_renames(request.connect, _scope(request), Revisions(written), plan, history)
-        if sources := _unselected_sources(request, asyncio.run(asyncio.wait_for(linking, request.timeout_s))):
-            click.echo(
-                "raftkv: warning: this deletes the only copy of a moved value. To keep it, also revert the "
-                f"source of the move, such as {sources}",
-                err=True,
-            )
+        lost = asyncio.run(asyncio.wait_for(linking, request.timeout_s))
+    except (ClientError, TimeoutError):
+        return
+    older = [key_text(each.destination.key) for each in lost if each.source.mod_revision <= revision]
+    if sources := _unselected_sources(request, lost):
+        remedy = f"also revert the source of the move, such as {sources}"
+    elif older:
+        remedy = f"first copy the destination of the move, such as {older[0]!r}"
+    else:
+        return
+    message = f"this deletes the only copy of a moved value. To keep it, {remedy}"
+    if older and is_unattended(yes=request.yes or request.dry_run):
+        raise click.UsageError(f"{message}. To discard it, pass --yes. Nothing was changed")
+    click.echo(f"raftkv: warning: {message}", err=True)
 
 
 def _scope(request: Revert) -> Sequence[Keys]:
