@@ -43,18 +43,26 @@ class SyncResult:
 class Copy:
     """Copies the keys from `start` up to but excluding `end`. An `end` of None is unbounded.
 
-    `report` receives progress messages. The copy and the renewal of leases are tasks of one event loop, so
-    they share `_leases` without a lock. `stop` must be called on that loop too.
+    `report` receives progress messages, and `on_commit` the revision of each write. The copy and the renewal
+    of leases are tasks of one event loop, so they share `_leases` without a lock. `stop` must be called on
+    that loop too.
     """
 
     def __init__(
-        self, etcd: Etcd, client: Client, start: bytes, end: bytes | None, report: Callable[[str], None]
+        self,
+        etcd: Etcd,
+        client: Client,
+        start: bytes,
+        end: bytes | None,
+        report: Callable[[str], None],
+        on_commit: Callable[[int], None] = lambda revision: None,
     ) -> None:
         self._etcd = etcd
         self._client = client
         self._start = start
         self._end = end
         self._report = report
+        self._on_commit = on_commit
         self._leases = _Leases(etcd, client)
         self._repaired_losses = 0  # `_leases.losses` when `sync` last began to compare
         self._stopping = asyncio.Event()
@@ -189,6 +197,8 @@ class Copy:
             elif result.error is not None:
                 self._report(f"raftkv did not take the key {key_text(pair.key)!r}")
                 raise result.error
+            elif result.answer.get("deleted") != 0:  # Otherwise the revision belongs to an earlier write.
+                self._on_commit(result.answer["revision"])
 
         if operations:
             await self._client.batch(operations, check)

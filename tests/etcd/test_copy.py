@@ -1,6 +1,8 @@
 """The copy from etcd, when leases and tokens end at the worst moment. `test_moving.py` uses a real etcd."""
 
 import asyncio
+import json
+import shlex
 
 import pytest
 from aiohttp import web
@@ -11,6 +13,8 @@ from cluster.migration.copy import Copy
 from cluster.migration.etcd import Etcd, EtcdFailed, Page, Pair
 from raftkv.client import Client, OverQuota
 from raftkv.config.limits import Limits
+from raftkv.embedded import Node
+from tests.cluster.commands import run_text
 from tests.contract.conftest import start_node
 
 LEASE = 0xA
@@ -39,6 +43,9 @@ class TwoPages:
             raise EtcdFailed("no response")
         return self.ttl_s
 
+    async def close(self):
+        pass
+
 
 @pytest.fixture
 async def client():
@@ -51,6 +58,18 @@ async def client():
 async def copied(etcd, client):
     await Copy(etcd, client, b"", None, lambda message: None).run(once=True)
     return {item.key: item.value async for item in client.list()}
+
+
+def test_a_copy_from_the_wrong_etcd_can_be_undone(monkeypatch, tmp_path):
+    monkeypatch.setattr("cluster.commands.keys.import_etcd.Etcd", lambda *_, **__: TwoPages())
+    with Node(data_dir=tmp_path) as node:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", node.url)
+        for key in "ab":
+            node.client.put(key, "ours")
+        done = run_text("kv", "import", "--from-etcd", node.url, "--once", "--yes", "-o", "json")
+        undo = json.loads(done.stdout)["undo"]
+        assert (undo in done.stderr, run_text(*shlex.split(undo)[1:]).returncode) == (True, 0)
+        assert {item.key: item.value for item in node.client.list()} == {"a": b"ours", "b": b"ours"}
 
 
 async def test_a_copy_frees_room_first_or_changes_nothing(client):

@@ -15,6 +15,8 @@ from cluster.commands.confirmation import confirm, is_unattended
 from cluster.commands.connection import client_settings
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import exit_on_error
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
 from cluster.commands.output import print_json
 from cluster.commands.wording import report
 from cluster.migration.copy import Copy, SyncResult
@@ -41,31 +43,33 @@ def copy(
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--from-etcd") from None
 
-    async def connect_and_copy() -> SyncResult:
+    async def connect_and_copy(undo: UndoReport) -> SyncResult:
         etcd = Etcd(addresses, tls=tls, user=os.environ.get("ETCDCTL_USER"), timeout_s=timeout_s)
         try:
             async with Client(endpoints, timeout_s=timeout_s, **client_settings()) as client:
-                return await _copy(etcd, client, prefix, once=once, yes=yes)
+                return await _copy(etcd, client, prefix, undo, once=once, yes=yes)
         finally:
             await etcd.close()
 
-    with exit_on_error():
+    with suggesting_undo(endpoints, [Keys(prefix=prefix)]) as undo, exit_on_error():
         try:
-            synced = asyncio.run(connect_and_copy())
+            synced = asyncio.run(connect_and_copy(undo))
         except EtcdFailed as error:
             click.echo(f"raftkv: {error}. Copied keys are kept; you can run this again", err=True)
             sys.exit(EXIT_UNAVAILABLE)
     if as_json:
-        print_json({"keys": synced.keys, "etcd_revision": synced.revision})
+        print_json({"keys": synced.keys, "etcd_revision": synced.revision, **undo.fields("json")})
     else:
         click.echo(f"raftkv has the same keys as etcd had at its revision {synced.revision}: {synced.keys}")
 
 
-async def _copy(etcd: Etcd, client: Client, prefix: str, *, once: bool, yes: bool) -> SyncResult:
+async def _copy(
+    etcd: Etcd, client: Client, prefix: str, undo: UndoReport, *, once: bool, yes: bool
+) -> SyncResult:
     async for item in client.list(prefix, limit=1, keys_only=True):
         _confirm_replace(item.key, yes=yes)
     start = os.fsencode(prefix)
-    mirror = Copy(etcd, client, start, prefix_end(start), lambda text: report(text, err=True))
+    mirror = Copy(etcd, client, start, prefix_end(start), lambda text: report(text, err=True), undo)
     if not once:
         # Ctrl-C is the normal way to end the replication. It must only stop following etcd's changes, so that
         # the final comparison of the two clusters still runs.
