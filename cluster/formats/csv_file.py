@@ -56,6 +56,11 @@ class Header:
     padded: bool  # The file has a space after each delimiter.
 
     @property
+    def width(self) -> int:
+        """Spreadsheets pad rows with empty cells, so the width ends at the last column that has a name."""
+        return max(number for number, name in enumerate(self.columns, 1) if name)
+
+    @property
     def is_exported(self) -> bool:
         return set(self.columns) >= set(_EXPORT_HEADER)
 
@@ -113,8 +118,8 @@ def read(text: str, warn: Warn) -> Iterator[Record]:
 def _check_titles(text: str, header: Header, warn: Warn) -> None:
     """Sorting a file moves its header down, so the rows above it may be data.
 
-    A row that reads like prose, has no value or is set off by an empty row passes as a title. Even then, a
-    sync does not delete a key of that name.
+    A row that reads like prose, has no value, is wider than the header or is set off by an empty row passes
+    as a title. Even then, a sync does not delete a key of that name.
     """
     lines = islice(io.StringIO(text, newline=""), header.line - 1)
     rows = list(csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded))
@@ -129,8 +134,12 @@ def _check_titles(text: str, header: Header, warn: Warn) -> None:
         )
         if (value or row.get("content_type") or re.fullmatch(r"\S+/\S+", key)) and not key.startswith("#"):
             is_prose = " " in key or key.endswith(":") or value.startswith(" ")
+            is_wider = any(map(str.strip, cells[header.width :]))
             is_set_off = not all(map(any, rows[number:]))
-            warn(warning if is_prose or is_set_off else Unusable(warning))
+            if is_prose or is_wider or is_set_off:
+                warn(warning)
+            else:
+                warn(Unusable(f"{warning}. If it is a title, add an empty line below it"))
         warn(Omitted(warning, key.removeprefix("'") if header.is_exported else key))
 
 
@@ -139,8 +148,7 @@ def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
     lines = islice(io.StringIO(text, newline=""), header.line, None)
     reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded, strict=True)
     key_at, value_at = header.columns.index(header.key_column), header.columns.index("value")
-    # Spreadsheets pad rows with empty cells, so the width ends at the last column that has a name.
-    width = max(number for number, name in enumerate(header.columns, 1) if name)
+    width = header.width
     while True:
         location = f"line {header.line + reader.line_num + 1}"
         try:

@@ -201,7 +201,9 @@ def test_an_exported_conflict_is_imported(client, format) -> None:
     assert client.get("mode").value.decode() == f"\n{CONFLICT}"
 
 
-@pytest.mark.parametrize("title", ["Settings,", "Settings, production", "Exported by,ops", "Owner,ops\n,"])
+@pytest.mark.parametrize(
+    "title", ["Settings,", "Settings, production", "Exported by,ops", "Owner,ops\n,", "Settings,prod,2026"]
+)
 def test_a_csv_title_is_skipped_unless_it_names_a_key(client, title) -> None:
     Path("in").write_text("\n".join([title, "key,value", *map(",".join, SETTINGS.items())]))
     assert_in_sync()
