@@ -59,6 +59,10 @@ def has_conflict(data: bytes | mmap) -> bool:
     return False
 
 
+def is_in_repository(root: Path) -> bool:
+    return any(os.path.exists(folder / ".git") for folder in (root, *root.parents))
+
+
 def is_submodule(folder: Path) -> bool:
     for parent in folder.parents:
         try:
@@ -93,7 +97,7 @@ def _names_a_file(path: Path) -> bool:
 
 def _index(root: Path) -> list[bytes]:
     """Returns the entries below `root`, or none if Git can't list them."""
-    if not any(os.path.exists(folder / ".git") for folder in (root, *root.parents)):
+    if not is_in_repository(root):
         return []
     # A repository's own configuration could name any program as its file system monitor.
     command = ["git", "-c", "core.fsmonitor=", "ls-files", "--stage", "-t", "-z"]

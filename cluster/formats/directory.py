@@ -29,6 +29,7 @@ from cluster.formats.records import (
     Entry,
     FormatError,
     IncompleteInput,
+    PossiblyStored,
     Record,
     Unusable,
     Warn,
@@ -60,6 +61,8 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
     """Reads one file at a time. Raises OSError or FormatError."""
     root = root.resolve()
     manifest = _read_manifest(root / MANIFEST)
+    # Exports before 0.9.0 have no digests, and must still be restored.
+    fault = PossiblyStored if manifest and not checkout.is_in_repository(root) else Unusable
     for path in _files(root, folder=root, ancestors=(root,), warn=warn):
         name = key_text(os.fsencode(path.relative_to(root)))
         original = manifest.get(name) or _Original(name)
@@ -73,7 +76,7 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
                 record = put(location, original.key, file.read(), original.content_type)
                 problem = _problem(record.operation["value"])
         if problem and _digest(path) != original.sha256:
-            warn(Unusable(f"{location} {problem}", original.key))
+            warn(fault(f"{location} {problem}", original.key))
         yield record
 
 

@@ -65,6 +65,10 @@ class Unusable(KeyWarning):
     """The input does not hold the real data. A plain import fails too, unless `--partial` is given."""
 
 
+class PossiblyStored(Unusable):
+    """The input is an export, so the value may have been stored like this. A plain import only warns."""
+
+
 class Omitted(KeyWarning):
     """The input lacks the key, although its author has not removed it. Only a sync reports this."""
 

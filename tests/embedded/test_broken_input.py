@@ -168,6 +168,19 @@ def test_a_placeholder_is_imported_only_on_request(client, content, cause) -> No
     assert run_text("kv", "import", str(export("dir", "again")), "--strict").returncode == 0
 
 
+@pytest.mark.parametrize("content", [POINTER, CONFLICT], ids=["pointer", "conflict"])
+def test_a_directory_export_without_digests_is_restored(client, content) -> None:
+    client.put("app/mode", "fast", content_type="text/x-diff")
+    (export("dir") / "mode").write_text(content)
+    assert_rejected(client, "file 'mode'", "--prune")
+    assert_rejected(client, "file 'mode'", "--strict")
+    Path(".git").mkdir()
+    assert_rejected(client, "file 'mode'")
+    Path(".git").rmdir()
+    done = load()
+    assert (done.returncode, "file 'mode'" in done.stderr, values(client)["mode"]) == (0, True, content)
+
+
 @pytest.mark.parametrize(
     "content",
     ["Title\n=======\n", f"See:\n{POINTER}", f"```\n{CONFLICT}```\n", "<<<<<<< a\n===\n>>>>>>> b\n"],

@@ -41,6 +41,7 @@ from cluster.formats.records import (
     FormatError,
     IncompleteInput,
     KeyWarning,
+    PossiblyStored,
     Record,
     Unusable,
     Unverified,
@@ -467,7 +468,7 @@ class Warnings:
         self._prunes = prunes
         self._progress = progress
         self._strict = options.strict
-        self._accepts_unusable = options.partial and not options.strict
+        self._partial = options.partial
         self.by_key: dict[str, KeyWarning] = {}  # A sync checks its changes against these.
         self._count = 0
 
@@ -479,7 +480,7 @@ class Warnings:
                 return
             if not isinstance(warning, Unusable):
                 return
-            if not self._accepts_unusable:
+            if self._strict or not (self._partial or isinstance(warning, PossiblyStored)):
                 is_optional = not (self._prunes or self._strict)
                 raise FormatError(
                     f"{warning}. To import it as it is, pass --partial" if is_optional else warning
