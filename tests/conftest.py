@@ -66,6 +66,7 @@ settings.load_profile("default")
 LONG_FILES = [
     "applications/test_faults.py",
     "releases/test_own_tests.py",
+    "applications/test_network.py",
     "cluster/test_init_hosts.py",
     "releases/test_mixed_cluster.py",
     "chart/test_pods.py",

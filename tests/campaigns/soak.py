@@ -9,14 +9,15 @@
     backups      scripts/campaigns/simulate.py --backups: restores from a faulty store, without any disk
     checks       tests/campaigns/backup_checks.py: the tools for backups must agree about damaged stores
     ceph-18      scripts/campaigns/ceph: the tests that need Ceph, on Debian 13's; ceph-20 on Debian testing's
-    runbook      tests/campaigns/test_runbook.py: disaster recovery on systemd hosts and on pods
+    runbook      tests/campaigns/test_runbook*.py: disaster recovery on systemd hosts and on pods
     operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
                  added, removed and replaced
     endurance    tests/campaigns/endurance.py: a deployed cluster recovers from bursts of load, and its memory
                  stays flat. It runs until it can judge that, which takes about half an hour
-    applications tests/applications: the manual's long-running examples recover from faults in random orders
+    applications tests/applications: the manual's long-running examples recover from faults in random orders,
+                 connected directly and behind each kind of proxy
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
                  those of two etcd clients, and `jetcd` has ours for the Java client
@@ -66,6 +67,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.applications.routes import ROUTES
 from tests.campaigns.stores import installed_kinds
 from tests.support.seeds import FIRST_SEED
 
@@ -90,6 +92,7 @@ SIMULATIONS = (
 )
 INTERPRETED_SIMULATIONS = (*SIMULATIONS, ("--large-state",))  # The last one patches a compiled module.
 NEMESES = (("--deployed",), ("--turn-on-tls",), ("--membership",), ("--queues",), ("--nodes", "5"))
+APPLICATION_ROUTES = ((), *(("--route", route) for route in ROUTES))
 ETCD_TRAFFIC = ("etcd", "kubernetes", "kubernetes-create-delete")
 # These runs import every test, and run those that use real nodes or optional packages.
 WITHOUT_LOCK_FILES = ("3.15", "-q", "-k", "test_main_job or test_readme or test_spans or test_s3")
@@ -169,8 +172,9 @@ def endurance(rng: random.Random, _number: int, minutes_left: float) -> list[str
     return [sys.executable, "-m", "tests.campaigns.endurance", *options]
 
 
-def applications(rng: random.Random, _number: int, _minutes_left: float) -> list[str]:
-    return [sys.executable, "-m", "tests.applications", "--seed", str(rng.randrange(1 << 31))]
+def applications(rng: random.Random, number: int, _minutes_left: float) -> list[str]:
+    route = APPLICATION_ROUTES[number % len(APPLICATION_ROUTES)]
+    return [sys.executable, "-m", "tests.applications", *route, "--seed", str(rng.randrange(1 << 31))]
 
 
 def robustness(rng: random.Random, number: int, _minutes_left: float) -> list[str]:
@@ -237,7 +241,13 @@ def compiled(
 
 def campaigns() -> list[Campaign]:
     return [
-        Campaign("smoke", 0.005, pytest("-m", "soak", "tests/campaigns/test_soak.py"), is_random=False),
+        Campaign(
+            "smoke",
+            0.005,
+            pytest("-m", "soak", "tests/campaigns/test_soak.py"),
+            overrun_s=3600,
+            is_random=False,
+        ),
         Campaign(
             "fast-tests",
             0.005,
@@ -262,7 +272,7 @@ def campaigns() -> list[Campaign]:
         Campaign(
             "runbook",
             0.005,
-            pytest("-m", "soak", "tests/campaigns/test_runbook.py"),
+            pytest("-m", "soak", "tests/campaigns/test_runbook.py", "tests/campaigns/test_runbook_pods.py"),
             overrun_s=7200,
             is_random=False,
         ),
@@ -272,7 +282,7 @@ def campaigns() -> list[Campaign]:
         Campaign("load", 0.05, load, modes=len(installed_kinds())),
         Campaign("nemesis", 0.15, nemesis, modes=len(NEMESES)),
         Campaign("endurance", 0.10, endurance, overrun_s=2 * 3600),
-        Campaign("applications", 0.02, applications),
+        Campaign("applications", 0.02, applications, modes=len(APPLICATION_ROUTES)),
         Campaign("robustness", 0.05, compiled(robustness), modes=len(ETCD_TRAFFIC)),
         Campaign("kubernetes", 0.005, compiled(suite("kubernetes")), is_random=False),
         *(Campaign(name, 0.005, suite(name), is_random=False) for name in ("npm", "python", "jetcd")),
