@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from msgspec.structs import replace
 
 from cluster.backups.branches import LossPolicy
@@ -163,7 +164,8 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
     """Verify that a backup can be restored.
 
     By default, the command reads everything that a restore of the latest state needs: a snapshot, the log
-    after it, and the offloaded values. With an ID, it verifies only that snapshot and its values.
+    after it, and the offloaded values. With an ID, it verifies only that snapshot and its values. With
+    `latest`, it works as by default, but also fails if the restore has to skip a damaged snapshot.
 
     Any corruption is recorded in the backup store. With --from, the command lists all keys whose values are
     lost.
@@ -173,6 +175,11 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
     seconds = time.monotonic() - started_at
     for damage in document.get("bypassed_damage", ()):
         warn(f"a restore succeeds only by skipping a damaged snapshot: {damage}")
+    # Whoever names a snapshot asks about that snapshot too, and may alert on the exit code.
+    is_named = click.get_current_context().get_parameter_source("name") is not ParameterSource.DEFAULT
+    if is_named and document.get("bypassed_damage"):
+        click.echo("raftkv: the latest snapshot is damaged. Run `raftkv backup create`", err=True)
+        sys.exit(EXIT_OTHER)
     if output == "json":
         defaults = {"log_entries": 0, "bypassed_damage": []}
         print_json({field: document.get(field, defaults.get(field)) for field in (*_VERIFIED, *defaults)})

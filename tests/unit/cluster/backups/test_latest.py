@@ -106,7 +106,11 @@ def test_damage_that_a_restore_bypasses_is_reported(source: Source, tmp_path: Pa
 
     assert (verified["id"], verified["log_entries"], len(verified["bypassed_damage"])) == (older.id, 4, 1)
     assert source.snapshots.catalogue().snapshot(newer.id).damage
-    assert run("backup", "verify", newer.id, "--from", source.store.url).exit_code == 1
+    for name in (newer.id, "latest"):
+        result = run("backup", "verify", name, "--from", source.store.url)
+        assert (result.exit_code, result.stdout) == (1, "")
+    source.publish(12)
+    assert run("backup", "verify", "latest", "--from", source.store.url).exit_code == 0
 
 
 @pytest.mark.parametrize("memory_bytes", [0, None])
