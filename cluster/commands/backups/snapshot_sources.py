@@ -138,6 +138,9 @@ class _NodeSnapshots:
                     source = _StoreSnapshots(store, node["cluster_id"])
                     if newest is not None:  # On this machine, the same URL may lead to an outdated copy.
                         store.catalogue(node["cluster_id"]).snapshot(newest["id"])
+                    archived = (node.get("log_archive") or {}).get("index") or 0
+                    if Timeline(store, node["cluster_id"]).last_index < archived:
+                        raise SnapshotMissing(f"here, the log in {store.url} ends before entry {archived}")
                     found = stack.enter_context(source.replayable(consequence))
                 except RaftkvError as error:
                     if newest is None or node["revision"] > newest["revision"]:

@@ -215,3 +215,15 @@ async def test_a_node_reads_the_log_after_its_newest_snapshot(source, tmp_path, 
 
     assert await snapshots.log_damage(older) == ""
     assert ("entry 11 of the log" in await snapshots.log_damage(newest)) == is_damaged
+
+
+@pytest.mark.parametrize(("archived", "code"), [(12, 0), (13, 1)])
+def test_an_outdated_copy_is_not_verified_in_place_of_the_store(source: Source, archived, code) -> None:
+    entry = {"id": source.publish(8).id, "revision": 2, "log_damage": "entry 13 is missing"}
+    reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
+    status = {"archive": {"store": source.store.url}, "log_archive": {"index": archived}, "revision": 3}
+
+    with node(member(lambda _: reply, **status)) as fake:
+        result = run_against(fake, "backup", "verify")
+
+    assert (result.exit_code, "entry 13 is missing" in result.stderr) == (code, bool(code))
