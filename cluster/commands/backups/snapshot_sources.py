@@ -21,6 +21,7 @@ from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import open_store
 from cluster.backups.values import free_unused_values
 from cluster.commands.backups.store_options import (
+    adopt_store_variables,
     backup_key_option,
     backup_keys,
     cluster_option,
@@ -134,6 +135,7 @@ class _NodeSnapshots:
         with ExitStack() as stack:
             if node is not None and node.get("archive"):
                 try:
+                    adopt_store_variables(node)
                     store = stack.enter_context(open_store(node["archive"]["store"], backup_keys()))
                     source = _StoreSnapshots(store, node["cluster_id"])
                     if newest is not None:  # On this machine, the same URL may lead to an outdated copy.

@@ -142,10 +142,7 @@ def store_of(node: Mapping[str, Any], flag: str = "--from") -> str:
         )
     url: str = node["archive"]["store"]
     click.echo(f"raftkv: the cluster sends its backups to {url}", err=True)
-    for member in node.get("peers", ()):
-        if member["name"] == node["name"]:
-            for name, value in local_store_variables(member["client_url"], url).items():
-                os.environ.setdefault(name, value)
+    adopt_store_variables(node)
     with opened_store(url) as store:
         # On this machine, the same path or pool may lead to the store of another cluster.
         has_backed_up = node["archive"].get("id") or (node.get("log_archive") or {}).get("index")
@@ -158,6 +155,15 @@ def store_of(node: Mapping[str, Any], flag: str = "--from") -> str:
                 reason="no_store",
             )
     return url
+
+
+def adopt_store_variables(node: Mapping[str, Any]) -> None:
+    """If `raftkv up` runs this node, sets the variables with which it opens its backup store."""
+    url = node["archive"]["store"]
+    for member in node.get("peers", ()):
+        if member["name"] == node["name"]:
+            for name, value in local_store_variables(member["client_url"], url).items():
+                os.environ.setdefault(name, value)
 
 
 def _remember_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import re
 from collections import defaultdict
@@ -12,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from cluster.backups import latest, restore
+from cluster.commands.backups import store_options
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout import stored_log
@@ -139,7 +141,7 @@ def test_the_log_counts_through_a_node_too(source: Source, tmp_path: Path, is_mo
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
     url = source.store.url if is_mounted else (tmp_path / "absent").as_uri()
 
-    with node(member(lambda _: reply, archive={"store": url}, revision=3)) as fake:
+    with node(member(lambda _: reply, archive={"store": url}, revision=3, peers=[])) as fake:
         result = run_against(fake, "backup", "verify")
 
     assert (result.exit_code, "not fully verified" in result.stderr) == (is_damaged, not is_mounted)
@@ -223,7 +225,18 @@ def test_an_outdated_copy_is_not_verified_in_place_of_the_store(source: Source, 
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
     status = {"archive": {"store": source.store.url}, "log_archive": {"index": archived}, "revision": 3}
 
-    with node(member(lambda _: reply, **status)) as fake:
+    with node(member(lambda _: reply, peers=[], **status)) as fake:
         result = run_against(fake, "backup", "verify")
 
     assert (result.exit_code, "entry 13 is missing" in result.stderr) == (code, bool(code))
+
+
+def test_a_local_clusters_store_is_opened_with_its_saved_variables(source: Source, monkeypatch) -> None:
+    monkeypatch.setattr(os, "environ", {"HOME": os.environ["HOME"]})
+    monkeypatch.setattr(store_options, "local_store_variables", lambda *_: {"RAFTKV_CEPH_USER": "saved"})
+    buckets = {"saved": source.store.bucket, None: MemoryBucket()}
+    monkeypatch.setattr(restore, "open_bucket", lambda _, env, *__: buckets[env.get("RAFTKV_CEPH_USER")])
+    status = {"archive": {"store": source.store.url}, "peers": [{"name": "n1", "client_url": "http://n1"}]}
+
+    with node(member(lambda _: Reply(200, b'{"snapshots": []}'), **status)) as fake:
+        assert run_against(fake, "backup", "verify").stdout.startswith("log: sound: ")
