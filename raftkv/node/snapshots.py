@@ -36,6 +36,8 @@ from raftkv.system.futures import callback_for
 
 T = TypeVar("T")
 
+OBJECTS_AT_ONCE = 1000  # A scan of the object table yields to the event loop after this many.
+
 log = logging.getLogger("raftkv.backup")
 
 NEWEST_FORMAT: Final = FORMATS[-1]
@@ -194,7 +196,13 @@ class Snapshots:
         """Like `Check.log_after`. Call it only if this node `publishes`."""
         published = self.published()
         assert published is not None
-        check_log = partial(Check(published.store).log_after, manifest)
+        in_use = []
+        for count, each in enumerate(self._running().machine.objects.scan(), 1):
+            if each.live and each.first_index > manifest.index:
+                in_use.append(each)
+            if count % OBJECTS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        check_log = partial(Check(published.store, threads=1).log_after, manifest, in_use)
         return await self._executors.call_store(check_log, timeout_s=None)
 
     def verified_share(self, name: str) -> float:

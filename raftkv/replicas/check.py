@@ -37,7 +37,7 @@ from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
-from raftkv.kv.objects import ObjectTable
+from raftkv.kv.objects import ObjectTable, StoredObject
 from raftkv.kv.record import Key, Record
 from raftkv.replicas.backups import StoredBackups
 from raftkv.snapshot import loader
@@ -112,9 +112,10 @@ class Check:
                 with _if_possible():
                     StoredBackups(self.store.for_recording_damage(), cluster).verify_state(index)
 
-    def log_after(self, manifest: Manifest) -> str:
+    def log_after(self, manifest: Manifest, in_use: Collection[StoredObject] = ()) -> str:
         """If this is the newest snapshot, reads the log after it, and returns why the latest state can't be
-        restored, or "". Unlike `state`, this needs little memory, but it reads no offloaded value."""
+        restored, or "". Unlike `state`, this needs little memory, but it can't tell which offloaded values
+        that state needs. A node can, and passes the later objects that its keys refer to as `in_use`."""
         timeline, index = Timeline(self.store, manifest.cluster), manifest.index
         if any(each.index > index for each in timeline.catalogue.intact):
             return ""
@@ -128,6 +129,12 @@ class Check:
             return f"entry {index + 1} of the log in {self.store.url} is missing or damaged"
         if timeline.end_is_unknown and timeline.catalogue.written_by_format > 1:
             return f"the newest part of the log in {self.store.url} is missing or damaged"
+        objects = Objects(self.store.guarded, manifest.cluster)
+        sizes = {each.number: each.size for each in in_use if each.first_index <= index}
+        if sizes and (lost := verify_values(Machine(), objects, self.progress, self.threads, sizes)):
+            with _if_possible():
+                report_suspects(self.store, manifest.cluster, lost)
+            return str(lost[min(lost)])
         return LOST_VALUES if index > manifest.index and timeline.lacks_values(index) else ""
 
     def values(self, cluster: str, machine: Machine) -> str:

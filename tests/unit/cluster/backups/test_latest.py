@@ -8,7 +8,7 @@ import random
 import re
 from collections import defaultdict
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -213,7 +213,7 @@ async def test_a_node_reads_the_log_after_its_newest_snapshot(source, tmp_path, 
     older, newest = source.publish(8), source.publish(10)
     lose(tmp_path, "*11.range" if is_damaged else "*09.range")
     stores = Mock(**{"values.stores.of.return_value": source.store})
-    snapshots = Snapshots(Mock(), stores, Executors(), running=Mock(), cluster=lambda: CLUSTER)
+    snapshots = Snapshots(Mock(), stores, Executors(), running=MagicMock(), cluster=lambda: CLUSTER)
 
     assert await snapshots.log_damage(older) == ""
     assert ("entry 11 of the log" in await snapshots.log_damage(newest)) == is_damaged
@@ -240,3 +240,17 @@ def test_a_local_clusters_store_is_opened_with_its_saved_variables(source: Sourc
 
     with node(member(lambda _: Reply(200, b'{"snapshots": []}'), **status)) as fake:
         assert run_against(fake, "backup", "verify").stdout.startswith("log: sound: ")
+
+
+@pytest.mark.parametrize("lost", ["replaced", "needed", "unarchived"])
+async def test_a_node_reads_the_values_that_only_the_log_refers_to(tmp_path: Path, lost: str) -> None:
+    leader = Leader(tmp_path)
+    name = leader.take_snapshot()
+    numbers = {"replaced": leader.upload(b"a"), "needed": leader.upload(b"a")}
+    leader.back_up()
+    numbers["unarchived"] = leader.upload(b"b")
+    leader.objects(OLD).remove(numbers[lost], 5)
+    stores = Mock(**{"values.stores.of.return_value": BackupStore(copy_of_store(leader, tmp_path))})
+    snapshots = Snapshots(Mock(), stores, Executors(), running=lambda: leader, cluster=lambda: CLUSTER)
+
+    assert bool(await snapshots.log_damage(await snapshots.manifest(name))) == (lost == "needed")
