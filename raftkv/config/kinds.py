@@ -207,8 +207,9 @@ def _parse_url(text: str) -> str:
 
 def _parse_published(text: str) -> tuple[tuple[str, str], ...]:
     urls: tuple[tuple[str, str], ...] = per_node(URL).parse(text)
-    _require(all(name and urlsplit(url).port != 0 for name, url in urls))
-    return urls
+    _require(all(name for name, _ in urls))
+    # With port 0, Docker chooses a port that the node can't know.
+    return tuple((name, url) for name, url in urls if urlsplit(url).port != 0)
 
 
 def _parse_switch(text: str) -> bool:

@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.api.published import published_url
+from raftkv.config.kinds import PUBLISHED_URLS
 from raftkv.http import http1
 from tests.contract.conftest import start_node
 
@@ -35,3 +36,7 @@ async def test_a_follower_redirects_each_client_within_its_own_network(limits, m
         reply = await node.http.raw(f"DELETE /v1/kv/a HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
         assert (reply.status, reply.headers["location"]) == (307, f"{url}/v1/kv/a")
     await node.close()
+
+
+def test_a_port_that_docker_chooses_does_not_stop_the_node():
+    assert PUBLISHED_URLS.parse(f"n1=http://127.0.0.1:0, n2={URLS['n2']}") == (("n2", URLS["n2"]),)
