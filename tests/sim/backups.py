@@ -310,7 +310,7 @@ class BackupWorld(World):
         self.had_gap = False  # entries were dropped before the store had them
         self.overflowed_index = 0  # the last unarchived entry that a full backlog has displaced
         self.damaged: list[str] = []
-        self._lost_entries = range(0)  # those of the log segment that `damage_object` has destroyed
+        self._destroyed: dict[str, bytes] = {}  # what `damage_object` has replaced, by name
         self._interrupts_repair = seed % 100 >= 90  # One seed in ten has no other fault of the store.
         # For each term whose leader's clock reached the store, the last index that this leader sent.
         self.last_sent: dict[int, int] = {}
@@ -398,10 +398,7 @@ class BackupWorld(World):
             return
         name = rng.choice(own)
         self.damaged.append(name)
-        data = self.store.objects.pop(name)
-        if name.endswith(".range"):
-            head = decode_range(data).head
-            self._lost_entries = range(head.first, head.last + 1)
+        data = self._destroyed[name] = self.store.objects.pop(name)
         if rng.random() < 0.5 and data:
             at = rng.randrange(len(data))
             self.store.objects[name] = data[:at] + (
@@ -641,7 +638,11 @@ class BackupWorld(World):
     def _gone_before_clock_went_back(self, history: History, last: int, time_ms: int) -> set[int]:
         """Another exception there. Returns the pruned and lost entries that precede a restored entry which is
         still in the log, and was written by this time."""
-        gone = {*range(history.catalogue.log[0].first if history.catalogue.log else 0), *self._lost_entries}
+        gone = set(range(history.catalogue.log[0].first if history.catalogue.log else 0))
+        for name, data in self._destroyed.items():
+            if name.endswith(".range") and self.store.objects.get(name) != data:  # Otherwise it is back.
+                head = decode_range(data).head
+                gone.update(range(head.first, head.last + 1))
         in_time = (
             index
             for index, date_ms in self._dates_ms().items()
