@@ -9,6 +9,8 @@ import io
 import json
 import os
 import re
+import shutil
+import subprocess
 import tarfile
 import tomllib
 from pathlib import Path
@@ -299,3 +301,20 @@ def test_package_url_round_trips() -> None:
         "1:0.19+b3",
         {"arch": "amd64", "distro": "debian-13"},
     )
+
+
+@pytest.mark.parametrize("has_proxy", [True, False])
+def test_a_build_on_debian_trusts_the_additional_authorities(tmp_path, has_proxy):
+    for directory in ("scripts", "cluster/images/build-ca"):
+        (tmp_path / directory).mkdir(parents=True)
+    for name in ("scripts/image", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / "system.pem").write_text("system\n")
+    if has_proxy:
+        (tmp_path / "cluster/images/build-ca/proxy.crt").write_text("proxy\n")
+    # This poses as Debian 12, and stops the script before it installs anything.
+    script = """grep() { :; }; hash() { :; }
+        /usr/bin/python3() { [ "$2" != venv ] || { cat "$PIP_CERT" "$SSL_CERT_FILE"; exit; }; }
+        RAFTKV_DOCKER=true PIP_CERT=system.pem SSL_CERT_FILE=system.pem; source scripts/image"""
+    trusted = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, text=True)
+    assert trusted.split() == (["system", "proxy"] if has_proxy else ["system"]) * 2
