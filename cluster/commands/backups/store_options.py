@@ -161,7 +161,7 @@ def adopt_store_variables(node: Mapping[str, Any]) -> None:
     """If `raftkv up` runs this node, sets the variables with which it opens its backup store."""
     url = node["archive"]["store"]
     for member in node.get("peers", ()):
-        if member["name"] == node["name"]:
+        if member["name"] == node["name"] and "client_url" in member:
             for name, value in local_store_variables(member["client_url"], url).items():
                 os.environ.setdefault(name, value)
 
