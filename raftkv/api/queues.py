@@ -20,8 +20,9 @@ from raftkv.api.reader import Reader
 from raftkv.api.request import Request
 from raftkv.api.writes import prepare, result_of, write
 from raftkv.errors import Forbidden, OutOfSpace, RaftkvError, StoreUnavailable, ValueLost
-from raftkv.kv.operations import Get
+from raftkv.kv.operations import Condition, Get, LeasedPut
 from raftkv.kv.operations.queues import (
+    BACKING_OFF,
     ClaimJob,
     ClaimLost,
     FailJob,
@@ -43,6 +44,7 @@ from raftkv.wire.problems import NoSuchRoute
 
 SPACE_RETRY_S: Final = 1.0  # the retry interval while the cluster has no space for another claim
 DEAD_LETTER_RETRY_MS: Final = 60_000
+UNREADABLE_RETRY_MS: Final = 60_000
 BACKOFF_MS: Final = 1_000
 BACKOFF_MS_MAX: Final = 300_000
 ERROR_CHARACTERS_MAX: Final = 1_000
@@ -140,13 +142,14 @@ class JobRequest:
                 continue
             try:
                 return await self._with_value(claimed)
-            except ValueLost as error:
-                await self._fail(claimed, error)
-            except StoreUnavailable as error:
-                if error.cause != "value_unreadable":  # An outage of the whole store costs no attempt.
+            except (StoreUnavailable, ValueLost) as error:
+                if error.cause == "value_unreadable":
+                    await self._postpone(claimed, error)
+                elif isinstance(error, ValueLost):
+                    await self._fail(claimed, error)
+                else:
                     self._release(claimed)
                     raise
-                await self._fail(claimed, error)
 
     async def _claim_next(self, worker: Worker) -> JobClaimed | None:
         request = self._request
@@ -203,7 +206,7 @@ class JobRequest:
         finally:
             request.exclude_from_latency(monotonic() - began)
 
-    async def _propose(self, command: ClaimJob | FailJob | ReleaseJob) -> Applied:
+    async def _propose(self, command: ClaimJob | FailJob | ReleaseJob | LeasedPut) -> Applied:
         """Proposes or forwards the command. Unlike `write`, this uses no idempotency key, and does not fetch
         the job's value if that is offloaded."""
         request = self._request
@@ -256,7 +259,23 @@ class JobRequest:
         self._queue.recheck()
         return claimed
 
-    async def _fail(self, claimed: JobClaimed, cause: RaftkvError) -> None:
+    async def _postpone(self, claimed: JobClaimed, cause: RaftkvError) -> None:
+        """Lets later jobs pass one whose value may be intact, without counting the attempt. A partial outage
+        of the backup store would otherwise turn healthy jobs into dead letters."""
+        queue = self._command.queue
+        keys = JobKeys(queue, claimed.job.key.removeprefix(JobKeys(queue).job))
+        release = replace(self._undoing(claimed), error=stored_error(self._request, f"{cause.code}: {cause}"))
+        delay = LeasedPut(
+            keys.claim, BACKING_OFF, condition=Condition(exists=False), ttl_ms=UNREADABLE_RETRY_MS
+        )
+        # They are proposed together, so that a worker that the release wakes finds the job delayed.
+        _, delayed = await asyncio.gather(
+            _despite_shortage(self._propose, release), self._propose(delay), return_exceptions=True
+        )
+        if isinstance(delayed, BaseException) or delayed.result.failed:
+            raise StoreUnavailable(str(cause), reason="io")  # The worker tries again.
+
+    async def _fail(self, claimed: JobClaimed, cause: ValueLost) -> None:
         """Fails the attempt on the worker's behalf. If the worker got the error, it would retry or release
         the claim, and the job would block the queue forever."""
         request, queue = self._request, self._command.queue

@@ -45,6 +45,7 @@ from raftkv.system.clock import now_s
 
 TRIED_JOBS: Final = 32  # If other workers claim all of these first, the queue is listed again.
 DEAD_LETTER_RETRY_S: Final = 60.0
+UNREADABLE_RETRY_S: Final = 60.0
 
 # The keys of a queue such as `shop/jobs` are not jobs of the queue `shop`.
 _NESTED_KEY: Final = re.compile(
@@ -179,9 +180,16 @@ class QueueTransactions:
         await self._finish(claim, [delay], error)
 
     async def release(self, claim: Claim) -> None:
+        await self._undo(claim, Delete(claim.keys.claim), claim.previous_error)
+
+    async def postpone(self, claim: Claim, error: str) -> None:
+        """Delays the job without counting the attempt. The claim may come from either protocol."""
+        await self._undo(claim, Put(claim.keys.claim, BACKING_OFF, ttl_s=UNREADABLE_RETRY_S), error)
+
+    async def _undo(self, claim: Claim, ending: Operation, error: str) -> None:
         keys, attempts = claim.keys, claim.attempt - 1
         count = Put(keys.attempts, str(attempts)) if attempts else Delete(keys.attempts)
-        await self._finish(claim, [count, Delete(keys.claim)], claim.previous_error)
+        await self._finish(claim, [count, ending], error)
 
     def _is_last(self, attempt: int) -> bool:
         return self._policy.attempts_max is not None and attempt >= self._policy.attempts_max

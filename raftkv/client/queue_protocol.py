@@ -233,7 +233,11 @@ def is_unreadable(error: ClientError) -> bool:
 def is_undeliverable(error: ClientError) -> bool:
     """Like `is_unreadable`, but includes a value that may still be intact. Each read of such a value is
     retried until its timeout, which a listing can't afford."""
-    return is_unreadable(error) or error.problem.fields.get("cause") == "value_unreadable"
+    return is_unreadable(error) or may_be_intact(error)
+
+
+def may_be_intact(error: ClientError) -> bool:
+    return error.problem.fields.get("cause") == "value_unreadable"
 
 
 async def next_keys(client: QueueClient, queue: str) -> JobKeys:

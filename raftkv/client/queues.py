@@ -51,6 +51,7 @@ from raftkv.client.queue_protocol import (
     is_undeliverable,
     is_unreadable,
     is_unsupported,
+    may_be_intact,
     put_job,
     unused_keys,
 )
@@ -439,10 +440,18 @@ class Queue:
                 await _release_briefly(claim, protocol)
                 raise
             log.warning("job_lost key=%r reason=%s", claim.keys.job, error)
-            ending = protocol.fail(claim, _reason_of(error))
+            end = self._postpone if may_be_intact(error) else protocol.fail
+            ending = end(claim, _reason_of(error))
         with suppress(LockLost):
             await ending
         return None
+
+    async def _postpone(self, claim: Claim, error: str) -> None:
+        try:
+            await self._fallback.postpone(claim, error)
+        except ClientError as rejection:  # For example, a quota has no space for the delay.
+            await _release_briefly(claim, self._protocol)
+            raise Unavailable(transient("store_unavailable", error)) from rejection
 
     async def _download(self, key: str, delivery: _Delivery) -> bytes:
         """Unlike `get`, this has no time limit while the value is arriving, whatever its size."""

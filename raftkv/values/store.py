@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftkv.backup.buckets.bucket import Bucket
-from raftkv.backup.buckets.timeouts import BLOCKED
+from raftkv.backup.buckets.timeouts import BLOCKED, is_permission_denied
 from raftkv.backup.expiry.agreed_retention import AgreedRetention
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention
 from raftkv.backup.layout.store import BackupStore
@@ -222,6 +222,9 @@ class ValueStore:
                 raise StoreUnavailable(
                     str(error.__cause__), reason="timed_out", cause="value_unreadable"
                 ) from error
+            # During a move, the value may be in a previous store that is down.
+            if self._known_membership().leaving or is_permission_denied(error.__cause__):
+                error.cause = "value_unreadable"
             raise
 
 

@@ -85,9 +85,9 @@ async def test_a_large_job_that_is_lost_blocks_no_other(client, queue, bucket, i
     assert "value_lost" in job.error
 
 
-@pytest.mark.parametrize("reason", ["timed_out", "other_key"])
+@pytest.mark.parametrize("reason", ["timed_out", "other_key", "refused"])
 async def test_an_offloaded_job_that_a_working_store_cannot_read_blocks_no_other(reason, monkeypatch):
-    """Ceph never responds to a request for an object of which it has no good copy."""
+    """In a partial outage, Ceph serves some objects and does not respond to requests for the others."""
     async with running_node() as node, client_of(node) as client:
         queue = client.queue("q", ttl_s=600, attempts_max=1)
         await queue.put(bytes(2_000))
@@ -96,7 +96,8 @@ async def test_an_offloaded_job_that_a_working_store_cannot_read_blocks_no_other
         monkeypatch.setattr(node.store.bucket, "read", Mock(side_effect=StoreUnavailable("", reason=reason)))
         monkeypatch.setattr(StoreUnavailable, "retryable", False)  # This saves waiting for the timeout.
         assert await drain(queue) == [b"next"]
-        assert node.service.machine.get(DEAD.encode()) is not None
+        assert node.service.machine.get(DEAD.encode()) is None
+        assert node.service.machine.get(ATTEMPTS.encode()) is None
 
 
 @EITHER_PROTOCOL
@@ -108,7 +109,7 @@ async def test_a_large_job_that_a_working_store_cannot_read_blocks_no_other(
     monkeypatch.setattr(bucket, "read", Mock(side_effect=StoreUnavailable("", reason="timed_out")))
     monkeypatch.setattr(StoreUnavailable, "retryable", False)
     assert await drain(queue) == [b"next"]
-    assert await states(queue) == [("delayed" if is_fallback else "dead", 1)]
+    assert await states(queue) == [("delayed", 0)]
 
 
 @EITHER_PROTOCOL

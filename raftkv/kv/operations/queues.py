@@ -57,7 +57,7 @@ DELAY_MS_MIN: Final = 100  # the shortest TTL
 # of the allowance that running jobs need.
 UNCOUNTED_DELAY_MS_MAX: Final = 1_000
 
-_BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
+BACKING_OFF: Final = b"backoff"  # the value of a claim that no worker holds
 _REPEATED: Final = b"repeated"  # stored as a claim's waiter once a retried `ClaimJob` has returned its job
 _NEWEST_KEYS: Final = 64  # The newest job is searched among this many keys, since some have no ID.
 _COUNTER_BYTES_MAX: Final = 33  # the longest number that `incr` accepts
@@ -423,7 +423,7 @@ class FailJob(_KeepJob, frozen=True, tag="J!"):
             ]
         for counted, delay_ms, share in choices:
             lease = machine.add_own_lease(max(delay_ms, DELAY_MS_MIN)) if delay_ms else NO_LEASE
-            backoff = _put(machine, revision, keys.claim, _BACKING_OFF, lease) if lease else {}
+            backoff = _put(machine, revision, keys.claim, BACKING_OFF, lease) if lease else {}
             if self._store_with_error(machine, revision, keys, released, counted | backoff, share):
                 return JobFinished(revision, "delayed" if lease else "ready")
             machine.leases.remove_if_unused(lease)
