@@ -15,7 +15,7 @@ from tests.applications.deployment import Deployment
 from tests.applications.routes import ADDRESSES, HOST, PORT, PROXY, ROUTES
 from tests.campaigns.network import Network, both_ways
 from tests.deployed.cluster import deployed
-from tests.support.waiting import wait_settled, wait_until
+from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 NODES = ("n1", "n2", "n3")
 Fault = Callable[["Site", str], AbstractContextManager[None]]
@@ -38,7 +38,7 @@ class Site:
             mock.patch.object(deployment, "admin", admin),
             fault(self, node),
         ):
-            cluster.wait_ready(others)
+            cluster.wait_ready(others, HANG_S)
             self.wait_for_route()
             took_s = deployment.wait_working()
         wait_settled(deployment.cluster)

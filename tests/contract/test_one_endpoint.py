@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import io
 import socket
 import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 from h2.events import PingReceived, ResponseReceived
 
 from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, watching
+from raftkv.client.responses import Problem
 from raftkv.client.transport import requests
 from raftkv.config.limits import Limits
 from raftkv.http import app, http2
 from raftkv.net.resolver import Address, Resolver
 from raftkv.objects import ReplCounter, Replica
+from raftkv.objects.log import Log
 from tests.contract import http2 as h2
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
@@ -86,23 +91,64 @@ async def test_a_retry_gets_a_new_connection_if_the_node_cannot_serve(status, co
     assert [each.connection for each in node.requests][:2] == connections
 
 
-@pytest.mark.needs("linux")  # Other systems have only one loopback address.
-@pytest.mark.parametrize("fault", [Silence(), problem(503, "no_leader", retryable=True)])
-async def test_a_renewal_moves_to_another_address_of_the_name(monkeypatch, fault) -> None:
+@asynccontextmanager
+async def one_name(monkeypatch, fault, reply) -> AsyncIterator[tuple[Client, FakeNode, FakeNode]]:
+    """Provides a client whose endpoint has two addresses, and the nodes at those."""
+
     async def addresses(_: Resolver, name: str) -> list[Address]:
         common = {"hostname": name, "port": 0, "family": socket.AF_INET, "proto": 0, "flags": 0}
         return [Address(host=host, **common) for host in ("127.0.0.1", "127.0.0.2")]
 
     monkeypatch.setattr(Resolver, "_addresses", addresses)
-    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 0.05)
     async with FakeNode(fault) as first:
         port = int(first.url.rpartition(":")[2])
         async with (
-            FakeNode(RENEWED, address=("127.0.0.2", port)) as second,
+            FakeNode(reply, address=("127.0.0.2", port)) as second,
             Client(f"kv.test:{port}") as client,
         ):
-            await client.keep_lease("1")
+            yield client, first, second
+
+
+@pytest.mark.needs("linux")  # Other systems have only one loopback address.
+@pytest.mark.parametrize("fault", [Silence(), problem(503, "no_leader", retryable=True)])
+async def test_a_renewal_moves_to_another_address_of_the_name(monkeypatch, fault) -> None:
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 0.05)
+    async with one_name(monkeypatch, fault, RENEWED) as (client, _, second):
+        await client.keep_lease("1")
     assert second.requests
+
+
+@pytest.mark.needs("linux")
+@pytest.mark.parametrize("fault", [Reply(503, b""), Reply(200, b"")])
+async def test_a_batch_moves_to_another_address_of_the_name(monkeypatch, fault) -> None:
+    async with one_name(monkeypatch, fault, problem(403, "forbidden")) as (client, _, second):
+        with suppress(ClientError):
+            await client.batch([{"op": "get", "key": "k"}], on_result=lambda _: None)
+    assert second.requests
+
+
+@pytest.mark.needs("linux")
+async def test_an_upload_moves_to_another_address_of_the_name(monkeypatch) -> None:
+    # Like a node, the fake rejects the upload without waiting for its body.
+    monkeypatch.setattr("tests.unit.fake_node.CONTINUE", b"")
+    monkeypatch.setattr(asyncio.StreamReader, "readexactly", AsyncMock(return_value=b""))
+    fault = problem(503, "no_leader", retryable=True)
+    async with one_name(monkeypatch, fault, problem(403, "forbidden")) as (client, _, _):
+        with pytest.raises(BadRequest):
+            await client.put("k", io.BytesIO(bytes(2 << 20)))
+
+
+async def test_a_replica_outlasts_a_proxy_without_nodes(node: Node, monkeypatch) -> None:
+    counter, append = ReplCounter(), Log.append
+
+    async def fail_once(*_: object) -> None:
+        monkeypatch.setattr(Log, "append", append)
+        raise BadRequest(Problem(404, "http_404", "", "not_applied", retryable=False))
+
+    async with Client(url_of(node)) as client, Replica(client, "app", {"n": counter}, hooks="declared"):
+        monkeypatch.setattr(Log, "append", fail_once)
+        assert await counter.add(1) == 1
+    assert Log.append is append
 
 
 @pytest.mark.parametrize("page", OUTAGES)
