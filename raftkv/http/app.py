@@ -294,9 +294,6 @@ class ApiServer:
         turned away twice."""
         self.service.retiring = True
         self.phase = max(self.phase, STOP_ANNOUNCED)
-        for connection in self.connections:
-            if isinstance(connection, Http1Connection):
-                connection.leave()
 
     def retire(self) -> None:
         """Like `announce_stop`, but sends all clients to other nodes. The node still serves their

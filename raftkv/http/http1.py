@@ -203,7 +203,7 @@ class Http1Connection:
         # How much `_parse` has consumed. HTTP/2's preface is recognized only while this is 0.
         self._parsed_bytes = 0
         self._client_ended = False  # The client has sent EOF. It may still be reading.
-        self._is_leaving = server.phase is not SERVING  # The connection ends with its next response.
+        self._is_leaving = False  # The connection ends once it has responded to all that it has received.
         self._planned = {} if ops else server.planned  # the endpoints that can do without a task
         self._find_head = server.heads.find
         # A head up to this length can break neither limit, so it needs no closer check.
@@ -653,7 +653,9 @@ class Http1Connection:
 
     def _has_last_request(self) -> bool:
         """Returns whether no more requests will follow those already started."""
-        return self._is_leaving or (self._client_ended and not self._unparsed)
+        return self.server.phase is not SERVING or (
+            (self._client_ended or self._is_leaving) and not self._unparsed
+        )
 
     def _run_deferred(self, request: Request) -> Response | None:
         """Runs the step that was deferred until this request is first in line. Returns the response, if

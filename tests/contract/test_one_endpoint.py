@@ -18,7 +18,7 @@ from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv
 from raftkv.client.responses import Problem
 from raftkv.client.transport import requests
 from raftkv.config.limits import Limits
-from raftkv.http import app, http2
+from raftkv.http import app, http1, http2
 from raftkv.net.resolver import Address, Resolver
 from raftkv.objects import ReplCounter, Replica
 from raftkv.objects.log import Log
@@ -70,6 +70,19 @@ async def test_only_a_node_that_stays_unready_asks_its_clients_to_reconnect(node
             await grpc.grpc("/unknown")
         else:
             assert await grpc.closed() == 0
+
+
+async def test_a_node_that_has_recovered_drops_no_pipelined_write(node: Node) -> None:
+    write, count = request("PUT", "/v1/kv/k", body=b"v"), 2 * http1.PENDING_MAX
+    async with node.http.connect() as connection:
+        connection.send(write)
+        await connection.reply()
+        node.consensus.ready = False
+        for _ in range(app.UNREADY_CHECKS):
+            node.api.check_timeouts()
+        node.consensus.ready = True
+        connection.send(write * count)
+        assert [(await connection.reply()).status for _ in range(count)] == [200] * count
 
 
 async def test_a_waiting_http2_call_is_kept_alive_for_proxies(node: Node) -> None:
