@@ -104,6 +104,28 @@ async def test_a_retry_gets_a_new_connection_if_the_node_cannot_serve(status, co
     assert [each.connection for each in node.requests][:2] == connections
 
 
+async def test_a_slow_node_keeps_the_connection_on_which_it_has_responded(monkeypatch) -> None:
+    is_overdue = asyncio.Event()
+
+    class SlowNode(FakeNode):
+        async def _respond(self, request, writer) -> bool:
+            if len(self.requests) > 1 and not is_overdue.is_set():
+                is_overdue.set()
+                await asyncio.Future()
+            await is_overdue.wait()
+            return await super()._respond(request, writer)
+
+    timeouts = {}  # Only the first attempt becomes overdue.
+    monkeypatch.setattr(
+        "raftkv.client.transport.failover.Failover._timeout_s",
+        lambda _, attempt: timeouts.setdefault(attempt.link, 3600 if timeouts else 0),
+    )
+    async with SlowNode(RENEWED) as node, Client(node.url, timeout_s=100) as client:
+        for _ in range(2):
+            await client.keep_lease("1")
+    assert node.requests[-1].connection == node.requests[0].connection
+
+
 @asynccontextmanager
 async def one_name(monkeypatch, fault, reply) -> AsyncIterator[tuple[Client, FakeNode, FakeNode]]:
     """Provides a client whose endpoint has two addresses, and the nodes at those."""

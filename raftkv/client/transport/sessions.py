@@ -190,6 +190,11 @@ class Link:
         if self.peer is not None:
             self.peer.avoid()
 
+    def keep(self) -> None:
+        """Keeps the connections to a server that was only slow. New handshakes would slow it down further."""
+        if self.peer is not None:
+            self.peer.is_retired = False
+
 
 # The link of the request that this task is making. aiohttp connects within the caller's task.
 current_link: Final[ContextVar[Link | None]] = ContextVar("raftkv_link", default=None)
