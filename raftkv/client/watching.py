@@ -442,6 +442,7 @@ async def _watch(
                     yield changes
                 async for changes in _rest_of_stream(response, position):
                     yield changes
+            requests.connections.avoid(response)
             requests.nodes.skip_node(origin)
         except Unavailable as error:
             if timeout_s is not None or not position.has_started or not error.problem.retryable:
@@ -570,6 +571,7 @@ async def follow(
                         message["revision"], changes, is_listing, response.headers if is_listing else None
                     )
                     changes = []
+        requests.connections.avoid(response)
         requests.nodes.skip_node(origin)
 
 

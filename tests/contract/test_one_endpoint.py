@@ -154,6 +154,15 @@ async def test_a_renewal_moves_to_another_address_of_the_name(monkeypatch, fault
 
 
 @pytest.mark.needs("linux")
+async def test_a_broken_watch_moves_to_another_address_of_the_name(monkeypatch) -> None:
+    async with (
+        one_name(monkeypatch, stream(2), stream(3, silent=True)) as (client, _, _),
+        client.mirror("") as mirror,
+    ):
+        assert (await mirror.wait(3)).revision == 3
+
+
+@pytest.mark.needs("linux")
 @pytest.mark.parametrize("fault", [Reply(503, b""), Reply(200, b"")])
 async def test_a_batch_moves_to_another_address_of_the_name(monkeypatch, fault) -> None:
     async with one_name(monkeypatch, fault, problem(403, "forbidden")) as (client, _, second):

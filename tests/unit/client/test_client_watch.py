@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 from typing import Any, Self, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -46,6 +46,7 @@ class ScriptedClient(Watching):
         self._remaining = list(streams)
         self._requests = cast(Requests, self)
         self.nodes = Nodes(("http://n1", "http://n2"))
+        self.connections = Mock()
         self.origins: list[str] = []
         self.queries: list[dict[str, Any]] = []
 
