@@ -22,6 +22,7 @@ from raftkv.http import app, http1, http2
 from raftkv.net.resolver import Address, Resolver
 from raftkv.objects import ReplCounter, Replica
 from raftkv.objects.log import Log
+from raftkv.rest.keyspace import watch
 from tests.contract import http2 as h2
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
@@ -246,6 +247,17 @@ async def test_only_a_watch_that_asks_gets_heartbeats(node: Node, monkeypatch, w
         async with response:
             await client.put("k", "v")
             assert (await response.content.readline() == b"\n") == bool(watches_max)
+
+
+async def test_a_resumed_watch_gets_its_backlog_before_a_heartbeat(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(watch, "HEARTBEAT_S", 3600)
+    async with Client(url_of(node)) as client:
+        await client.put("k", "v")
+        response, _ = await requests.requests_of(client).open(
+            "/v1/watch", {"key": "k", "after": 0}, accept="application/x-ndjson", waits=True
+        )
+        async with response:
+            assert b"changes" in await response.content.readline()
 
 
 @pytest.fixture

@@ -291,7 +291,12 @@ class WatchStream(asyncio.Protocol):
         if self.is_idle:
             self.eof_received()  # The request's connection has consumed the EOF.
         if self._wants_heartbeats and not self._ended:
-            self._send_heartbeat()
+            # The first heartbeat shortens the client's timeout, so it follows any backlog. On a congested
+            # link, the client could otherwise give up on the same change after every reconnection.
+            if self.position < server.service.machine.revision:
+                self._heartbeat = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
+            else:
+                self._send_heartbeat()
 
     def _send_heartbeat(self) -> None:
         self._heartbeat = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
