@@ -10,11 +10,13 @@ import subprocess
 import sys
 import threading
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from cluster.commands.keys import interrupts
 from raftkv.embedded import Node
+from raftkv.errors import ValueLost
 from tests.cluster.commands import run_text
 from tests.embedded.test_revert import compact, suggestion
 from tests.support.seeds import seeds
@@ -26,9 +28,13 @@ LARGE = b"x" * 5000
 
 
 @pytest.fixture(scope="module")
-def shared_node(tmp_path_factory):
+def store(tmp_path_factory):
+    return tmp_path_factory.mktemp("store").as_uri()
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory, store):
     limits = {"transaction_operations_max": 8, "delete_keys_max": 3, "value_bytes_max": 4096}
-    store = tmp_path_factory.mktemp("store").as_uri()
     with Node(
         data_dir=tmp_path_factory.mktemp("node"), snapshots=store, values_in_store=True, **limits
     ) as node:
@@ -335,23 +341,49 @@ def test_a_revert_to_a_revision_warns_about_one_side_of_a_move(client) -> None:
 
 
 @pytest.mark.parametrize("consent", ["--yes", "--force"])
-@pytest.mark.parametrize("selection", ["b/0", "--all"])
-def test_a_script_reverts_the_only_copy_to_a_revision_only_with_consent(client, selection, consent) -> None:
-    words = ("kv", "revert", selection, f"--to-revision={client.put('a/0', 'x').revision}")
+def test_a_script_reverts_the_only_copy_to_a_revision_only_with_consent(client, consent) -> None:
+    words = ("kv", "revert", "--all", f"--to-revision={client.put('a/0', 'x').revision}")
     client.move("a/0", "b/0")
-    if selection == "--all":
-        client.put("a/0", "the revert skips this key", ttl_s=1000)
+    client.put("a/0", "the revert skips this key", ttl_s=1000)
     moved, refused = state(client), run_text(*words)
     assert (refused.returncode, "only copy" in refused.stderr, state(client)) == (2, True, moved)
     assert (run_text(*words, consent).returncode, "b/0" in state(client)) == (0, False)
 
 
-def test_a_script_rolls_back_a_newer_value_that_was_published_by_a_move(client) -> None:
-    revision = client.put("live", "good").revision
-    client.put("draft", "bad")
+@pytest.mark.parametrize("checkpoint", ["live", "draft"])
+def test_a_script_rolls_back_a_value_that_was_published_by_a_move(client, checkpoint) -> None:
+    revisions = {key: client.put(key, key).revision for key in ("live", "draft")}
     run_text("kv", "mv", "draft", "live", "--overwrite")
-    done = run_text("kv", "revert", "live", f"--to-revision={revision}")
-    assert (done.returncode, "only copy" in done.stderr, client.get("live").value) == (0, True, b"good")
+    done = run_text("kv", "revert", "live", f"--to-revision={revisions[checkpoint]}")
+    assert (done.returncode, "only copy" in done.stderr, client.get("live").value) == (0, True, b"live")
+
+
+def test_a_revert_reports_a_failed_search_for_moves(client, monkeypatch) -> None:
+    revision = client.put("a/0", "x").revision
+    client.move("a/0", "b/0")
+    monkeypatch.setattr("cluster.commands.keys.renames.replay", Mock(side_effect=TimeoutError))
+    done = run_text("kv", "revert", "b/0", f"--to-revision={revision}")
+    assert (done.returncode, "could not check" in done.stderr, state(client)) == (0, True, {})
+
+
+def test_a_revert_from_a_backup_protects_a_moved_value(client, store, monkeypatch) -> None:
+    words = ("backup", "revert", "--from", store, f"--to-revision={client.put('a/0', 'x').revision}")
+    assert run_text("backup", "create").returncode == 0
+    client.move("a/0", "b/0")
+    assert "such as a/0" in run_text(*words, "b/0", "--dry-run").stderr
+    with monkeypatch.context() as patch:
+        lost = ValueLost("no such object", reason="missing")
+        patch.setattr("cluster.commands.backups.revert.Backup.read", Mock(side_effect=lost))
+        assert (run_text(*words, "--all").returncode, [*state(client)]) == (4, ["b/0"])
+    assert (run_text(*words, "--all").returncode, [*state(client)]) == (0, ["a/0"])
+
+
+def test_the_move_of_a_large_value_is_reverted_to_a_revision_at_a_full_quota(client) -> None:
+    revision, before = client.put("tight/a", LARGE).revision, state(client)
+    client.move("tight/a", "tight/b")
+    client.set_prefix_quota("tight/", keys_max=1)
+    done = run_text("kv", "revert", "--prefix=tight/", f"--to-revision={revision}")
+    assert (done.returncode, state(client)) == (0, before)
 
 
 @pytest.mark.parametrize(

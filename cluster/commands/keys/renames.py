@@ -48,18 +48,18 @@ async def link_renames(
         for source, destination in await _find(client, scope, revisions):
             if planned.get(destination.key) != destination.mod_revision:
                 continue
-            if _holds(values.get(destination.key), source):
+            if holds(values.get(destination.key), source):
                 continue
             is_planned = source.key in planned
             result = values.get(source.key) if is_planned else await _current(client, source.key)
-            if not _holds(result, source):
+            if not holds(result, source):
                 lost.append(Rename(source, destination))
             elif is_planned:
                 plan.renames[source.key] = destination.key
     return lost
 
 
-def _holds(item: Item | None, moved: Item) -> bool:
+def holds(item: Item | None, moved: Item) -> bool:
     return item is not None and same_content(item, moved)
 
 

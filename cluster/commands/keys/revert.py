@@ -11,8 +11,7 @@ import os
 import sys
 import tempfile
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import BinaryIO
@@ -21,20 +20,20 @@ import click
 
 from cluster.backups.comparison import RevertPlan, from_client_item, with_digest
 from cluster.commands.arguments import Number, bytes_of
-from cluster.commands.confirmation import is_unattended, yes_option
+from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.renames import Rename, link_renames
+from cluster.commands.keys.renames import link_renames
 from cluster.commands.keys.revert_advice import advice
 from cluster.commands.keys.reverting import Revert, revert_options
-from cluster.commands.keys.selection import Keys, enclosing, readable_parts, selection_arguments
+from cluster.commands.keys.selection import Keys, readable_parts
 from cluster.commands.keys.undo import plan_undo
 from cluster.commands.keys.undo_command import Revisions, backup_advice, revert_command
 from cluster.commands.keys.writing import ONLY_COPY
-from cluster.commands.output import output_option, shell_command
+from cluster.commands.output import output_option
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
-from raftkv.client import BadRequest, ClientError, Compacted, SyncClient
+from raftkv.client import Compacted, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
@@ -113,8 +112,8 @@ def _undo(request: Revert, revisions: Revisions, history: _History, *, force: bo
         planning = plan_undo(request.connect, selections, revisions, history.save, only_missing=only_missing)
         plan = asyncio.run(planning)
         if not force and any(write.revision for write in plan.writes):
-            lost = asyncio.run(link_renames(request.connect, _scope(request), revisions, plan, history))
-            if sources := _unselected_sources(request, lost):
+            lost = asyncio.run(link_renames(request.connect, request.scope(), revisions, plan, history))
+            if sources := request.unselected_sources(lost):
                 raise click.UsageError(
                     "this would delete the only copy of a moved value, so nothing was changed. Also select "
                     f"the source of the move, such as {sources}, or pass --force"
@@ -132,51 +131,10 @@ def _revert_to(request: Revert, revision: int, history: _History, *, force: bool
     try:
         if not history.load(request.keys):
             click.echo(f"raftkv: {_nothing_at(request.keys, revision)}", err=True)
-        plan = request.compare(history)
-        if not force:
-            _check_renames(request, revision, plan, history)
-        request.run_plan(plan, history)
+        request.run(history, force=force)
     except Compacted:
         command = revert_command("backup", ["--to-revision", str(revision), *_flags(request)], [request.keys])
         _exit_compacted(revision, f"If the cluster has a backup store, run:\n  {command}")
-
-
-def _check_renames(request: Revert, revision: int, plan: RevertPlan, history: _History) -> None:
-    """`--to-revision` is meant to discard later values, so only the loss of an older one needs consent. A
-    failed search must not prevent the revert, which may repair a value that the history can't supply."""
-    written = [(write.revision, write.revision) for write in plan.writes if write.revision]
-    if not written:
-        return
-    try:
-        linking = link_renames(request.connect, _scope(request), Revisions(written), plan, history)
-        lost = asyncio.run(asyncio.wait_for(linking, request.timeout_s))
-    except (ClientError, TimeoutError):
-        return
-    older = [key_text(each.destination.key) for each in lost if each.source.mod_revision <= revision]
-    if sources := _unselected_sources(request, lost):
-        remedy = f"also revert the source of the move, such as {sources}"
-    elif older:
-        remedy = f"first copy the destination of the move, such as {older[0]!r}"
-    else:
-        return
-    message = f"this deletes the only copy of a moved value. To keep it, {remedy}"
-    if older and is_unattended(yes=request.yes or request.dry_run):
-        raise click.UsageError(f"{message}. To discard it, pass --yes. Nothing was changed")
-    click.echo(f"raftkv: warning: {message}", err=True)
-
-
-def _scope(request: Revert) -> Sequence[Keys]:
-    """Returns where to look for the sources of renames: wherever the token may read."""
-    with suppress(BadRequest), request.client() as client:
-        return readable_parts(client, Keys()) or request.selections
-    return request.selections
-
-
-def _unselected_sources(request: Revert, renames: Iterable[Rename]) -> str:
-    """Returns the arguments that would select the sources which the request omits, if there are any."""
-    sources = (key_text(each.source.key) for each in renames)
-    names = [name for name in sources if not any(keys.contains(Keys(name)) for keys in request.selections)]
-    return shell_command(selection_arguments([enclosing(names)])) if names else ""
 
 
 def _exit_compacted(revision: int, alternative: str) -> None:

@@ -6,7 +6,7 @@ Nothing is written if the result would exceed a quota.
 
 A plan that `prefers_atomic` is one transaction if it fits. Otherwise its deletions come last, and only if no
 put was rejected. If a quota requires the deletions to come first, the puts have at least been validated. The
-writes that revert one rename (`renames.py`) share a transaction in any plan.
+writes that revert one rename (`renames.py`) share a transaction if possible.
 """
 
 from __future__ import annotations
@@ -240,7 +240,7 @@ async def _write_linked(
     """Halves the groups until they succeed as a transaction. If a single group doesn't, as with a large
     value, it is written key by key up to its first failure."""
     writes = [*chain(*groups)]
-    with suppress(BadRequest, NotFound):
+    with suppress(BadRequest, NotFound, ValueLost):
         if _fits(limits, writes, values) and await _commit(client, writes, values, outcome):
             return
     if middle := len(groups) // 2:
@@ -262,6 +262,10 @@ async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> Ph
     items = (values.get(write.key) for write in plan.writes)
     if not (plan.prefers_atomic and any(item and is_large(item) and not item.mod_revision for item in items)):
         orders.append(plan.phases(deleting_last=False))
+    # Linking needs space for a second copy of a large value. A revert to a revision can do without, since
+    # repeating it restores the value after a failure.
+    if plan.renames and not plan.prefers_atomic:
+        orders.append(replace(plan, renames={}).phases(deleting_last=False))
     limits = await read_limits(client) if plan.renames else {}
     for phases in orders:
         headroom = await Headroom.read(client)
