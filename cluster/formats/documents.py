@@ -20,7 +20,7 @@ from cluster.formats import (
     toml_file,
     yaml_file,
 )
-from cluster.formats.records import Ambiguity, FormatError, Record, Unusable, Warn, unique
+from cluster.formats.records import Ambiguity, FormatError, PossiblyStored, Record, Unusable, Warn, unique
 from cluster.formats.streams import check_size
 from raftkv.client.encoding import bytes_of
 from raftkv.system.text_files import NotText, normalize_newlines
@@ -87,7 +87,7 @@ def _warn_of_conflicts(text: str, records: list[Record], warn: Warn) -> None:
     for record in records:
         if "<<<<<<<" in record.key or b"<<<<<<<" in bytes_of(record.operation.get("value", "")):
             warning = f"{record.location} {checkout.CONFLICT}"
-            warn(warning if is_export else Unusable(warning, record.key))
+            warn((PossiblyStored if is_export else Unusable)(warning, record.key))
 
 
 def _describe(format: str, text: str, records: list[Record], choices: Choices) -> str:

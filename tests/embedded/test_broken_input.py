@@ -210,8 +210,18 @@ def test_a_broken_document_is_rejected(client, format, text, cause) -> None:
 @pytest.mark.parametrize("format", ["env", "csv", "yaml"])
 def test_an_exported_conflict_is_imported(client, format) -> None:
     client.put("app/mode", f"\n{CONFLICT}")
-    run_text("kv", "import", str(export(format)), "--strict")
+    run_text("kv", "import", str(export(format)))
     assert client.get("mode").value.decode() == f"\n{CONFLICT}"
+    assert_in_sync()
+
+
+@pytest.mark.parametrize("option", ["--prune", "--strict"])
+@pytest.mark.parametrize("format", ["env", "csv"])
+def test_a_conflict_within_a_value_of_an_export_is_rejected(client, format, option) -> None:
+    client.put("app/mode", "first\nsecond\nthird")
+    file = export(format)
+    file.write_text(file.read_text().replace("second\n", CONFLICT))
+    assert_rejected(client, "conflict", option)
 
 
 @pytest.mark.parametrize(
