@@ -1,4 +1,4 @@
-"""A batch that does not match its digest changes nothing."""
+"""A batch that does not match its digest changes nothing, unless it is too large to be held."""
 
 import hashlib
 
@@ -46,3 +46,11 @@ async def test_a_damaged_batch_is_not_executed(node, send):
 )
 async def test_an_intact_batch_of_any_size_is_executed_in_order(node, send):
     assert [line["revision"] for line in (await send(BODY)).lines] == list(range(2, LINES + 2))
+
+
+@pytest.mark.parametrize("send", ["sized", "chunked"], indirect=True)
+@pytest.mark.parametrize("limits", [Limits(buffered_body_bytes_max=4 << 20)])
+async def test_a_damaged_batch_that_was_streamed_is_not_reported_as_not_applied(node, send):
+    *written, last = (await send(BODY.replace(b"vv", b"vw", 1))).lines
+    assert (len(written), node.service.machine.keys) == (LINES, LINES)
+    assert (last["status"], last["outcome"], last["retryable"]) == (400, "unknown", False)

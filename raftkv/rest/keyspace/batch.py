@@ -35,7 +35,7 @@ from raftkv.api.reader import Reader
 from raftkv.api.request import Request, Streamed, check_media_type
 from raftkv.api.writes import check_level, fence_of, prepare
 from raftkv.config.limits import Limits
-from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
+from raftkv.errors import BadRequest, BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.kv import record
 from raftkv.kv.operations import Command, Fenced, Get
 from raftkv.kv.operations.put import Written
@@ -110,7 +110,10 @@ class BatchRunner:
             self._window.end_output()
         failure = None if disconnected else reading.result()
         if failure is not None:
-            yield _error_line(self._request, failure)
+            # Other errors concern only the unread lines, but a wrong digest concerns the executed ones too.
+            is_mismatch = isinstance(failure, BadRequest) and not self._request.body.failed
+            outcome = "unknown" if is_mismatch and self._window.lines_added else failure.outcome
+            yield _error_line(self._request, failure, outcome=outcome)
             raise failure
 
     async def _read(self) -> RaftkvError | None:
