@@ -88,7 +88,8 @@ SECTIONS = {
         ],
         "A batch with a digest header is held in memory and verified before its first line is executed. If "
         "it is larger than a quarter of `--buffered-body-bytes-max` (64MiB by default), it is executed as it "
-        "arrives, and a mismatch is reported at the end of the response.",
+        "arrives, and a mismatch aborts the response. The executed lines remain in effect, so the "
+        "`outcome` of the error is `unknown`.",
     ),
     "Members, memory and disk": Section(
         [
@@ -171,6 +172,9 @@ SECTIONS = {
         "additional leases. A further 100,000 are reserved for locks and explicitly created leases. For "
         "this purpose, a key belongs to the team identified by the longest matching prefix that has a "
         "quota, or by its top-level prefix if no quota applies.\n\n"
+        "The owner of a lease is guaranteed to survive a node restart only if its token has a lease quota. A "
+        "lease whose owner is no longer known is omitted from the `leases` column of `raftkv usage`. If it "
+        "has no keys, it is also omitted when its owner runs `raftkv lease list`.\n\n"
         "Lock names are hierarchical, as in etcd. The oldest expiring key under `NAME/` holds the lock "
         "`NAME`. For example, `shop` waits for a lock or an expiring key named `shop/1`, but not `shop-1`. "
         "Deleting the holder's key passes the lock on without revoking its lease. The Python client "
