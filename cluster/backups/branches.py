@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 
@@ -18,7 +19,14 @@ from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Target, choose_cluster, lineage_of
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import BadRequest, RaftkvError
+from raftkv.kv.history.bounds import Bounds, Gap
+from raftkv.kv.image import Section
+from raftkv.kv.operations.history import Adopt
+from raftkv.kv.operations.quotas import SetPrefixQuota, SetTokenQuota
+from raftkv.kv.operations.users import AuthCommand
+from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.snapshot.codec import time_of
+from raftkv.snapshot.loader import read_section
 
 
 class Relation(Enum):
@@ -109,7 +117,7 @@ def check_source(
     for url, store in stores:
         for branch in find_branches(store, own.cluster, ancestors, own.last_revision, unchecked.append, own):
             text = f"cluster {branch.backup.cluster} {branch.advice(url)}"
-            if policy.is_strict or (wants_newest and _supersedes(branch, own)):
+            if policy.is_strict or (wants_newest and _supersedes(branch, own) and _adds_writes(branch, own)):
                 losses[text] = branch.backup.last_revision
             elif branch.relation is not Relation.SUCCESSOR:  # Every read of a backup warns of those.
                 report(f"WARNING: {text}")
@@ -141,6 +149,51 @@ def _supersedes(branch: Branch, own: Timeline) -> bool:
     snapshots_ms = (time_of(each.snapshot) for each in branch.backup.catalogue.snapshots)
     began_ms = min(snapshots_ms, default=branch.backup.last_time_ms)
     return branch.relation is not Relation.PREDECESSOR and began_ms >= own.last_time_ms
+
+
+def _adds_writes(branch: Branch, own: Timeline) -> bool:
+    """False if the branch is known to have begun with data that `own` has too, and to be unchanged since."""
+    backup = branch.backup
+    with suppress(RaftkvError, ValueError):
+        if backup.end_is_unknown or successor_of(backup.store, backup.cluster):
+            return True
+        if (
+            backup.newest is not None
+            and backup.newest.range.entries
+            and not backup.newest.range.head.revision
+        ):
+            return True  # An early release did not record the revision of its log.
+        revision = backup.last_revision
+        for gap in reversed(_gaps(backup)):
+            if gap.after == revision:
+                revision = gap.before
+        if revision < backup.last_revision:
+            # These commands don't advance the revision.
+            unnumbered = (AuthCommand, SetPrefixQuota, SetTokenQuota)
+            if any(isinstance(each, unnumbered) for each in backup.commands_after(BOOTSTRAP_INDEX)):
+                return True
+            if branch.relation is Relation.SUCCESSOR:
+                return revision > own.last_revision
+            if branch.relation is Relation.SIBLING:
+                return all(gap.before != revision for gap in _gaps(own))
+    return True
+
+
+def _gaps(backup: Timeline) -> Sequence[Gap]:
+    """Returns the revisions that restores have skipped, without loading any keys."""
+    upload, bounds = backup.catalogue.newest_intact, Bounds([])
+    if upload is None:
+        return ()
+    manifest = backup.snapshots.manifest(upload.snapshot)
+    for page in read_section(backup.snapshots, manifest, Section.HISTORY_BOUNDS):
+        bounds.table.extend(page.keys, page.records)
+    bounds.load_bounds()
+    if bounds.cluster != backup.cluster:  # The restore itself wrote this snapshot.
+        for command in backup.commands_after(upload.index):
+            if isinstance(command, Adopt):
+                bounds.adopt(command.cluster, upload.revision, command.point)
+                break
+    return bounds.gaps
 
 
 def _addresses(backup: Timeline) -> set[str]:

@@ -42,7 +42,7 @@ from raftkv.backup.restore.moments import (
 )
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
-from raftkv.kv.operations import CreateToken
+from raftkv.kv.operations import Command, CreateToken
 from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.snapshot.codec import time_of
 
@@ -86,12 +86,16 @@ class Timeline:
                     return not self.snapshots.manifest(upload.snapshot).keys
             return any(
                 isinstance(command, CreateToken) and command.only_first
-                for log_range in self.log.ranges_after(self.catalogue, BOOTSTRAP_INDEX, self.newest)
-                for _, payload in log_range.entries
-                if payload[:1] == ranges.COMMANDS
-                for command in decode_entry(payload[1:])[1]
+                for command in self.commands_after(BOOTSTRAP_INDEX)
             )
         return False
+
+    def commands_after(self, index: int) -> Iterator[Command]:
+        """Yields the commands in the readable part of the log. Raises ValueError for an unknown one."""
+        for log_range in self.log.ranges_after(self.catalogue, index, self.newest):
+            for entry_index, (_, payload) in enumerate(log_range.entries, log_range.head.first):
+                if entry_index > index and payload[:1] == ranges.COMMANDS:
+                    yield from decode_entry(payload[1:])[1]
 
     @property
     def last_time_ms(self) -> int:

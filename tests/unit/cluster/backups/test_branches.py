@@ -10,6 +10,10 @@ from msgspec.structs import replace
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.lineage import mark_copy
 from raftkv.backup.older.markers import mark_superseded
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.operations import Delete, Put
+from raftkv.kv.operations.history import Adopt, KeepHistory
+from raftkv.kv.operations.users import AddRole
 from raftkv.levels import WITH_PREDECESSORS
 from raftkv.model import Member, Predecessor
 from raftkv.node.restore import membership_of
@@ -27,7 +31,8 @@ class Backups:
     def __init__(self, directory):
         self.directory, self.numbers = directory, itertools.count(6)
 
-    def add(self, cluster, *predecessors, port=11, is_empty=False, store="store"):
+    def add(self, cluster, *predecessors, port=11, is_empty=False, store="store", log=(), tail=0):
+        """`log` has the commands that make up the state, of which the snapshot lacks the last `tail`."""
         index = next(self.numbers)
         bucket = DirectoryBucket(self.directory / store)
         source = Source(self.directory / cluster, bucket=bucket, cluster=cluster)
@@ -37,9 +42,13 @@ class Backups:
             membership_of(cluster, members, WITH_PREDECESSORS),
             predecessors=tuple(Predecessor(each, abandoned=False) for each in predecessors),
         )
-        machine = source.machine(1 if is_empty else index)
+        for at, command in enumerate(log, 2):
+            source.log[at] = (TERM, b"\0" + encode_entry(at, [encode(command)]))
+        machine = source.machine(1 + len(log) - tail if log or is_empty else index)
         manifest = write_snapshot(source.local, machine, TERM, membership, lambda *_: None)
         source.snapshots.publish(source.local, manifest.id, term=TERM, publisher="n1")
+        if tail:
+            source.archive(1 + len(log), newest=source.begin(manifest.index))
         self.store = source.store
         return manifest
 
@@ -150,3 +159,30 @@ def test_the_status_says_how_the_clusters_are_related(backups):
         (each["predecessors"], each["successors"], each["has_writes"]) for each in map(json.loads, lines)
     ]
     assert found == [([], [B], True), ([A], [], True), ([], [], False)]
+
+
+WRITTEN = (KeepHistory(1000, 1 << 20, 60_000, TIME_MS), Adopt(A, 0), Put(b"a", b"1"))
+
+
+@pytest.mark.parametrize("is_in_log", [False, True])
+@pytest.mark.parametrize(("unarchived", "later"), [((), ()), ((Put(b"b", b"2"),), ()), ((), (Delete(b"a"),))])
+def test_a_successor_stops_a_restore_only_if_it_has_other_writes(backups, is_in_log, unarchived, later):
+    backups.add(A, log=WRITTEN)
+    backups.add(B, A, log=(*WRITTEN, *unarchived, Adopt(B, 7), *later), tail=is_in_log * (1 + len(later)))
+    assert "successor" in backups.restore(A, rejected=bool(unarchived or later))
+
+
+def test_unused_restores_stop_only_a_strict_restore_unless_their_end_is_unknown(backups):
+    backups.add(A, log=WRITTEN)
+    backups.add(B, A, log=(*WRITTEN, Adopt(B, 7)))
+    backups.add(C, A, log=(*WRITTEN, Adopt(C, 8)))
+    backups.restore(B)
+    backups.restore(A, "--strict", rejected=True)
+    mark_superseded(backups.store, C, "rados://pool/next")
+    backups.restore(A, rejected=True)
+
+
+def test_a_change_without_a_revision_counts_as_a_write(backups):
+    backups.add(A, log=WRITTEN)
+    backups.add(B, A, log=(*WRITTEN, Adopt(B, 7), AddRole(anonymous=True, role="reader")), tail=1)
+    backups.restore(A, rejected=True)
