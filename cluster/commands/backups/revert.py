@@ -57,6 +57,8 @@ def revert(request: Revert, url: str, target: Target) -> None:
     Keys created after the restore point are deleted. A key is skipped if it is modified after the changes are
     displayed, or if it has a lease either now or at the restore point. If the cluster does not have enough
     capacity for the result, nothing is written.
+
+    Large values are compared by checksum, so a lost one counts as unchanged until its key is deleted.
     """
     if is_newest(target):
         raise click.UsageError(
