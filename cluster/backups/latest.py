@@ -11,12 +11,14 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from raftkv.backup.layout.snapshots import read_object_table
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Recovered, Target
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.encryption import DiskKeys
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.journal.disk import OsDisk
+from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.model import Membership
 from raftkv.node.drill import MEMORY_FACTOR
 from raftkv.replicas.check import Check
@@ -38,6 +40,20 @@ def fits_in_memory(timeline: Timeline) -> bool:
     if newest is not None and available is not None:
         with suppress(SnapshotDamaged, SnapshotMissing):
             return MEMORY_FACTOR * timeline.snapshots.manifest(newest.snapshot).raw_bytes <= available
+    return True
+
+
+def needs_replay(timeline: Timeline, manifest: Manifest) -> bool:
+    """Whether a restore may read more than this snapshot, its values and the log after it."""
+    if timeline.last_index <= manifest.index:
+        return False
+    if any(each.index > manifest.index for each in timeline.catalogue.intact):
+        return True
+    # Every object of offloaded values is reserved before it is used.
+    if any(each.state == "reserved" for each in read_object_table(timeline.snapshots, manifest).scan()):
+        return True
+    with suppress(ValueError):
+        return any(isinstance(each, ReserveObject) for each in timeline.commands_after(manifest.index))
     return True
 
 

@@ -196,13 +196,13 @@ class Snapshots:
         """Like `Check.log_after`. Call it only if this node `publishes`."""
         published = self.published()
         assert published is not None
-        in_use = []
+        later = []
         for count, each in enumerate(self._running().machine.objects.scan(), 1):
-            if each.live and each.first_index > manifest.index:
-                in_use.append(each)
+            if each.first_index > manifest.index:
+                later.append(each)
             if count % OBJECTS_AT_ONCE == 0:
                 await asyncio.sleep(0)
-        check_log = partial(Check(published.store, threads=1).log_after, manifest, in_use)
+        check_log = partial(Check(published.store, threads=1).log_after, manifest, later)
         return await self._executors.call_store(check_log, timeout_s=None)
 
     def verified_share(self, name: str) -> float:

@@ -112,10 +112,10 @@ class Check:
                 with _if_possible():
                     StoredBackups(self.store.for_recording_damage(), cluster).verify_state(index)
 
-    def log_after(self, manifest: Manifest, in_use: Collection[StoredObject] = ()) -> str:
+    def log_after(self, manifest: Manifest, later: Collection[StoredObject] = ()) -> str:
         """If this is the newest snapshot, reads the log after it, and returns why the latest state can't be
         restored, or "". Unlike `state`, this needs little memory, but it can't tell which offloaded values
-        that state needs. A node can, and passes the later objects that its keys refer to as `in_use`."""
+        that state needs. A node can, and passes the objects that are newer than the snapshot as `later`."""
         timeline, index = Timeline(self.store, manifest.cluster), manifest.index
         if any(each.index > index for each in timeline.catalogue.intact):
             return ""
@@ -130,6 +130,8 @@ class Check:
         if timeline.end_is_unknown and timeline.catalogue.written_by_format > 1:
             return f"the newest part of the log in {self.store.url} is missing or damaged"
         objects = Objects(self.store.guarded, manifest.cluster)
+        archived = timeline.last_revision  # The backup still needs a value that was replaced after this.
+        in_use = (each for each in later if each.live or each.revision > archived)
         sizes = {each.number: each.size for each in in_use if each.first_index <= index}
         if sizes and (lost := verify_values(Machine(), objects, self.progress, self.threads, sizes)):
             with _if_possible():

@@ -180,8 +180,13 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
     if is_named and document.get("bypassed_damage"):
         click.echo("raftkv: the latest snapshot is damaged. Run `raftkv backup create`", err=True)
         sys.exit(EXIT_OTHER)
+    if document.get("partial"):
+        warn(
+            "the writes after the newest snapshot are not fully verified. Run `raftkv backup create` first, "
+            "or use --from on a machine with as much free memory as a node"
+        )
     if output == "json":
-        defaults = {"log_entries": 0, "bypassed_damage": []}
+        defaults = {"log_entries": 0, "bypassed_damage": [], "partial": False}
         print_json({field: document.get(field, defaults.get(field)) for field in (*_VERIFIED, *defaults)})
         return
     keys = counted(document["keys"], "key")
@@ -189,14 +194,15 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
         size = counted(document["log_entries"], "entry", "entries")
     else:
         size = byte_size(document["bytes"])
-    report(phrase(f"{document['id'] or 'log'}: sound: ", keys, ", ", size, f", in {seconds:.1f} s"))
+    verdict = "partly verified" if document.get("partial") else "sound"
+    report(phrase(f"{document['id'] or 'log'}: {verdict}: ", keys, ", ", size, f", in {seconds:.1f} s"))
     if document.get("log_entries"):
         click.echo(f"raftkv: that includes the log up to revision {document['revision']}", err=True)
 
 
 def _verify_latest(snapshots: Snapshots) -> Mapping[str, Any]:
     with exit_on_raftkv_error():
-        with snapshots.replayable("the writes after the newest snapshot are not fully verified") as found:
+        with snapshots.replayable("the latest state is not rebuilt") as found:
             if found is not None:
                 store, timeline = found
                 with checking(store) as check:

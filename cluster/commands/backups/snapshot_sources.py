@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import click
 
 from cluster.backups.freshness import NODE_S, describe_staleness
-from cluster.backups.latest import fits_in_memory, has_later_log
+from cluster.backups.latest import fits_in_memory, has_later_log, needs_replay
 from cluster.backups.node_snapshots import NodeReader
 from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import open_store
@@ -70,7 +70,8 @@ class Snapshots(Protocol):
 
     def verify(self, name: str) -> Mapping[str, Any]:
         """Reads the snapshot back, and returns its description. Raises an error if it is damaged. For the
-        newest snapshot, the field `log_damage` says what is wrong with the log after it, if anything."""
+        newest snapshot, the field `log_damage` says what is wrong with the log after it, if anything. For
+        "latest", `partial` is true if a restore may need something that was not read."""
 
     def replayable(self, consequence: str) -> AbstractContextManager[tuple[BackupStore, Timeline] | None]:
         """Opens the backups for a replay of their log. Yields None if this machine can't do that, and warns
@@ -113,7 +114,16 @@ class _NodeSnapshots:
         return self._client.snapshot(self._resolved(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        return self._verify(self._resolved(name))
+        document = self._verify(self._resolved(name))
+        if name != "latest" or not cluster_of(document["id"]):
+            return document
+        if (node := self._status) is None:
+            return {**document, "partial": "log_damage" not in document}
+        if not node.get("archive"):
+            return document
+        if "log_damage" in document:  # A node that is cut off doesn't know which values the log needs.
+            return {**document, "partial": not node["ready"]}
+        return {**document, "partial": node["revision"] != document["revision"]}  # a node before 0.9.0
 
     def _verify(self, name: str, node: str | None = None) -> Mapping[str, Any]:
         with showing_progress("verifying the snapshot") as on_progress:
@@ -128,10 +138,7 @@ class _NodeSnapshots:
 
     @contextmanager
     def replayable(self, consequence: str) -> Iterator[tuple[BackupStore, Timeline] | None]:
-        newest, node, found = self._newest, None, None
-        if newest is None or cluster_of(newest["id"]):
-            with suppress(ClientError):
-                node = self._client.status(self._client.node)
+        newest, node, found = self._newest, self._status, None
         with ExitStack() as stack:
             if node is not None and node.get("archive"):
                 try:
@@ -188,6 +195,13 @@ class _NodeSnapshots:
     @cached_property
     def _newest(self) -> Mapping[str, Any] | None:
         return None if self._local else next(iter(self.list()), None)
+
+    @cached_property
+    def _status(self) -> Mapping[str, Any] | None:
+        if self._newest is None or cluster_of(self._newest["id"]):
+            with suppress(ClientError):
+                return self._client.status(self._client.node)
+        return None
 
     def _resolved(self, name: str) -> str:
         return str(self._newest["id"]) if self._newest is not None and name == "latest" else name
@@ -263,7 +277,8 @@ class _StoreSnapshots:
         with checking(self._store) as check:
             manifest = check.snapshot(self._snapshots.cluster, self._resolved(name))
             damage = check.log_after(manifest) if name == "latest" else ""
-        return {**describe_snapshot(manifest), "log_damage": damage}
+        is_partial = name == "latest" and needs_replay(Timeline(self._store, manifest.cluster), manifest)
+        return {**describe_snapshot(manifest), "log_damage": damage, "partial": is_partial}
 
     @contextmanager
     def replayable(self, consequence: str) -> Iterator[tuple[BackupStore, Timeline] | None]:

@@ -127,8 +127,8 @@ class Operations:
         async def verify() -> dict[str, Any]:
             manifest = await snapshots.verify(name)
             result = {**describe_snapshot(manifest), "verified": True}
-            if snapshots.publishes and (damage := await snapshots.log_damage(manifest)):
-                result["log_damage"] = damage  # The snapshot itself can be restored all the same.
+            if snapshots.publishes:  # Damage is no error, because the snapshot itself can be restored.
+                result["log_damage"] = await snapshots.log_damage(manifest)
             return result
 
         return self._join_or_start(f"verify-{name}", verify)

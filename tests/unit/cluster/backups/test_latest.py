@@ -19,6 +19,8 @@ from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import Target, recover
+from raftkv.kv.operations import Put
+from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
 from raftkv.raft.membership import encode_membership
@@ -141,10 +143,11 @@ def test_the_log_counts_through_a_node_too(source: Source, tmp_path: Path, is_mo
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
     url = source.store.url if is_mounted else (tmp_path / "absent").as_uri()
 
-    with node(member(lambda _: reply, archive={"store": url}, revision=3, peers=[])) as fake:
+    with node(member(lambda _: reply, archive={"store": url}, revision=3, ready=True, peers=[])) as fake:
         result = run_against(fake, "backup", "verify")
 
-    assert (result.exit_code, "not fully verified" in result.stderr) == (is_damaged, not is_mounted)
+    assert (result.exit_code, "not rebuilt" in result.stderr) == (is_damaged, not is_mounted)
+    assert ("sound" in result.stdout) == (is_mounted and not is_damaged)  # An old node reads no log.
 
 
 @pytest.mark.parametrize("snapshots", [(), (8,), (12,)])
@@ -225,7 +228,7 @@ def test_an_outdated_copy_is_not_verified_in_place_of_the_store(source: Source, 
     reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
     status = {"archive": {"store": source.store.url}, "log_archive": {"index": archived}, "revision": 3}
 
-    with node(member(lambda _: reply, peers=[], **status)) as fake:
+    with node(member(lambda _: reply, peers=[], ready=True, **status)) as fake:
         result = run_against(fake, "backup", "verify")
 
     assert (result.exit_code, "entry 13 is missing" in result.stderr) == (code, bool(code))
@@ -248,9 +251,26 @@ async def test_a_node_reads_the_values_that_only_the_log_refers_to(tmp_path: Pat
     name = leader.take_snapshot()
     numbers = {"replaced": leader.upload(b"a"), "needed": leader.upload(b"a")}
     leader.back_up()
-    numbers["unarchived"] = leader.upload(b"b")
+    numbers["unarchived"] = leader.upload(b"a")
     leader.objects(OLD).remove(numbers[lost], 5)
     stores = Mock(**{"values.stores.of.return_value": BackupStore(copy_of_store(leader, tmp_path))})
     snapshots = Snapshots(Mock(), stores, Executors(), running=lambda: leader, cluster=lambda: CLUSTER)
 
     assert bool(await snapshots.log_damage(await snapshots.manifest(name))) == (lost == "needed")
+
+
+@pytest.mark.parametrize("reserved", ["never", "before", "after"])
+def test_a_backup_with_unread_values_is_not_called_sound(tmp_path: Path, monkeypatch, reserved: str) -> None:
+    monkeypatch.setattr(latest, "memory_available", lambda: 0)
+    leader = Leader(tmp_path)
+    leader.upload(b"a")
+    number = leader.apply(ReserveObject(5, 60_000)).object if reserved == "before" else 0
+    leader.take_snapshot()
+    leader.apply(Put(b"small", b"1"))
+    if reserved != "never":
+        leader.upload(b"b", number=number)
+    leader.back_up()
+    command = ("backup", "verify", "--from", BackupStore(copy_of_store(leader, tmp_path)).url)
+
+    assert (": sound: " if reserved == "never" else ": partly verified: ") in run(*command).stdout
+    assert document_of(*command)["partial"] == (reserved != "never")
