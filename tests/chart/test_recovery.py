@@ -4,6 +4,7 @@ import subprocess
 
 import pytest
 
+from cluster.kubernetes.plan import Progress
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Workload
 from tests.chart.rendering import container, objects, one, pod_of
@@ -13,13 +14,20 @@ REQUEST = {"cluster": LOST, "survivor": 2}
 KILLED = "kill -9 $PPID"
 
 
+def workload_of(manifests):
+    statefulset = one(manifests, "StatefulSet")
+    return Workload(statefulset | {"metadata": statefulset["metadata"] | {"uid": "1"}})
+
+
 @pytest.fixture
 def start(tmp_path):
     """Runs the init container, and returns the arguments of the recovery, or "" if there was no attempt."""
     (tmp_path / "node").mkdir()
     attempt = tmp_path / "attempt"
 
-    def run(manifests, outcome="exit 0", *, hours_later=0, cluster=LOST, options="--strict"):
+    def run(
+        manifests, outcome="exit 0", *, hours_later=0, cluster=LOST, options="--strict", stage="finished"
+    ):
         programs = {
             "raftkv": f'[ "$3" != --help ] || exec echo {options}\necho "$@" >{attempt}\n{outcome}',
             "date": f'[ "$1" != -r ] || exec /bin/date "$@"\n'
@@ -36,8 +44,17 @@ def start(tmp_path):
             "RAFTKV_DATA_DIR": str(tmp_path / "node"),
             "RAFTKV_NAME": "kv-raftkv-2",
         }
-        command = container(pod_of(manifests), "recover")["command"]
-        subprocess.run(command, env=environment, check=outcome != KILLED)
+        if cluster is None:
+            (tmp_path / "node/identity.json").unlink()
+        (init,) = pod_of(manifests)["spec"]["initContainers"]
+        record = workload_of(manifests).progress_manifest(Progress(stage=stage), "")
+        for variable in init["env"]:
+            source = variable.get("valueFrom", {}).get("configMapKeyRef", {})
+            if source.get("name") == record["metadata"]["name"]:
+                assert source["optional"]
+                if source["key"] in record["data"]:
+                    environment[variable["name"]] = record["data"][source["key"]]
+        subprocess.run(init["command"], env=environment, check=outcome != KILLED)
         return attempt.read_text()
 
     return run
@@ -123,3 +140,15 @@ def test_the_commands_drill_is_sized_from_the_node_and_gets_no_traffic(limit, ex
         not one(manifests, "Service", "kv-raftkv")["spec"]["selector"].items()
         <= helper["metadata"]["labels"].items()
     )
+
+
+@pytest.mark.parametrize("stage", ["begun", "stopped", "finished"])
+def test_a_pod_that_the_command_has_emptied_restores_no_second_cluster(start, stage):
+    manifests = objects({"restore": {"enabled": True, "from": "file:///a", "newClusterId": LOST}})
+    assert bool(start(manifests, cluster=None, stage=stage)) == (stage == "finished")
+
+
+def test_the_command_cancels_an_undecided_request(start, requested):
+    assert not start(requested, stage="begun")
+    assert not start(requested)
+    assert start(objects({"recover": REQUEST | {"attempt": 1}}, existing=requested))

@@ -15,6 +15,11 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
           echo "WARNING: this volume does not belong to restore.newClusterId. To replace its data, run raftkv kubernetes recover"
         exit 0
       fi
+      if [ -n "${RECOVERY_UNFINISHED:-}" ]; then
+        echo "NOT RESTORED: raftkv kubernetes recover has not finished, so this pod waits for its cluster."
+        echo "To restore instead, delete the ConfigMap {{ include "raftkv.fullname" . }}-recovery, and then the pods"
+        exit 0
+      fi
       {{- with .Values.restore.until }}
       if [ "$(date +%s)" -ge "$(date -d {{ squote . }} +%s)" ]; then
         echo "restore.until has passed: the volume stays empty"
@@ -119,6 +124,8 @@ expected to watch. These rules are in the script so that they also protect a rel
           finish "nothing to recover: this volume belongs to cluster ${found:-none}, and recover.cluster is $lost"
       fi
       [ "$(date +%s)" -lt "$((since + 3600))" ] || reject "the request is more than an hour old"
+      [ -z "${RECOVERY_UNFINISHED:-}" ] ||
+        reject "raftkv kubernetes recover has not finished. Let it finish, or delete the ConfigMap ${survivor%-*}-recovery"
       if raftkv cluster recover --help | grep -q -e --strict; then set -- --strict --wait=30s --mirror="$mirror" "$@"; fi
       echo "checking the other members and the backup"
       raftkv cluster recover --unsafe --in-place --from "$RAFTKV_DATA_DIR" --data-dir "$RAFTKV_DATA_DIR" "$@" >"$record.log" 2>&1
@@ -142,6 +149,10 @@ expected to watch. These rules are in the script so that they also protect a rel
 {{- define "raftkv.likeNode" }}
   env:
     {{- include "raftkv.nodeEnv" . | nindent 4 }}
+    {{- /* `raftkv kubernetes recover` empties and restarts pods, which must not create a second cluster beside its own. */}}
+    - name: RECOVERY_UNFINISHED
+      valueFrom:
+        configMapKeyRef: {name: {{ printf "%s-recovery" (include "raftkv.fullname" .) | quote }}, key: join, optional: true}
     {{- with .Values.extraEnv }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
