@@ -87,6 +87,9 @@ class Situation(Struct, frozen=True):
     def copies(self) -> tuple[Data, ...]:
         return (*(each for each in self.volumes if each.cluster), *self.stores.backups)
 
+    def log_end_of(self, cluster: str) -> tuple[int, int]:
+        return max((each.log_end for each in self.copies if each.cluster == cluster), default=(0, 0))
+
 
 class Request(Struct, frozen=True):
     """The operator's options. `point` has those of `backup restore` that select a restore point."""
@@ -99,6 +102,12 @@ class Request(Struct, frozen=True):
 
     def accepts(self, revision: int) -> bool:
         return self.accept_loss is not None and revision <= self.accept_loss
+
+    def gives_up(self, backup: Backup) -> bool:
+        """A higher `accept_loss` alone is no consent, because it may be meant for another cluster."""
+        return self.accept_loss == backup.revision or (
+            self.accepts(backup.revision) and backup.url in self.lost_stores
+        )
 
 
 class Progress(Struct, frozen=True):
@@ -114,6 +123,7 @@ class Progress(Struct, frozen=True):
     source: str = ""
     created: str = ""
     retained: dict[str, str] = {}  # the PersistentVolume of each claim that was given up, by the claim's UID
+    log_end: tuple[int, int] = (0, 0)  # of the stopped source, if the request has a restore point
 
 
 class RecoveryPlan(Struct, frozen=True, kw_only=True):
@@ -143,10 +153,12 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
         )
 
 
-def make_plan(situation: Situation, request: Request, progress: Progress) -> RecoveryPlan:
-    """Raises Rejected."""
+def make_plan(situation: Situation, request: Request, progress: Progress, record: str = "") -> RecoveryPlan:
+    """`record` names the ConfigMap of `progress` in the notes. Raises Rejected."""
     is_created = any(each.cluster == progress.created for each in situation.copies)
-    is_interrupted = progress.stage == "stopped"
+    is_interrupted = progress.stage == "stopped" and not _is_outdated(
+        progress, situation, is_created=is_created
+    )
     selection = (request.cluster, request.point)
     is_same = selection in (("", ()), (progress.request.cluster, progress.request.point))
     notes: list[str] = []
@@ -154,6 +166,7 @@ def make_plan(situation: Situation, request: Request, progress: Progress) -> Rec
     if is_same and is_created:
         if any(selection):
             notes.append(f"This request was already carried out, and created cluster {progress.created}.")
+            notes.append(f"To repeat it, delete the ConfigMap {record} first.")
             request = replace(request, cluster="", point=())
         preferred = progress.created if is_interrupted else ""
     elif is_same and is_interrupted and not situation.serving:
@@ -174,6 +187,12 @@ def make_plan(situation: Situation, request: Request, progress: Progress) -> Rec
     # The operator agreed to lose the other clusters before this one was created.
     if not (is_interrupted and cluster == progress.created):
         losses += _rival_losses(situation, plan)
+    # A predecessor that nothing holds may have gone on serving after its successor was created.
+    losses += [
+        f"any write that is only on {each.pod}, which has revision {each.revision} of cluster {each.cluster}"
+        for each in situation.volumes
+        if each.cluster in _ancestors(cluster, situation.copies) and not each.is_held
+    ]
     spares = [
         each.pod
         for each in situation.spares
@@ -185,6 +204,16 @@ def make_plan(situation: Situation, request: Request, progress: Progress) -> Rec
         spares=tuple(spares),
         losses=tuple(losses),
         notes=(*notes, *_warnings(situation, plan)),
+    )
+
+
+def _is_outdated(progress: Progress, situation: Situation, *, is_created: bool) -> bool:
+    """Whether there may be writes that the operator of the interrupted run has not agreed to lose."""
+    if not is_created:
+        return bool(progress.request.point) and situation.log_end_of(progress.source) > progress.log_end
+    # That run held every volume that had other data.
+    return any(progress.created in each.predecessors for each in situation.copies) or any(
+        each.cluster not in ("", progress.created) and not each.is_held for each in situation.volumes
     )
 
 
@@ -261,7 +290,7 @@ def _choose_action(situation: Situation, request: Request, cluster: str) -> Reco
     backup = max(backups, key=lambda each: each.log_end, default=None)
     ahead = backup if backup and (newest is None or _is_ahead(backup, newest)) else None
     action: Literal["recover", "restore"]
-    if newest is not None and not request.point and (ahead is None or request.accepts(ahead.revision)):
+    if newest is not None and not request.point and (ahead is None or request.gives_up(ahead)):
         action, seed = "recover", newest.pod
         loss = f"any write that had not reached {seed}, which has revision {newest.revision}"
         loss += f". The backup has revision {ahead.revision}" if ahead else ""
@@ -353,13 +382,12 @@ def _warnings(situation: Situation, plan: RecoveryPlan) -> Iterator[str]:
     for each in situation.spares:
         if each.state in ("damaged", "unusable"):
             yield f"The retained volume of {each.pod} is {each.state}. Delete its claim before you scale up."
-    if plan.action != "repair" or _ancestors(plan.cluster, situation.copies):
-        return
+    lineage = {plan.cluster, *_ancestors(plan.cluster, situation.copies)}
     for cluster in sorted(
         {each.cluster for each in situation.stores.backups if each.is_local and each.has_writes}
     ):
-        if cluster != plan.cluster and plan.cluster not in _ancestors(cluster, situation.copies):
+        if lineage.isdisjoint({cluster, *_ancestors(cluster, situation.copies)}):
             yield (
-                f"WARNING: this cluster started empty, and has none of the data of cluster {cluster}, which "
+                f"WARNING: cluster {plan.cluster} has none of the data of cluster {cluster}, which "
                 f"ran in these pods. To restore that, add --cluster {cluster} --id latest."
             )

@@ -38,6 +38,7 @@ from cluster.kubernetes.plan import (
     Volume,
     make_plan,
 )
+from cluster.kubernetes.volume import OLD_DATA
 from cluster.kubernetes.workload import HELPER_SECONDS_MAX, Call, Operation, Workload, choose_statefulset
 
 POD_SECONDS_MAX = 600  # to pull an image and start a pod, or to stop one
@@ -45,6 +46,8 @@ NODE_SECONDS_MAX = 3600  # to load or receive the data, as in the chart's startu
 QUIET_SECONDS = 20  # A longer wait is explained.
 RESTARTS_MAX = 4  # A node that replaces its lost member restarts once or twice.
 NO_VOLUME = ""  # in place of a pod's name, selects the helper that mounts no member's volume
+_NO_ROOM = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
+_SPACE_ADVICE = f"If a volume is full, enlarge it, or delete the old data in /var/lib/raftkv/{OLD_DATA}*"
 
 _Result = TypeVar("_Result")
 
@@ -76,6 +79,21 @@ class Procedure:
         if self.workload.needs_token and not token:
             raise Rejected(
                 "the pods have no administrator token (auth.inPods): specify one with --token-file"
+            )
+
+    def report_leftovers(self) -> None:
+        """Only reports them, because another run may be active, and nothing is confirmed yet."""
+        if names := [each["metadata"]["name"] for each in self._other_helpers() if not _is_terminating(each)]:
+            self._report(
+                "The pods of another run count against quotas, and tie volumes to their machines. If that "
+                f"run has ended, delete them: `{self.kubectl_command} delete pod {' '.join(names)}`"
+            )
+        if any(
+            each["name"] == "restore" for each in self.workload.template["spec"].get("initContainers", ())
+        ):
+            self._report(
+                "WARNING: set restore.enabled=false after this recovery. Otherwise, pods that lose their "
+                "volumes can restore a second cluster."
             )
 
     def examine(self) -> Situation:
@@ -140,7 +158,10 @@ class Procedure:
             self._change(pod, "clear")
             self._change(pod, "release")
         self._dismiss(set(self._helpers) - {NO_VOLUME})
-        self._wait("every pod to be a ready member", partial(self._check_ready, plan), NODE_SECONDS_MAX)
+        try:
+            self._wait("every pod to be a ready member", partial(self._check_ready, plan), NODE_SECONDS_MAX)
+        except NotYet as error:
+            raise RecoveryError(f"{error}. {_SPACE_ADVICE}") from error
         self._save(replace(self.progress, stage="finished"))
         return plan.cluster
 
@@ -201,6 +222,13 @@ class Procedure:
                     f"the machine {machine} does not respond, and {pod} may still be running there. Bring it "
                     f"back, or make sure that it is powered off and run `kubectl delete node {machine}`"
                 ) from None
+            if pod in self.workload.pods and any(each in _describe(helper) for each in _NO_ROOM):
+                raise Rejected(
+                    f"the volume of {pod} may be intact, but no pod can be scheduled to examine it: "
+                    f"{_describe(helper)}\nUncordon its machine, or make room there. If the volume is lost, "
+                    f"set the reclaim policy of the PersistentVolume {self.volume_of(pod)} to Retain, and "
+                    f"run `{self.kubectl_command} delete pvc/data-{pod} pod/{pod}`"
+                ) from None
             # A pod's network is created only after its volumes are mounted.
             if not helper["status"].get("podIP"):
                 return Volume(pod=pod, state="unusable", problem=f"it can't be mounted: {_describe(helper)}")
@@ -212,10 +240,13 @@ class Procedure:
         self._save(
             replace(progress, stage="begun", retained={}) if progress.stage == "finished" else progress
         )
+        self._delete(self._other_helpers())
+
+    def _other_helpers(self) -> list[Object]:
         own = {helper["metadata"]["name"] for helper, _ in self._helpers.values()}
-        self._delete(
-            [each for name, each in self._pods().items() if self.workload.is_helper(each) and name not in own]
-        )
+        return [
+            each for name, each in self._pods().items() if self.workload.is_helper(each) and name not in own
+        ]
 
     def _create_cluster(self, plan: RecoveryPlan, before: Situation) -> tuple[str, dict[str, Volume]]:
         """Returns the ID of the committed cluster, and the state of the stopped members."""
@@ -233,7 +264,8 @@ class Procedure:
             usable.append(plan.seed)
         try:
             self._stop(usable)
-            self._save(replace(self.progress, stage="stopped", created=""))
+            log_end = self.examine().log_end_of(plan.cluster) if plan.request.point else (0, 0)
+            self._save(replace(self.progress, stage="stopped", created="", log_end=log_end))
             self._report(f"writing the new cluster on the volume of {plan.seed}")
             cluster, output = msgspec.json.decode(
                 self._change(plan.seed, "build", plan=plan), type=tuple[str, str]
@@ -339,7 +371,7 @@ class Procedure:
                 raise RecoveryError(
                     f"{name} keeps exiting: see `{self.kubectl_command} logs {name}`. "
                     f"If its data is the cause, run `raftkv member remove {name}` to have it replaced, or "
-                    "restore the backup with --id latest"
+                    f"restore the backup with --id latest. {_SPACE_ADVICE}"
                 )
         raise NotYet("; ".join(f"{name}: {_describe(pod)}" for name, pod in waiting.items()))
 
@@ -394,9 +426,19 @@ class Procedure:
         ).decode()
 
     def _create_helper(self, pod: str) -> None:
-        if pod not in self._helpers:
-            manifest = self.workload.helper_manifest(pod, self._machine_of(pod) if pod else "")
-            self._helpers[pod] = self._kubectl.save(manifest), self._kubectl.now_s()
+        if pod in self._helpers:
+            return
+        try:
+            helper = self._kubectl.save(
+                self.workload.helper_manifest(pod, self._machine_of(pod) if pod else "")
+            )
+        except RecoveryError as error:
+            if pod or "forbidden" not in str(error):
+                raise
+            # A LimitRange or a quota may allow no more, and only a large drill needs more.
+            self._report(f"retrying with the memory limit of a member: {error}")
+            helper = self._kubectl.save(self.workload.helper_manifest(pod, "", memory_factor=1))
+        self._helpers[pod] = helper, self._kubectl.now_s()
 
     def _machine_of(self, pod: str) -> str:
         """An earlier run's helper may keep the volume attached to a machine that the pod has left."""

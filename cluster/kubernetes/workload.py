@@ -118,23 +118,28 @@ class Workload:
         metadata = self._metadata(name=self.progress_map) | ({"resourceVersion": version} if version else {})
         return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
 
-    def helper_manifest(self, pod: str, machine: str) -> Object:
+    def helper_manifest(self, pod: str, machine: str, *, memory_factor: int = DRILL_MEMORY_FACTOR) -> Object:
         """Returns an idle copy of a member's pod. Without `pod`, it mounts no member's volume, and is large
         enough for a drill. `machine` is where the volume is attached, if anywhere."""
         template = copy.deepcopy(self.template)
         spec, container = template["spec"], node_container(template)
-        for field in ("args", "ports", "startupProbe", "readinessProbe", "livenessProbe", "lifecycle"):
-            container.pop(field, None)
+        for each in spec["containers"]:
+            for field in ("ports", "startupProbe", "readinessProbe", "livenessProbe", "lifecycle"):
+                each.pop(field, None)
+        del container["args"]
         container["command"] = ["tini", "--", "sleep", str(HELPER_SECONDS_MAX)]
         container["workingDir"] = "/"  # The default is on the volume, which may be broken.
-        container["resources"] = _helper_resources(container.get("resources", {}), is_drill=not pod)
-        spec["containers"] = [container]
-        # The user's own init containers may fetch credentials, but must not touch the data of a running node.
-        spec["initContainers"] = [
-            each
-            for each in spec.get("initContainers", ())
-            if all(mount["name"] != "data" for mount in each.get("volumeMounts", ()))
-        ]
+        container["resources"] = _helper_resources(
+            container.get("resources", {}), memory_factor, is_drill=not pod
+        )
+        # The user's own containers may give access to the store, but must not touch a running node's data.
+        for kind in ("initContainers", "containers"):
+            spec[kind] = [
+                each
+                for each in spec.get(kind, ())
+                if each is container or all(mount["name"] != "data" for mount in each.get("volumeMounts", ()))
+            ]
+        spec["activeDeadlineSeconds"] = HELPER_SECONDS_MAX  # A sidecar never exits by itself.
         spec.pop("topologySpreadConstraints", None)
         spec["affinity"] = {
             kind: rule for kind, rule in spec.get("affinity", {}).items() if kind == "nodeAffinity"
@@ -182,7 +187,7 @@ class Workload:
         return f"Suspend any GitOps controller or pipeline that applies the StatefulSet {self.name}"
 
 
-def _helper_resources(node: Object, *, is_drill: bool) -> Object:
+def _helper_resources(node: Object, memory_factor: int, *, is_drill: bool) -> Object:
     """A member's helper must fit on that member's machine, so it requests little. It loads data only while
     the node is stopped, whose request is then unused."""
     limits, requests = (
@@ -192,5 +197,5 @@ def _helper_resources(node: Object, *, is_drill: bool) -> Object:
     if not is_drill:
         requests = {"cpu": "50m", "memory": "64Mi"}
     elif match := re.fullmatch(r"([0-9.]+)(.*)", str(limits.get("memory", ""))):
-        limits["memory"] = f"{Decimal(match[1]) * DRILL_MEMORY_FACTOR}{match[2]}"
+        limits["memory"] = f"{Decimal(match[1]) * memory_factor}{match[2]}"
     return {"limits": limits, "requests": requests}

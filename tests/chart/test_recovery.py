@@ -152,3 +152,12 @@ def test_the_command_cancels_an_undecided_request(start, requested):
     assert not start(requested, stage="begun")
     assert not start(requested)
     assert start(objects({"recover": REQUEST | {"attempt": 1}}, existing=requested))
+
+
+def test_a_helper_keeps_the_sidecars_that_do_not_use_the_data():
+    proxy = {"name": "proxy", "image": "proxy"}
+    reader = {"name": "reader", "image": "reader", "volumeMounts": [{"name": "data", "mountPath": "/d"}]}
+    manifests = objects(
+        {"extraContainers": [proxy | {"ports": [{"containerPort": 80, "hostPort": 80}]}, reader]}
+    )
+    assert workload_of(manifests).helper_manifest("", "")["spec"]["containers"][1:] == [proxy]

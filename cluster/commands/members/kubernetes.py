@@ -136,9 +136,10 @@ def recover(
 
 def run(procedure: Procedure, request: Request, *, dry_run: bool, yes: bool) -> None:
     """Raises RecoveryError."""
+    procedure.report_leftovers()
     situation = procedure.examine()
     _print("Situation", _describe_situation(situation))
-    plan = make_plan(situation, request, procedure.progress)
+    plan = make_plan(situation, request, procedure.progress, procedure.workload.progress_map)
     for note in plan.notes:
         click.echo(note)
     if procedure.progress.stage != "finished":

@@ -6,11 +6,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 
 from cluster.commands.members import kubernetes as command
-from cluster.kubernetes import plan
+from cluster.kubernetes import agent, plan
 from cluster.kubernetes.plan import RecoveryError, Rejected, Request
 from cluster.kubernetes.procedure import Procedure
 from cluster.kubernetes.workload import Workload
@@ -359,3 +361,146 @@ def test_the_deployment_is_checked_first():
     recover(world, name="kv", token="rkv_token")
     world.statefulset["spec"]["replicas"] = 0
     rejected(world, "kubectl scale")
+
+
+def forbid_pods(world, is_forbidden):
+    def save(manifest):
+        if manifest["kind"] == "Pod" and is_forbidden(manifest):
+            raise RecoveryError("the pod is forbidden")
+        return Simulation.save(world, manifest)
+
+    world.save = save
+
+
+def test_the_pods_that_use_up_a_quota_are_named(capsys):
+    world, request = strike("mistake none")
+    forbid_pods(world, lambda _: len(world.helpers()) >= 4)
+    killed(world, request, lambda: f"build {NAME}-0" in world.changes)
+    assert "delete pod" not in capsys.readouterr().out
+    rejected(world, "forbidden", kind=RecoveryError)
+    for name in capsys.readouterr().out.split("delete pod ")[1].split("`")[0].split():
+        del world.objects[f"pod/{name}"]
+    recover(world)
+    check_recovered(world, request)
+
+
+def test_a_repair_needs_no_more_memory_than_a_member():
+    world = Simulation(resources={"limits": {"memory": "8Gi"}})
+    forbid_pods(world, lambda pod: pod["spec"]["containers"][0]["resources"]["limits"]["memory"] != "8Gi")
+    world.lose("damaged", 0)
+    recover(world)
+    check_recovered(world)
+
+
+@pytest.mark.parametrize("lost", [(2,), (1, 2)])
+def test_a_restore_is_not_continued_after_the_old_cluster_has_taken_writes(lost):
+    world = Simulation()
+    killed(world, TO_REVISION_3, lambda: f"build {NAME}-0" in world.changes)
+    for pod in world.pods[1:]:
+        world.disk(pod).is_held = False
+    for helper in world.helpers():
+        world.delete(helper)
+    world.settle()
+    assert world.serving()
+    world.lose("damaged", *lost)
+    recover(world)
+    check_recovered(world)
+
+
+@pytest.mark.parametrize("reason", ["1 node(s) were unschedulable", "1 Insufficient cpu", "1 Too many pods"])
+def test_a_volume_on_a_machine_without_room_is_not_taken_for_lost(reason):
+    world, _ = strike("quorum broken")
+
+    def explain(_is_change):
+        for helper in world.helpers():
+            helper["status"]["conditions"] = [{"status": "False", "message": reason}]
+
+    world.before_request = explain
+    rejected(world, "Uncordon .* delete pvc/")
+    reason = "3 node(s) had volume node affinity conflict"
+    recover(world)
+    check_recovered(world)
+
+
+def copy_of(cluster, revision, *predecessors):
+    return {
+        "cluster": cluster,
+        "revision": revision,
+        "predecessors": predecessors,
+        "log_end": (1, revision),
+        "has_writes": True,
+    }
+
+
+def situation_of(volumes, *backups):
+    return plan.Situation(
+        tuple(
+            plan.Volume(pod=str(pod), state="stopped", voters=tuple("012"), **each)
+            for pod, each in enumerate(volumes)
+        ),
+        (),
+        plan.Stores(tuple(plan.Backup(url=STORE, time="noon", is_local=True, **each) for each in backups)),
+    )
+
+
+@pytest.mark.parametrize("predecessors", ["BA", "A"])
+def test_an_unfinished_run_does_not_outrank_a_later_cluster(predecessors):
+    situation = situation_of([copy_of("C", 900, *predecessors)], copy_of("B", 50, "A"))
+    assert plan.make_plan(situation, DEFAULT, plan.Progress("1", "stopped", DEFAULT, "A", "B")).cluster == "C"
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_predecessor_that_may_have_served_is_listed_as_a_loss(is_held):
+    situation = situation_of([copy_of("B", 50, "A"), copy_of("A", 900) | {"is_held": is_held}])
+    assert ("900 of cluster A" in str(plan.make_plan(situation, DEFAULT, plan.Progress()).losses)) != is_held
+
+
+@pytest.mark.parametrize("predecessors", ["", "E", "A"])
+def test_a_recovery_warns_of_an_unrelated_backup(predecessors):
+    situation = situation_of([copy_of("F", 5, *predecessors)], copy_of("A", 900))
+    assert ("--cluster A" in str(plan.make_plan(situation, DEFAULT, plan.Progress()).notes)) == (
+        predecessors != "A"
+    )
+
+
+@pytest.mark.parametrize(
+    ("revision", "stores", "action"), [(900, (), "restore"), (50, (), "recover"), (900, (STORE,), "recover")]
+)
+def test_a_later_backup_is_given_up_only_explicitly(revision, stores, action):
+    situation = situation_of([copy_of("A", 5)], copy_of("A", 50))
+    assert plan.make_plan(situation, Request("A", (), revision, stores), plan.Progress()).action == action
+
+
+def test_a_member_that_does_not_catch_up_points_to_the_old_data(monkeypatch):
+    world, _ = strike("member damaged")
+    monkeypatch.setattr(world, "_pending", lambda _: world.pods[:1])
+    with pytest.raises(RecoveryError, match="before-recovery-"):
+        recover(world)
+
+
+def test_a_finished_restore_says_how_to_repeat_it(capsys):
+    world, request = strike("mistake none")
+    recover(world, request)
+    recover(world, request)
+    del world.objects["configmap/" + capsys.readouterr().out.split("delete the ConfigMap ")[1].split()[0]]
+    recover(world, request)
+    assert len(world.served) == 3
+
+
+@pytest.mark.parametrize("operation", ["drill", "build"])
+@pytest.mark.parametrize("skips", [False, True])
+def test_the_options_reach_the_drill_and_the_restore(monkeypatch, tmp_path, operation, skips):
+    world, raftkv = Simulation(), Mock(side_effect=RecoveryError("far enough"))
+    world.context = ""
+
+    def run_agent(call):
+        return agent.Agent(call).run()
+
+    monkeypatch.setenv("RAFTKV_DATA_DIR", str(tmp_path / "node"))
+    monkeypatch.setattr(world, f"_{operation}", run_agent)
+    monkeypatch.setattr(agent, "_raftkv", raftkv)
+    monkeypatch.setattr(command, "Kubectl", lambda *_: world)
+    options = ["--to-time=2026-01-02T03:04:05.678Z", *["--skip-lost-values"] * skips]
+    result = CliRunner().invoke(command.recover, [NAME, "--yes", *options], catch_exceptions=False)
+    assert "far enough" in result.output
+    assert [each for each in raftkv.call_args.args if each.startswith(("--to-", "--skip-"))] == options
