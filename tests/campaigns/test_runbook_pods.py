@@ -30,7 +30,10 @@ from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.images import save_uncompiled_images
 from tests.support.authorities import download_environment
 
-pytestmark = pytest.mark.needs("namespaces", "kubernetes", "kubelet", "containerd", "helm", "uv")
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.needs("namespaces", "kubernetes", "kubelet", "containerd", "helm", "uv"),
+]
 
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 VALUES = {
@@ -65,7 +68,6 @@ def test_a_subchart_is_restored_after_its_pods_have_started_an_empty_cluster(on_
     on_pods(PodOperator.lose_all_volumes, "parent")
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("method", ["helm", "parent", "manifests"])
 def test_each_situation_is_recovered_and_the_cluster_can_be_maintained(on_pods, method):
     def scenario(operator):
@@ -76,7 +78,6 @@ def test_each_situation_is_recovered_and_the_cluster_can_be_maintained(on_pods, 
     on_pods(scenario, method)
 
 
-@pytest.mark.soak
 def test_a_restore_to_a_revision_survives_a_careless_operator(on_pods):
     def scenario(operator):
         old, kept = operator.status(), dict(operator.values)
@@ -108,7 +109,6 @@ def test_a_restore_to_a_revision_survives_a_careless_operator(on_pods):
     on_pods(scenario, "manifests")
 
 
-@pytest.mark.soak
 def test_a_site_fails_over_and_is_cloned(on_pods):
     on_pods(PodOperator.site_failure, "helm", owns_store=False)
 
