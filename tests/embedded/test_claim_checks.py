@@ -19,7 +19,8 @@ def survives_checks(claim, lock_holder: Mock) -> bool:
     supervisor = Supervisor((), Mock(lock_holder=lock_holder), ttl_s=0.01, stop_children=False)
     others = set(threading.enumerate())
     with supervisor.watching(claim) as is_held:
-        wait_until(lambda: lock_holder.call_count > 2 or others.issuperset(threading.enumerate()), "checks")
+        checkers = [each for each in set(threading.enumerate()) - others if "check_holder" in each.name]
+        wait_until(lambda: lock_holder.call_count > 2 or not any(t.is_alive() for t in checkers), "checks")
         return is_held()
 
 
