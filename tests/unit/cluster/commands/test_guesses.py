@@ -77,7 +77,7 @@ def test_a_mistake_is_answered_with_what_to_type(line, advice):
     assert (result.exit_code, advice in result.stderr) == (2, True), result.stderr
 
 
-@pytest.mark.parametrize("line", ["get a --limit 3", "lease grant 5 --json", "get a --force", "shop"])
+@pytest.mark.parametrize("line", ["get a --limit 3", "backup new-key --json", "get a --force", "shop"])
 def test_nothing_is_suggested_that_would_not_help(line):
     result = run(*line.split())
     assert result.exit_code == 2
