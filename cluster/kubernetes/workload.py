@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import re
+import string
 from decimal import Decimal
 from typing import Literal
 
@@ -18,6 +19,8 @@ from cluster.kubernetes.plan import Progress, RecoveryPlan, Rejected
 HELPER_SECONDS_MAX = 24 * 3600  # The helpers of a command that was killed end after this long.
 DRILL_MEMORY_FACTOR = 2  # A drill runs a node beside the state that it has read.
 _COMPONENT = "app.kubernetes.io/component"
+_SMALL_REQUESTS = {"cpu": "50m", "memory": "64Mi"}
+_UNITS = {"m": 1e-3, "k": 1e3, "M": 1e6, "G": 1e9, "Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30}
 
 Operation = Literal[
     "ask",
@@ -139,6 +142,8 @@ class Workload:
                 for each in spec.get(kind, ())
                 if each is container or all(mount["name"] != "data" for mount in each.get("volumeMounts", ()))
             ]
+            for each in spec[kind] if pod else ():
+                _reduce_requests(each.get("resources", {}))
         spec["activeDeadlineSeconds"] = HELPER_SECONDS_MAX  # A sidecar never exits by itself.
         spec.pop("topologySpreadConstraints", None)
         spec["affinity"] = {
@@ -195,7 +200,20 @@ def _helper_resources(node: Object, memory_factor: int, *, is_drill: bool) -> Ob
         for kind in ("limits", "requests")
     )
     if not is_drill:
-        requests = {"cpu": "50m", "memory": "64Mi"}
+        requests = dict(_SMALL_REQUESTS)
     elif match := re.fullmatch(r"([0-9.]+)(.*)", str(limits.get("memory", ""))):
         limits["memory"] = f"{Decimal(match[1]) * memory_factor}{match[2]}"
     return {"limits": limits, "requests": requests}
+
+
+def _reduce_requests(resources: Object) -> None:
+    """The kubelet rejects a helper whose containers don't all fit beside the member's own."""
+    requested = resources.get("limits", {}) | resources.get("requests", {})  # The default is the limit.
+    for name, small in _SMALL_REQUESTS.items():
+        if _amount(str(requested.get(name, 0))) > _amount(small):
+            resources.setdefault("requests", {})[name] = small
+
+
+def _amount(quantity: str) -> float:
+    number = quantity.rstrip(string.ascii_letters)
+    return float(number) * _UNITS.get(quantity.removeprefix(number), 1)

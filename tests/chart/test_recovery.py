@@ -161,3 +161,21 @@ def test_a_helper_keeps_the_sidecars_that_do_not_use_the_data():
         {"extraContainers": [proxy | {"ports": [{"containerPort": 80, "hostPort": 80}]}, reader]}
     )
     assert workload_of(manifests).helper_manifest("", "")["spec"]["containers"][1:] == [proxy]
+
+
+@pytest.mark.parametrize(
+    ("resources", "expected"),
+    [
+        ({"requests": {"cpu": "500m", "memory": "1G"}}, {"cpu": "50m", "memory": "64Mi"}),
+        ({"limits": {"cpu": "1", "memory": "1Gi"}}, {"cpu": "50m", "memory": "64Mi"}),
+        ({"limits": {"cpu": "10m", "memory": "65M"}}, None),  # A request must not exceed its limit.
+        ({"limits": {"memory": "1Gi"}, "requests": {"memory": "1e6"}}, {"memory": "1e6"}),
+    ],
+)
+def test_the_sidecars_of_a_helper_fit_on_the_members_machine(resources, expected):
+    proxy = {"name": "proxy", "image": "proxy", "resources": resources}
+    manifests = objects({"extraContainers": [proxy], "extraInitContainers": [proxy | {"name": "login"}]})
+    spec = workload_of(manifests).helper_manifest("kv-raftkv-0", "machine")["spec"]
+    for each in (spec["containers"][1], spec["initContainers"][0]):
+        assert each["resources"].get("requests") == expected
+        assert each["resources"].get("limits") == resources.get("limits")
