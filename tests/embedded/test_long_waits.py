@@ -101,12 +101,12 @@ def test_the_last_file_descriptors_are_spare(monkeypatch, purpose, spare: int, i
 
 async def test_watches_leave_the_spare_file_descriptors_to_other_requests(raftkv_node, monkeypatch) -> None:
     """Every descriptor is spare here. Using up the others would race with the node, which can close one."""
-    monkeypatch.setattr(sessions, "SPARE_FILES_MAX", 1024)
+    monkeypatch.setattr(sessions, "SPARE_FILES_MAX", 4096)
     monkeypatch.setattr(sessions, "SPARE_FILES_DIVISOR", 1)
     raftkv_node.client.put("news", "old")
     async with Client(raftkv_node.url, timeout_s=0.1) as client, AsyncExitStack() as stack:
-        stack.enter_context(open_files_max(1024))
-        with pytest.raises(Unavailable, match=r"client_limit: .* only 1024 files.*ulimit -n"):
+        stack.enter_context(open_files_max(4096))
+        with pytest.raises(Unavailable, match=r"client_limit: .* only 4096 files.*ulimit -n"):
             await start_watches(client, 1, stack)
         assert (await client.get("news", timeout_s=100)).value == b"old"
 
