@@ -149,7 +149,9 @@ class ListedRange:
 
     def _position(self, cursor: str) -> bytes:
         try:
-            raw = base64.b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True)
+            # With `altchars`, Python 3.15 would emit a warning for a client's "+" or "/".
+            standard = cursor.replace("-", "+").replace("_", "/")
+            raw = base64.b64decode(standard + "=" * (-len(cursor) % 4), validate=True)
             version, position, range_hash = msgspec.msgpack.decode(raw, type=tuple[int, bytes, bytes])
         except (ValueError, msgspec.MsgspecError) as error:
             raise BadRequest(

@@ -104,6 +104,7 @@ def test_parts_cover_a_selection_within_their_limits(keys_only, sizes, bytes_max
 
 @given(st.text(max_size=60))
 @example("AAAA")  # valid base64, so it reaches msgspec
+@example("0/")  # not in the URL-safe alphabet
 def test_arbitrary_text_is_rejected_as_a_cursor(text):
     with pytest.raises(BadRequest, match="cursor"):
         ListedRange().bounds(text)
