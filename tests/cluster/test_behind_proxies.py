@@ -231,7 +231,9 @@ def test_every_command(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         wait_until(lambda: (result := invoke(line)).exit_code == 0 and words in result.output, line)
 
     def run_json(line: str) -> dict:
-        return json.loads(run(f"{line} -o json"))
+        result = invoke(f"{line} -o json")
+        assert result.exit_code == 0, (line, result.output)
+        return json.loads(result.stdout)
 
     lines: list[str] = []
     monkeypatch.chdir(tmp_path)

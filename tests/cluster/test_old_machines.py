@@ -3,7 +3,6 @@
 import pytest
 
 from raftkv.client import OutcomeUnknown, Unavailable
-from raftkv.node.succession import FILE
 from tests.cluster.advice import operating
 from tests.support.waiting import wait_until
 
@@ -43,7 +42,7 @@ def test_old_members_stop_and_their_machines_join_the_recovered_cluster(tmp_path
         operator.sees("predecessor_running", "stop the old nodes")
         for name in ("n2", "n3"):
             operator.sees_exit(name, "move the directory away, add a member to the new cluster")
-        operator.start_fails("n2", f"delete {cluster.node_dir('n2') / FILE}")
+        operator.start_fails("n2", "stop the new one and run: raftkv cluster abandon")
         for name in ("n2", "n3"):
             assert any(cluster.node_dir(name).rename(tmp_path / name).glob("journal/*"))
             client.add_member(

@@ -26,7 +26,7 @@ class Sites(DeployedCluster):
         super().__init__(directory, STEADY, nodes=4, base_port=find_base_port(4))
         text = PAGE.read_text() + section("docs/disaster-recovery.md", "Other deployments")
         blocks = re.findall(r"```sh\n(.*?)```", text.replace("\\\n", ""), re.DOTALL)
-        self.lines = "".join(blocks).splitlines()
+        self.lines = re.sub(r"\s*&&\s*", "\n", "".join(blocks)).splitlines()
         self.serving = {}  # the page's flags for each node
         self.places = {"/var/lib/raftkv": str(self.node_dir("n4")), "/srv": str(directory)}
         self.place("10.1.0.4", "n4")
