@@ -87,6 +87,7 @@ def rehearse(sites, application):
     sites.places |= {"10.1.0.4:8500": f"127.0.0.1:{port}", "10.1.0.4:8501": f"127.0.0.1:{port + 1}"}
     sites.stop("n4")
     assert "It is a copy" in sites.follow()
+    subprocess.run(sites.words(), check=True)  # The page starts the copy only if it exists.
     serve, read = sites.words(), sites.words()
 
     # The commands of the real recovery, run by mistake, do no harm either.
