@@ -43,19 +43,19 @@ def _run(results: Results) -> str:
 
 
 def _headlines(results: Results) -> str:
-    rows = []
-    for case in (*cases.HEADLINES, cases.GET):
-        comparison = cases.against_fastest_peer(results, case)
-        rows.append(
-            [case.name, *_rates(results, case, (comparison.side, *PEERS)), _ratio(results, comparison)]
-        )
-    python = cases.PYTHON_PUT
-    rows.append(
-        [python.name, *_rates(results, python, (HTTP, *PEERS)), _ratio(results, python.against(ETCD))]
-    )
-    sustained = _ratio(results, cases.against_etcd(cases.SUSTAINED.name, RATE))
-    rows.append(["put, 64 clients, sustained", *_rates(results, cases.SUSTAINED, (GRPC, *PEERS)), sustained])
-    ratio = "Median per-round ratio to the fastest other system (95% interval)"
+    def row(name: str, case: cases.Traffic, comparison: Comparison) -> list[str]:
+        rates = _rates(results, case, (comparison.side, *PEERS))
+        if (ratio := results.ratio(comparison)) is None:
+            return [name, *rates, ""]
+        return [name, *rates, f"{ratio.median:.2f}" if verdicts.is_clear(ratio) else "unclear"]
+
+    bursts = (*cases.HEADLINES, cases.GET)
+    rows = [
+        *(row(case.name, case, cases.against_fastest_peer(results, case)) for case in bursts),
+        row(cases.PYTHON_PUT.name, cases.PYTHON_PUT, cases.PYTHON_PUT.against(ETCD)),
+        row("put, 64 clients, sustained", cases.SUSTAINED, cases.against_etcd(cases.SUSTAINED.name, RATE)),
+    ]
+    ratio = "Median per-round ratio to the fastest other system"
     table = markdown(["Requests per second", "raftkv", *PEERS, ratio], rows)
     return (
         f"{table}\n\nEach system has three nodes and syncs every write. {results.about.machine}.\n"

@@ -169,8 +169,8 @@ def test_each_kind_of_target_is_judged(case: str, side: str, meeting: float, mis
 
 def test_the_headlines_show_whichever_system_wins() -> None:
     ahead, behind = (pages.texts(run_with(PUT.name, NATS, scaled(by)))["headlines"] for by in (1, 5))
-    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 2.00 (2.00 to 2.00) |" in ahead
-    assert f"| {PUT.name} | 17,500 | 3,500 | **35,000** | 8,750 | 0.50 (0.50 to 0.50) |" in behind
+    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 2.00 |" in ahead
+    assert f"| {PUT.name} | 17,500 | 3,500 | **35,000** | 8,750 | 0.50 |" in behind
 
 
 @pytest.mark.parametrize(
@@ -180,10 +180,14 @@ def test_a_wide_ratio_is_shown_only_if_it_tells_who_is_ahead(factors: tuple[floa
     assert f"| {cell} |" in pages.texts(run_with(cases.FAILOVER, GRPC, scaled(*factors)))["failover"]
 
 
+def test_the_headlines_give_no_ratio_if_the_rounds_disagree() -> None:
+    assert "| unclear |" in pages.texts(run_with(PUT.name, NATS, scaled(1, 8)))["headlines"]
+
+
 def test_the_headlines_have_the_sustained_rate_and_the_default_build() -> None:
     text = pages.texts(run_with(PUT.name, cases.INTERPRETED, scaled(0.8)))["headlines"]
-    assert "| put, 64 clients, sustained | **14,000** | 3,500 |  |  | 4.00 (4.00 to 4.00) |" in text
-    assert "| put, 64 tasks, from Python | **17,500** | 3,500 |  |  | 5.00 (5.00 to 5.00) |" in text
+    assert "| put, 64 clients, sustained | **14,000** | 3,500 |  |  | 4.00 |" in text
+    assert "| put, 64 tasks, from Python | **17,500** | 3,500 |  |  | 5.00 |" in text
     assert "reaches 60% to 75%" in text
 
 
