@@ -44,9 +44,11 @@ validation:
   nav: {omitted_files: warn, not_found: warn, absolute_links: warn}
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 
-# Pages go by their own titles, in the groups of the last table in README.md.
+# Pages go by their own titles, and each section starts with those that most users need.
+# `scripts/docs write` generates docs/contents.md from this list.
 nav:
   - Overview: index.md
+  - All pages: contents.md
   - Getting started:
       - installing.md
       - tutorial.md

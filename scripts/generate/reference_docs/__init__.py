@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import yaml
 
 from cluster.cli import cli
 from cluster.commands.exit_codes import EXIT_CODES_HELP
@@ -45,6 +46,7 @@ def pages() -> dict[str, str]:
         "cli.md": _below_mark("cli.md", _command_line()),
         "client-reference.md": _below_mark("client-reference.md", client_reference()),
         "configuration.md": _below_mark("configuration.md", _settings()),
+        "contents.md": _contents(),
         "limits.md": _below_mark("limits.md", _limits()),
         "monitoring-reference.md": _below_mark("monitoring-reference.md", [*_status(), *_metrics()]),
     }
@@ -59,6 +61,28 @@ def _below_mark(name: str, parts: Iterable[str]) -> str:
     """Returns the page with its hand-written beginning, and `parts` in place of the rest."""
     page = (DOCS / name).read_text()
     return "\n\n".join([page[: page.index(MARK) + len(MARK)], *parts]) + "\n"
+
+
+def _contents() -> str:
+    """Returns the navigation of the site as a page, for those who read the manual on a Git host."""
+    lines = ["# All pages", "", "<!-- Generated from mkdocs.yml by `scripts/docs write`. -->"]
+    for entry in yaml.safe_load((DOCS.parent / "mkdocs.yml").read_text())["nav"]:
+        [(title, section)] = entry.items()
+        if isinstance(section, list):
+            lines += ["", f"## {title}", "", *_page_list(section)]
+    return "\n".join(lines) + "\n"
+
+
+def _page_list(entries: Sequence[Any]) -> Iterator[str]:
+    """An entry is the file name of a page, or maps a title to a list of entries."""
+    for entry in entries:
+        if isinstance(entry, str):
+            title = re.findall(r"(?m)^# (.+)", (DOCS / entry).read_text())[0]
+            yield f"- [{title}]({entry})"
+        else:
+            [(title, group)] = entry.items()
+            yield f"- {title}"
+            yield from (f"    {line}" for line in _page_list(group))
 
 
 def _settings() -> Iterator[str]:

@@ -152,5 +152,7 @@ def test_files_named_in_the_docs_exist(page: Path) -> None:
 
 
 def test_every_page_is_reachable_from_the_first_one() -> None:
-    linked = {Path(link).name for link in re.findall(r"\]\(([\w./-]+\.md)", (ROOT / "README.md").read_text())}
-    assert {page.name for page in (ROOT / "docs").glob("*.md")} - linked - {"index.md"} == set()
+    assert "](docs/contents.md)" in (ROOT / "README.md").read_text()
+    listed = re.findall(r"\]\(([\w-]+\.md)\)", (ROOT / "docs" / "contents.md").read_text())
+    pages = sorted(page.name for page in (ROOT / "docs").glob("*.md"))
+    assert sorted([*listed, "contents.md", "index.md"]) == pages, "edit mkdocs.yml and run scripts/docs write"
