@@ -43,7 +43,7 @@ def _run(results: Results) -> str:
 
 
 def _headlines(results: Results) -> str:
-    def row(name: str, case: cases.Traffic, comparison: Comparison) -> list[str]:
+    def row(name: str, case: Requests | Traffic | cases.Program, comparison: Comparison) -> list[str]:
         rates = _rates(results, case, (comparison.side, *PEERS))
         if (ratio := results.ratio(comparison)) is None:
             return [name, *rates, ""]
