@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Benchmarks the compiled build beside etcd, NATS KV and ZooKeeper, in short paired turns.
 
-    scripts/bench.py                    measures every published figure, in 33 minutes or more
+    scripts/bench.py                    measures every published figure, in 36 minutes or more
     scripts/bench.py --matrix           only idle nodes, failover and small requests
     scripts/bench.py --jobs [KEYS]      only the heavy jobs
     scripts/bench.py --parts deployed   only clusters with TLS, users and data, under load that lasts
@@ -62,8 +62,17 @@ from loadtest.bench.results import About, Results
 
 # The parts in their order, and their shares of --minutes. What one leaves over goes to the later ones. The
 # heavy jobs come last, because on a slow machine even their fewest rounds would use up the others' time.
-SHARES = {"idle": 0.01, "failover": 0.01, "requests": 0.14, "python": 0.12, "deployed": 0.22, "jobs": 0.5}
-MINUTES = 33
+SHARES = {
+    "idle": 0.01,
+    "failover": 0.01,
+    "requests": 0.13,
+    "python": 0.11,
+    "queues": 0.07,
+    "command": 0.01,
+    "deployed": 0.2,
+    "jobs": 0.46,
+}
+MINUTES = 36
 SYSTEMS = ("raftkv", "etcd", "nats", "zookeeper")
 OPERATIONS = ("put", "get", "stale")
 QUICK_ROUNDS = 3
@@ -201,6 +210,8 @@ def selected_parts(options: argparse.Namespace) -> list[str]:
         return ["failover"]
     if options.matrix is not None:
         return ["requests"] if options.matrix else ["idle", "failover", "requests"]
+    if options.queues:
+        return ["queues"]
     if options.jobs or options.watch:
         return ["jobs"]
     return options.parts or (["requests"] if options.bars or options.quick or options.combines else [*SHARES])
@@ -276,8 +287,8 @@ def main() -> int:
     if options.values_in_store is not None:
         return values_in_store.run(options.directory, options.values_in_store)
     if options.queues:
-        nats = Nats() if "nats" in options.systems else None
-        return queues.run(options.directory, options.rounds, Raftkv(cases.GRPC, programs.compiled()), nats)
+        ours = Raftkv(cases.GRPC, programs.compiled())
+        return measure(options) or queues.check_growth(options.directory, options.rounds, ours)
     if options.release:
         return regression.run(options.release, options.rounds, options.directory)
     if options.large_delete:
@@ -288,14 +299,14 @@ def main() -> int:
 def measure(options: argparse.Namespace) -> int:
     print("Building what is missing, which does not count towards --minutes.", flush=True)
     programs.go_program("load")
-    etcd = [Etcd()] if "etcd" in options.systems else []
+    etcd = [Etcd()] if "etcd" in options.systems and options.parts != ["queues"] else []
     if etcd and "python" in options.parts:
         programs.etcd_python_clients()
-    others: list[Cluster] = []
-    if {"idle", "requests"} & {*options.parts}:
-        others = [
-            new() for name, new in (("nats", Nats), ("zookeeper", ZooKeeper)) if name in options.systems
-        ]
+    tools = {"etcdctl": programs.etcdctl_version()} if etcd and "command" in options.parts else {}
+    has_all_peers = bool({"idle", "requests"} & {*options.parts})
+    nats = [Nats()] if "nats" in options.systems and (has_all_peers or "queues" in options.parts) else []
+    zookeeper = [ZooKeeper()] if "zookeeper" in options.systems and has_all_peers else []
+    others: list[Cluster] = [*nats, *zookeeper]
     ours, builds = Raftkv(cases.GRPC, programs.compiled()), other_builds(options.python)
     deployed = [
         Raftkv(cases.GRPC, programs.compiled(), is_deployed=True),
@@ -304,7 +315,7 @@ def measure(options: argparse.Namespace) -> int:
     if options.prepare:
         return 0
     framework = AiohttpWeb()
-    run = begin(options, options.keys, options.rounds, ours, *etcd, *others, framework)
+    run = begin(options, options.keys, options.rounds, ours, *etcd, *others, framework, **tools)
     jobs = [job for job in cases.jobs(run.results.about.keys) if job.name in WATCH_JOBS or not options.watch]
     steps: dict[str, Callable[[float], None]] = {
         "idle": partial(parts.idle, run, [ours, *etcd, *others]),
@@ -315,6 +326,8 @@ def measure(options: argparse.Namespace) -> int:
         "python": partial(
             parts.python, run, [ours, *etcd, *(each for each in builds if each.name == cases.CONTROL)]
         ),
+        "queues": partial(parts.work_queues, run, [ours, *nats]),
+        "command": partial(parts.command, run, [ours, *etcd]),
         "deployed": partial(parts.deployed, run, deployed),
         "jobs": partial(parts.heavy_jobs, run, [ours, *etcd], jobs=jobs),
     }
@@ -348,8 +361,11 @@ def other_builds(pythons: list[str]) -> list[Raftkv]:
     ]
 
 
-def begin(options: argparse.Namespace, keys: int, rounds: int, ours: Raftkv, *peers: Cluster) -> parts.Run:
-    versions = {"raftkv": ours.version()} | {peer.name: peer.version() for peer in peers}
+def begin(
+    options: argparse.Namespace, keys: int, rounds: int, ours: Raftkv, *peers: Cluster, **tools: str
+) -> parts.Run:
+    """`tools` has the versions of further programs."""
+    versions = {"raftkv": ours.version()} | {peer.name: peer.version() for peer in peers} | tools
     commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=ROOT, text=True).strip()
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     cores = f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()})"

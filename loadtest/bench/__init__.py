@@ -13,15 +13,15 @@ processes.py    starts and stops child processes, and reads their CPU time
 clusters.py     three nodes of each system
 load.py         drives the load generator in go/load
 python_load.py  the load generator for Python clients
+queues.py       the load on work queues, and a check of their cost with idle workers or delayed jobs
 aiohttp_server.py  a minimal `aiohttp.web` server, to compare with raftkv's own
-parts.py        takes the turns: idle nodes, failover, small requests, deployed clusters and heavy jobs
+parts.py        takes the turns of each part of a run
 loadtest.py     runs the k6 scripts against a local cluster
 
 These checks publish nothing, and fail beyond a limit:
 
 regression.py        the CPU time of small requests, against the latest release
 flat_cost.py         the cost of writes and restarts as the data grows, and the limit on memory
-queues.py            work queues beside NATS, and their cost with idle workers or delayed jobs
 values_in_store.py   more values than fit into memory, in a real Ceph
 clients.py           thousands of watches and new connections at the leader
 registrations.py     the recovery of 1,000 registered instances from an outage

@@ -39,6 +39,7 @@ SNAPSHOTS: Final = "snapshots"  # that the nodes have finished during the turn
 
 IDLE: Final = "idle"
 FAILOVER: Final = "failover"
+COMMAND: Final = "get one key"
 VALUE_BYTES: Final = 128
 
 Operation = Literal["put", "get", "stale", "uncached", "update"]
@@ -145,6 +146,34 @@ PYTHON_CASES: Final = (
 )
 
 
+QueueStep = Literal["add", "drain", "one at a time"]
+
+
+@dataclass(frozen=True, slots=True)
+class QueueLoad:
+    """Producers or workers of one queue. `target` is a multiple of the rate of NATS."""
+
+    name: str
+    step: QueueStep
+    clients: int
+    target: float | None = None
+
+    @property
+    def against_nats(self) -> Comparison:
+        return Comparison(self.name, RATE, HTTP, NATS)
+
+
+QUEUE_CASES: Final = (
+    QueueLoad("add, 1 producer", "add", 1),
+    QueueLoad("add, 16 producers", "add", 16, target=0.7),
+    QueueLoad("drain, 1 worker", "drain", 1),
+    QueueLoad("drain, 16 workers", "drain", 16, target=0.7),
+    QueueLoad("drain, 64 workers", "drain", 64, target=0.7),
+    QueueLoad("one job at a time, 1 worker", "one at a time", 1),
+    QueueLoad("one job at a time, 64 workers", "one at a time", 64),
+)
+
+
 @dataclass(frozen=True, slots=True)
 class Traffic:
     """Load on a deployed cluster. It has either a fixed rate or writers."""
@@ -207,7 +236,10 @@ def jobs(keys: int) -> list[Job]:
     ]
 
 
-def fastest(results: Results, case: Requests | Traffic | Program, sides: tuple[str, ...]) -> str:
+WithRate = Requests | Traffic | Program | QueueLoad
+
+
+def fastest(results: Results, case: WithRate, sides: tuple[str, ...]) -> str:
     return max(sides, key=lambda side: results.median(case.name, RATE, side) or 0)
 
 
@@ -244,5 +276,7 @@ def all_comparisons(results: Results) -> list[Comparison]:
         *(against_etcd(job.name, DURATION) for job in jobs(results.about.keys)),
         *(against_etcd(case.name, figure) for case in DEPLOYED_CASES for figure in case.figures),
         *(case.against(other) for case in PYTHON_CASES for other in case.sides if other != HTTP),
+        *(case.against_nats for case in QUEUE_CASES),
+        against_etcd(COMMAND, DURATION),
         against_etcd(FAILOVER, DURATION),
     ]

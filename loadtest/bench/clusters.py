@@ -155,6 +155,10 @@ class EtcdApi(Cluster):
         self._tls: ssl.SSLContext | None = None
         self._token = ""  # root's, once the cluster has users
 
+    @abstractmethod
+    def get_command(self, key: str) -> Sequence[str]:
+        """Returns the command line that reads a key from the leader."""
+
     def _start_nodes(self) -> None:
         if self._is_deployed:
             # The nodes run in this directory, so their flags name the files without it.
@@ -247,6 +251,9 @@ class Raftkv(EtcdApi):
         )
         return _output(self._python, "-I", "-c", program)
 
+    def get_command(self, key: str) -> Sequence[str]:
+        return [self._python, "-P", "-m", "raftkv", "get", f"--endpoints={self._urls[self.leader()]}", key]
+
     def snapshots(self) -> list[Snapshots]:
         def value(metric: str, page: str) -> int:
             (text,) = re.findall(rf"^raftkv_{metric} (.+)", page, re.MULTILINE)
@@ -293,6 +300,9 @@ class Etcd(EtcdApi):
 
     def version(self) -> str:
         return _output(self._program, "--version").split()[2]
+
+    def get_command(self, key: str) -> Sequence[str]:
+        return [programs.etcdctl(), "get", f"--endpoints={self._urls[self.leader()]}", key]
 
     def _command(self, node: int, data: Path) -> Sequence[str]:
         client, peers = self._urls[node], [f"{self._scheme}://{HOST}:{port + 1}" for port in self.ports]

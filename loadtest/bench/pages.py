@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtest.bench import cases, verdicts
-from loadtest.bench.cases import CPU, DURATION, ETCD, GRPC, HTTP, MEMORY, PEERS, RATE, Requests, Traffic
+from loadtest.bench.cases import CPU, DURATION, ETCD, GRPC, HTTP, MEMORY, PEERS, RATE, Requests
 from loadtest.bench.results import Comparison, Results, markdown
 
 PLACE: Final = re.compile(r"(<!-- measured: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -43,7 +43,7 @@ def _run(results: Results) -> str:
 
 
 def _headlines(results: Results) -> str:
-    def row(name: str, case: Requests | Traffic | cases.Program, comparison: Comparison) -> list[str]:
+    def row(name: str, case: cases.WithRate, comparison: Comparison) -> list[str]:
         rates = _rates(results, case, (comparison.side, *PEERS))
         if (ratio := results.ratio(comparison)) is None:
             return [name, *rates, ""]
@@ -134,6 +134,19 @@ def _python(results: Results) -> str:
     return markdown(["Operations per second", "raftkv", ETCD, "Ratio to etcd", *cpu], rows)
 
 
+def _queues(results: Results) -> str:
+    rows = [
+        [case.name, *_rates(results, case, (HTTP, cases.NATS)), _ratio(results, case.against_nats)]
+        for case in cases.QUEUE_CASES
+    ]
+    return markdown(["Jobs per second", "raftkv", "NATS JetStream", "Ratio to NATS"], rows)
+
+
+def _command(results: Results) -> str:
+    row = [cases.COMMAND, *_beside_etcd(results, cases.COMMAND, DURATION, _time)]
+    return markdown(["Time from start to exit", "raftkv", "etcdctl", "Ratio to etcdctl"], [row])
+
+
 def _cpu(results: Results) -> str:
     rows = [[case.name, *_beside_etcd(results, case.name, CPU, _time)] for case in cases.CPU_CASES]
     return markdown(["CPU time per request", "raftkv", ETCD, "Ratio to etcd"], rows)
@@ -209,6 +222,8 @@ PLACES: Final[Mapping[str, Callable[[Results], str]]] = {
     "headlines": _headlines,
     "requests": requests,
     "python": _python,
+    "queues": _queues,
+    "command": _command,
     "cpu": _cpu,
     "framework": _framework,
     "builds": _builds,
@@ -223,7 +238,7 @@ def _versions(results: Results) -> str:
     return ", ".join(f"{system} {version}" for system, version in results.about.versions.items())
 
 
-def _rates(results: Results, case: Requests | Traffic | cases.Program, sides: Sequence[str]) -> list[str]:
+def _rates(results: Results, case: cases.WithRate, sides: Sequence[str]) -> list[str]:
     """Shows the highest in bold."""
     cells = {side: _median(results, case.name, RATE, side, _count) for side in sides}
     best = cases.fastest(results, case, tuple(sides))

@@ -1,13 +1,17 @@
-"""Takes the turns of a run's parts: idle nodes, failover, small requests, Python programs, deployed clusters
-and heavy jobs.
+"""Takes the turns of a run's parts: idle nodes, failover, small requests, Python programs, queues, the
+command line, deployed clusters and heavy jobs.
 
 A turn that fails is recorded with its error, and the others go on.
 """
 
 from __future__ import annotations
 
+import asyncio
+import os
 import random
+import subprocess
 import time
+from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -17,8 +21,8 @@ from itertools import count
 from pathlib import Path
 from typing import Final, TypeVar
 
-from loadtest.bench import cases, verdicts
-from loadtest.bench.cases import Job, Program, Requests, Traffic
+from loadtest.bench import cases, queues, verdicts
+from loadtest.bench.cases import Job, Program, QueueLoad, Requests, Traffic
 from loadtest.bench.clusters import Cluster, EtcdApi, Raftkv, Snapshots, running
 from loadtest.bench.load import JOB_S_MAX, Generator, Report
 from loadtest.bench.processes import POLL_SECONDS, Failed, peak_memory_bytes
@@ -228,7 +232,7 @@ def _figures_of(report: Report, cluster: Cluster, before: Sequence[float]) -> Fi
 
 def python(run: Run, clusters: Sequence[Cluster], deadline: float) -> None:
     """Each cluster has Python processes of its own, which talk to the leader."""
-    sides = {cases.HTTP if cluster.name == cases.GRPC else cluster.name: cluster for cluster in clusters}
+    sides = _python_sides(clusters)
     generators: dict[tuple[str, bool], Generator] = {}
     with ExitStack() as current:
         for number in run.rounds("python", deadline):
@@ -252,10 +256,51 @@ def python(run: Run, clusters: Sequence[Cluster], deadline: float) -> None:
                     )
 
 
+def _python_sides(clusters: Sequence[Cluster]) -> dict[str, Cluster]:
+    return {cases.HTTP if cluster.name == cases.GRPC else cluster.name: cluster for cluster in clusters}
+
+
 def _program(case: Program, generator: Generator, figures: Figures) -> None:
     report = generator.run_python(case, case.turn_s)
     figures[cases.RATE] = report.requests / report.seconds
     figures[cases.CLIENT_CPU] = report.client_cpu_s / report.requests
+
+
+def work_queues(run: Run, clusters: Sequence[Cluster], deadline: float) -> None:
+    with running(clusters, run.directory):
+        for number in run.rounds("queues", deadline):
+            for case in cases.QUEUE_CASES:
+                for side, cluster in _shuffled(list(_python_sides(clusters).items())):
+                    settle(clusters, snapshots_of=[cluster])
+                    run.take_turn(case.name, side, number, partial(_queue_load, case, cluster))
+
+
+def _queue_load(case: QueueLoad, cluster: Cluster, figures: Figures) -> None:
+    try:
+        figures[cases.RATE] = asyncio.run(queues.turn(cluster, case.step, case.clients)).jobs_per_s
+    except Exception as error:  # Each client has its own errors.
+        raise Failed(repr(error)) from error
+
+
+def command(run: Run, clusters: Sequence[EtcdApi], deadline: float) -> None:
+    """Times each system's command-line tool from start to exit."""
+    key, value = b"key", b"v" * cases.VALUE_BYTES
+
+    def get(cluster: EtcdApi, figures: Figures) -> None:
+        words, began = cluster.get_command(key.decode()), time.monotonic()
+        result = subprocess.run(words, env={**os.environ, **cluster.environment}, capture_output=True)
+        if result.returncode or value not in result.stdout:
+            raise Failed(f"{words[0]} did not print the value: {result.stderr[-200:]!r}")
+        figures[cases.DURATION] = time.monotonic() - began
+
+    with running(clusters, run.directory):
+        for cluster in clusters:
+            cluster.post(0, "kv/put", key=b64encode(key).decode(), value=b64encode(value).decode())
+            get(cluster, {})  # This fills the page cache, and writes Python's bytecode.
+        for number in run.rounds("command", deadline):
+            for cluster in _shuffled(clusters):
+                settle(clusters)
+                run.take_turn(cases.COMMAND, cluster.name, number, partial(get, cluster))
 
 
 def deployed(run: Run, clusters: Sequence[EtcdApi], deadline: float) -> None:

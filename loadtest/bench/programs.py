@@ -49,6 +49,16 @@ def etcd() -> str:
         raise Unavailable(f"etcd is not installed, and {error}") from error
 
 
+def etcdctl() -> str:
+    if installed := shutil.which("etcdctl"):
+        return installed
+    raise Unavailable("etcdctl is missing. Install Debian's etcd-client, or leave `command` out of --parts")
+
+
+def etcdctl_version() -> str:
+    return _run(etcdctl(), "version").split()[2]
+
+
 @cache
 def etcd_python_clients() -> Path:
     """Returns a directory for PYTHONPATH. They use the grpcio and protobuf of this environment."""

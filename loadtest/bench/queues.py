@@ -1,8 +1,7 @@
 """Work queues from Python, beside a NATS JetStream work queue that also syncs every write.
 
 Each producer and worker has its own client, all in this process. A worker takes one job at a time, and waits
-until its completion is acknowledged. The check fails if idle workers or delayed jobs make a job more
-expensive for the nodes.
+until its completion is acknowledged.
 """
 
 from __future__ import annotations
@@ -11,28 +10,19 @@ import asyncio
 import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from loadtest.bench.cases import VALUE_BYTES
-from loadtest.bench.clusters import Cluster, Nats, Raftkv
+from loadtest.bench.cases import VALUE_BYTES, QueueStep
+from loadtest.bench.clusters import Cluster, Nats, Raftkv, running
 from raftkv.client import Client, Put
 
 JOB: Final = b"j" * VALUE_BYTES
 JOBS: Final = 256  # in one turn
 TIMEOUT_S: Final = 100
-CASES: Final = (
-    ("add", 1),
-    ("add", 16),
-    ("drain", 1),
-    ("drain", 16),
-    ("drain", 64),
-    ("one at a time", 1),
-    ("one at a time", 64),
-)
 IDLE_WORKERS: Final = 1_000
 DELAYED_JOBS: Final = 100_000
 GROWTH_MAX: Final = 1.1
@@ -50,29 +40,16 @@ class Turn(NamedTuple):
     cpu_ms: float  # per job, in all nodes together
 
 
-def run(directory: Path, rounds: int, ours: Raftkv, nats: Nats | None) -> int:
-    clusters = [ours, *filter(None, [nats])]
-    with ExitStack() as stack:
-        for cluster in clusters:
-            cluster.start(directory)
-            stack.callback(cluster.stop)
-            cluster.leader()
-        for case, clients in CASES:
-            turns = [[asyncio.run(turn(each, case, clients)) for each in clusters] for _ in range(rounds)]
-            rates = [median(each.jobs_per_s for each in side) for side in zip(*turns, strict=True)]
-            peer = (
-                f", NATS {rates[1]:.0f}, ratio {median(a.jobs_per_s / b.jobs_per_s for a, b in turns):.2f}"
-                if nats
-                else ""
-            )
-            print(f"{case}, {clients} clients, jobs per second: raftkv {rates[0]:.0f}{peer}", flush=True)
+def check_growth(directory: Path, rounds: int, ours: Raftkv) -> int:
+    """Returns 1 if idle workers or delayed jobs make a job more expensive for the nodes."""
+    with running([ours], directory):
         return int(max(asyncio.run(growths(ours, rounds))) > GROWTH_MAX)
 
 
 async def growths(ours: Raftkv, rounds: int) -> list[float]:
     """Returns how many times as much CPU time a job takes with idle workers, and behind delayed jobs."""
 
-    async def growth(label: str, case: str, clients: int, name: str = "") -> float:
+    async def growth(label: str, case: QueueStep, clients: int, name: str = "") -> float:
         pairs = [(await turn(ours, case, 1), await turn(ours, case, clients, name)) for _ in range(rounds)]
         ratio = median(loaded.cpu_ms / plain.cpu_ms for plain, loaded in pairs)
         print(
@@ -95,7 +72,7 @@ async def growths(ours: Raftkv, rounds: int) -> list[float]:
     return [idle, await growth(f"{DELAYED_JOBS:,} delayed jobs", "drain", 1, "delayed")]
 
 
-async def turn(cluster: Cluster, case: str, clients: int, name: str = "") -> Turn:
+async def turn(cluster: Cluster, case: QueueStep, clients: int, name: str = "") -> Turn:
     name, address = name or next(_NAMES), cluster.addresses[cluster.leader()]
     connect = _nats if isinstance(cluster, Nats) else _raftkv
     finished: asyncio.Queue[None] = asyncio.Queue()
@@ -130,10 +107,10 @@ async def turn(cluster: Cluster, case: str, clients: int, name: str = "") -> Tur
         result = Turn(
             JOBS / (time.monotonic() - began), 1000 * (sum(cluster.cpu_seconds()) - cpu_before_s) / JOBS
         )
-        while running := [
+        while unfinished := [
             worker for worker in workers if worker.cancel()
         ]:  # nats-py can swallow a cancellation.
-            await asyncio.wait(running, timeout=5)
+            await asyncio.wait(unfinished, timeout=5)
     return result
 
 

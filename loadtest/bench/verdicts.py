@@ -85,6 +85,7 @@ def targets(results: Results) -> Iterator[tuple[str, bool]]:
         (cases.against_fastest_peer(results, cases.STALE_GET), 1),
         (cases.against_etcd(cases.SUSTAINED.name, RATE), 2),
         *((case.against(ETCD), case.target) for case in cases.PYTHON_CASES if case.target),
+        *((case.against_nats, case.target) for case in cases.QUEUE_CASES if case.target),
     ):
         if ratio := results.ratio(comparison):
             yield f"{comparison} is {ratio}, at least {least}", ratio.median >= least

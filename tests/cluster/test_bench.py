@@ -30,6 +30,15 @@ def test_failover_is_measured_and_leaves_no_data(run: parts.Run, monkeypatch: py
     assert list(run.directory.iterdir()) == [run.path]
 
 
+@pytest.mark.soak
+def test_queues_and_the_command_line_are_measured(run: parts.Run) -> None:
+    parts.work_queues(run, [Raftkv(cases.GRPC)], PASSED_DEADLINE)
+    parts.command(run, [Raftkv(cases.GRPC)], PASSED_DEADLINE)
+    assert run.results.failed() == []
+    assert all(run.results.median(case.name, cases.RATE, cases.HTTP) for case in cases.QUEUE_CASES)
+    assert run.results.median(cases.COMMAND, cases.DURATION, cases.GRPC)
+
+
 @pytest.mark.soak  # It builds the load generator.
 @pytest.mark.needs("go")
 def test_every_small_request_gets_the_right_response(run: parts.Run) -> None:

@@ -41,6 +41,7 @@ def complete_turns() -> Iterator[Turn]:
     sides |= {job.name: (GRPC, ETCD) for job in cases.jobs(ABOUT.keys)}
     sides |= {case.name: (GRPC, ETCD) for case in cases.DEPLOYED_CASES}
     sides |= {cases.FAILOVER: (GRPC, ETCD), cases.IDLE: (GRPC, *cases.PEERS)}
+    sides |= {case.name: (HTTP, NATS) for case in cases.QUEUE_CASES} | {cases.COMMAND: (GRPC, ETCD)}
     for case, its_sides in sides.items():
         for side in its_sides:
             for number in range(SAMPLES_MIN):
@@ -124,6 +125,8 @@ def test_a_case_goes_on_until_it_is_settled(side: str, factors: tuple[float, ...
         (cases.CPU_CASES[0].name, ETCD),
         ("hash", ETCD),
         *((case.name, ETCD) for case in cases.DEPLOYED_CASES),
+        (cases.QUEUE_CASES[0].name, NATS),
+        (cases.COMMAND, ETCD),
         (cases.FAILOVER, GRPC),
         (cases.IDLE, GRPC),
     ],
@@ -152,6 +155,7 @@ def test_runs_agree_where_their_intervals_overlap(factors: tuple[float, ...], di
         (cases.PYTHON_PUT.name, ETCD, 2.4, 2.6),
         (cases.STALE_GET.name, ZOOKEEPER, 1.9, 2.1),
         (cases.CPU_CASES[0].name, GRPC, 1.9, 2.1),
+        (cases.QUEUE_CASES[1].name, NATS, 3.5, 3.6),
         ("hash", GRPC, 3.9, 4.1),
         (cases.SNAPSHOTTING.name, GRPC, 5.9, 6.1),
         (cases.SUSTAINED.name, ETCD, 1.9, 2.1),
