@@ -19,8 +19,8 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     journal/              the log on this node's disk
     snapshot/             all data at one moment, on this node's disk
     backup/               snapshots and the log in a store outside the cluster, and restores from it
-    values/               large and offloaded values in that store, and their cache in memory
-    replicas/             keeps that store and its mirror complete: the scrub, repairs, and moves
+    tiered/               large and offloaded values in that store, and their cache in memory
+    backup_repair/        keeps that store and its mirror complete: the scrub, repairs, and moves
     kv/                   the state machine: the data, and the commands that change it. No I/O
     net/                  addresses, name resolution and TLS
     system/               the clock, control groups, threads, and files that people edit
@@ -67,7 +67,7 @@ Life of a GET
        (`raft/requests/read_index.py`). A follower requests that index from the leader. Concurrent reads
        share a round. With `--read-lease`, a recent round is enough.
     3. Once this node has applied that index, it responds from its own memory. An offloaded value comes from
-       its cache or from the backup store (`values/resolver.py`).
+       its cache or from the backup store (`tiered/resolver.py`).
     With `consistency=stale` it responds at once, and reports the revision that it has applied.
 
 Life of a watch

@@ -15,13 +15,13 @@ from raftkv.backup.layout.snapshots import read_object_table
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Recovered, Target
 from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup_repair.check import Check
 from raftkv.encryption import DiskKeys
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.journal.disk import OsDisk
 from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.model import Membership
 from raftkv.node.drill import MEMORY_FACTOR
-from raftkv.replicas.check import Check
 from raftkv.service.resources import memory_available
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
@@ -65,7 +65,7 @@ def verify_latest(check: Check, cluster: str) -> dict[str, Any]:
     damaged = {each.snapshot for each in check.store.catalogue(cluster).snapshots if each.damage}
     if snapshot is not None and snapshot.id in damaged:  # It has become readable again.
         check.record_snapshot(cluster, snapshot.id)
-    if problem := check.values(cluster, machine):
+    if problem := check.problem_with_values(cluster, machine):
         raise SnapshotDamaged(problem)
     time_ms = recovered.time_ms or (0 if snapshot is None else snapshot.time_ms)
     return {

@@ -37,6 +37,7 @@ from raftkv.backup.older.markers import has_copied_values
 from raftkv.backup.restore import restore_plan
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Recovered, Target, recover
+from raftkv.backup_repair.check import Check
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, ConfigError, Fatal, StoreUnavailable
 from raftkv.kv.machine import Machine
@@ -51,7 +52,6 @@ from raftkv.node.restore import (
     restore,
 )
 from raftkv.peers.identity import generate_id, unfinished_claimant
-from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import time_of
 from raftkv.system.phrases import counted, phrase
 

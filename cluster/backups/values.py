@@ -16,18 +16,18 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import has_copied_values, load_move, mark_copied_values
 from raftkv.backup.restore.recovery import Recovered
 from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup_repair.check import Check, problem_with
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Item
-from raftkv.replicas.check import Check, problem_with
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader
 from raftkv.system.phrases import byte_size, phrase
-from raftkv.values.copying import copy_values, describe_lost, live_objects, read_pieces
-from raftkv.values.objects import Objects
+from raftkv.tiered.copying import copy_values, describe_lost, live_objects, read_pieces
+from raftkv.tiered.objects import Objects
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,12 +77,12 @@ async def survey(
         return await query_node(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
 
     nodes = list(await asyncio.gather(*(query(url) for url in client.endpoints)))
-    cluster = asked_cluster(nodes)
+    cluster = most_common_cluster(nodes)
     missing = unqueried(in_same_cluster(with_other_clusters_marked(nodes, cluster)))
     discovered = await asyncio.gather(*(query(url, name) for name, url in missing.items()))
     is_internal = _are_silent(discovered) and await _is_outside(client, nodes, timeout_s)
     nodes += [replace(node, is_internal=is_internal) for node in discovered]
-    nodes = in_order(with_other_clusters_marked(nodes, cluster or asked_cluster(nodes)))
+    nodes = in_order(with_other_clusters_marked(nodes, cluster or most_common_cluster(nodes)))
     if cluster and ",".join(url.partition("://")[2] for url in client.endpoints) == DEFAULT_HOSTS:
         # The default endpoints are a guess. One that belongs to no member is not reported as a failed node.
         return [node for node in nodes if node.name or node.access_denied]
@@ -108,7 +108,7 @@ def _are_silent(nodes: Sequence[Node]) -> bool:
     return bool(nodes) and not any(node.status or node.access_denied for node in nodes)
 
 
-def asked_cluster(endpoints: Sequence[Node]) -> str:
+def most_common_cluster(endpoints: Sequence[Node]) -> str:
     """Returns the id of the cluster that most endpoints belong to. In a tie, the first endpoint wins. Raft
     terms can't decide this, because those of two clusters are unrelated."""
     counts = Counter(node.cluster for node in endpoints if node.cluster)

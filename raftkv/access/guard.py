@@ -67,7 +67,7 @@ class Guard:
     - `tokens` returns the token table of this node's applied state.
     - `refresh` is a read barrier, which brings that state up to date. It may raise RaftkvError.
     - `issuers` verifies the tokens of identity providers, if this node trusts any.
-    - `notes` verifies a member's signed statement about a client's certificate (`certificates.py`).
+    - `attestations` verifies a member's signed statement about a client's certificate (`certificates.py`).
     - `sign_ins` issues and verifies the expiring tokens of users who have signed in with a password.
 
     A node that lacks one of the last three rejects the tokens of that kind.
@@ -80,14 +80,14 @@ class Guard:
         refresh: Callable[[], Awaitable[None]],
         *,
         issuers: Issuers | None = None,
-        notes: Attestations | None = None,
+        attestations: Attestations | None = None,
         sign_ins: SignIns | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.hasher = hasher
         self._refresh = refresh
         self._issuers = issuers
-        self._attestations = notes
+        self._attestations = attestations
         self._sign_ins = sign_ins
         self._clock = clock
         self._cache = TokenCache(tokens)

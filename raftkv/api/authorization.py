@@ -16,7 +16,7 @@ Two checks depend on replicated state. A lease may be used by whoever may write 
 `permit_lease` looks those keys up. And a follower authorizes a write against its own state, which may be
 behind, so the leader checks each forwarded write again (`authorize_forwarded`).
 
-`admission.guard` is None while authentication is off.
+`access_control.guard` is None while authentication is off.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ DENIED: Final = frozenset({401, 403, 429})
 
 def authorize_route(request: Request) -> None:
     """Authorizes the route and the query. `permit` authorizes what is actually read or written."""
-    admission, route = request.pipeline.admission, request.route
-    key = None if admission.guard is None else guarded_key(request)
-    admission.admit(request.caller, route, key, request.query)
-    request.touched = admission.begin_audit(route, key, request.query)
+    access_control, route = request.pipeline.access_control, request.route
+    key = None if access_control.guard is None else guarded_key(request)
+    access_control.admit(request.caller, route, key, request.query)
+    request.touched = access_control.begin_audit(route, key, request.query)
 
 
 def permit(request: Request, operation: KeyAccess) -> None:
@@ -58,7 +58,7 @@ def permit(request: Request, operation: KeyAccess) -> None:
 def permit_another(request: Request, operation: KeyAccess) -> None:
     """Like `permit`, but does not replace `Request.permitted`, the operation that is authorized again after a
     wait."""
-    if request.pipeline.admission.guard is not None:
+    if request.pipeline.access_control.guard is not None:
         request.recheck_rights()
         operation.permit(request.caller)
     if request.touched is not None:
@@ -77,7 +77,7 @@ def permit_lookup(request: Request, lookup: Lookup) -> None:
 def _note_keys(request: Request, touched: AccessedKeys, operation: KeyAccess) -> None:
     request.touched = None  # It stays None if `check_touched` raises NotAudited, so that nothing is recorded.
     operation.permit(touched)
-    request.pipeline.admission.audit.check_touched(touched)
+    request.pipeline.access_control.audit.check_touched(touched)
     request.touched = touched
 
 
@@ -99,7 +99,7 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
 
     This does nothing on a follower, whose write the leader will check.
     """
-    if request.admission.guard is None or not request.service.leads:
+    if request.access_control.guard is None or not request.service.leads:
         return  # the leader checks again, with the newest state
     request.recheck_rights()
     _check_lease_keys(request.service, request.caller, lease)
@@ -114,7 +114,7 @@ def permit_renewal(request: Request, ids: Iterable[int]) -> None:
     check again. On a follower, raises NotLeader if the request has to be relayed to the leader."""
     if not request.may_forward:
         request.service.check_leads()
-    if request.admission.guard is not None:
+    if request.access_control.guard is not None:
         request.recheck_rights()
         for lease in ids:
             _check_lease_keys(request.service, request.caller, lease)
@@ -129,9 +129,11 @@ def _check_lease_keys(service: KVService, caller: Caller, lease: int) -> None:
         )
 
 
-def forwarded_check(service: KVService, admission: AccessControl) -> Callable[[str, Command], None] | None:
+def forwarded_check(
+    service: KVService, access_control: AccessControl
+) -> Callable[[str, Command], None] | None:
     """Returns the check for forwarded writes, or None while they need no token."""
-    guard = admission.guard
+    guard = access_control.guard
     return None if guard is None else partial(authorize_forwarded, service, guard)
 
 
@@ -153,7 +155,7 @@ def audit_request(request: Request, status: int) -> None:
     """Records an administrator's action, unless the leader has done so, and the keys that were used."""
     route = request.endpoint.route
     if route is not None and route.audited and not request.went_to_leader and status not in DENIED:
-        request.admission.audit.done(
+        request.access_control.audit.done(
             request.caller.who,
             request.log_name,
             status=status,
@@ -167,7 +169,7 @@ def audit_request(request: Request, status: int) -> None:
 def audit_denial(request: Request, error: RaftkvError) -> None:
     """Records the error if it is a denial. The pipeline does this for an error that becomes the response, so
     a handler must do it for one that it reports within a stream."""
-    request.admission.audit_denial(request.caller, request.log_name, error, request.request_id)
+    request.access_control.audit_denial(request.caller, request.log_name, error, request.request_id)
 
 
 def audit_keys(request: Request, status: int) -> None:
@@ -180,12 +182,12 @@ def audit_keys(request: Request, status: int) -> None:
 
 def check_auditable(request: Request, operation: Command | Get) -> None:
     """Raises NotAudited if `audit_operation` would have to record the operation, and could not."""
-    request.admission.audit.check_touched(_keys_of(operation))
+    request.access_control.audit.check_touched(_keys_of(operation))
 
 
 def audit_operation(request: Request, operation: Command | Get, status: int) -> None:
     """Records an operation that has a status of its own, such as a line of a batch."""
-    if request.admission.audit.writes:
+    if request.access_control.audit.writes:
         _record(request, _keys_of(operation), status)
 
 
@@ -211,7 +213,7 @@ def _is_dry_run(operation: object) -> bool:
 def _record(request: Request, touched: AccessedKeys, status: int) -> None:
     if request.went_to_leader or status in DENIED:
         return
-    request.admission.audit.touched(
+    request.access_control.audit.touched(
         request.caller.who,
         request.log_name,
         touched,

@@ -42,7 +42,7 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
     """Revokes a lease. With authentication on, only the leader can serve this, because it must authorize and
     audit the lease's current keys. With authentication off, it is a write like any other."""
     command = requested = EndLease(lease)
-    if request.admission.guard is not None:
+    if request.access_control.guard is not None:
         permit(request, requested)
         entry = (await leader_read(request)).leases.get(lease)
         permit_lease(request, lease, ends=True)

@@ -100,8 +100,8 @@ from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.writes.dispatch import ForwardedIntake
 from raftkv.system.clock import seconds_until
-from raftkv.values.cache import Read, Values, when_read
-from raftkv.values.resolver import filled, has_offloaded_value
+from raftkv.tiered.cache import Read, Values, when_read
+from raftkv.tiered.resolver import filled, has_offloaded_value
 from raftkv.wire.content import INTEGRITY_HEADERS, BodyClaims
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import origin_form, parse_timeout, split_target
@@ -139,7 +139,7 @@ class Pipeline(RequestPipeline):
     def __init__(
         self,
         service: KVService,
-        admission: AccessControl,
+        access_control: AccessControl,
         router: Router,
         *,
         limits: Limits,
@@ -151,19 +151,19 @@ class Pipeline(RequestPipeline):
         published_urls: dict[str, str],
     ) -> None:
         self.service = service
-        self.admission = admission
+        self.access_control = access_control
         self.router = router
         self.limits = limits
         self.accounting = accounting
         self._request_counts = accounting.requests
-        self.turns = scheduler
+        self.scheduler = scheduler
         self.requests = requests
         self.spawn = spawn
         self.published_urls = published_urls
         self.causes = Causes()
         self.relay = Relay(service, limits, credentials)
         self._consensus = service.consensus  # Reading `machine` from here avoids a property call.
-        authorizer = partial(forwarded_check, service, admission)
+        authorizer = partial(forwarded_check, service, access_control)
         service.consensus.on_forwarded(ForwardedIntake(service.consensus, service.writes, authorizer).accept)
 
     async def serve(
@@ -175,7 +175,7 @@ class Pipeline(RequestPipeline):
         `method` is from the request line, or None if the endpoint is known already, as with gRPC. `ops` means
         that the request came to the listener for probes and metrics, which needs no token.
         """
-        if request.headers.get("Origin") in self.admission.sites.origins and not ops:
+        if request.headers.get("Origin") in self.access_control.sites.origins and not ops:
             _allow_origin(request)
             if method == b"OPTIONS":
                 return Response(204, fields=PREFLIGHT)
@@ -217,8 +217,8 @@ class Pipeline(RequestPipeline):
         except RaftkvError as error:
             rejected, is_open = error.bare(), False
         else:
-            self.admission.check_site(request.head, request.route)
-            self.admission.check_cluster(request.head)
+            self.access_control.check_site(request.head, request.route)
+            self.access_control.check_cluster(request.head)
             is_open = request.route.access == "open"
         if not ops and not is_open:
             await self._authenticate(request)
@@ -233,12 +233,12 @@ class Pipeline(RequestPipeline):
         connection = request.connection
         route = request.endpoint.route  # None if nothing matches the request
         if route is not None and route.is_for_monitoring:
-            monitor = self.admission.identify_monitor(request.head, connection.certificate)
+            monitor = self.access_control.identify_monitor(request.head, connection.certificate)
             if monitor is not None:
                 request.caller = monitor
                 return
         try:
-            request.caller = await self.admission.identify(
+            request.caller = await self.access_control.identify(
                 request.head, connection.certificate, deadline=request.deadline, address=connection.who
             )
         except Unauthenticated as error:
@@ -272,13 +272,13 @@ class Pipeline(RequestPipeline):
         Returns False, having done nothing, if the request needs `serve`. That includes a request that can't
         be authenticated or decoded, so that both paths report errors in the same order.
         """
-        admission = self.admission
-        guarded = admission.guard is not None
+        access_control = self.access_control
+        guarded = access_control.guard is not None
         try:
             if request.head.predecessors:
-                admission.check_cluster(request.head)
+                access_control.check_cluster(request.head)
             if guarded:
-                request.caller = admission.known_caller(request.head, request.connection.certificate)
+                request.caller = access_control.known_caller(request.head, request.connection.certificate)
             plan = request.endpoint.decode(request)  # type: ignore[misc]  # only such endpoints come here
             if not self._can_start(request, plan):
                 return False
@@ -286,7 +286,7 @@ class Pipeline(RequestPipeline):
             return False
         request.plan = plan
         try:
-            is_checked = guarded or admission.audit.writes
+            is_checked = guarded or access_control.audit.writes
             if is_checked:
                 self._count_and_authorize(request, plan)
             if type(plan) is Write:
@@ -324,7 +324,7 @@ class Pipeline(RequestPipeline):
     def _count_and_authorize(self, request: Request, plan: RequestPlan) -> None:
         if request.caller is not request.connection.caller:
             request.connection.identified(request)
-        self.admission.check_rate(request.caller)
+        self.access_control.check_rate(request.caller)
         authorize_route(request)
         if type(plan) is Lookup:
             permit_lookup(request, plan)

@@ -98,7 +98,7 @@ class Reader:
         except Forbidden as error:
             audit_denial(self._request, error)
             raise
-        return WatchedRange(self._request.admission, self._request.caller, access, (start, end))
+        return WatchedRange(self._request.access_control, self._request.caller, access, (start, end))
 
     def before_write(self, key: Key) -> Record | None:
         """Returns the record that the caller is about to overwrite. This needs only the permission to write,
@@ -328,7 +328,9 @@ class RangeView(View):
         return self._request.service.watches.changed(ranges, after, deadline=deadline, glob=glob)
 
     def watch(self) -> WatchedRange:
-        return WatchedRange(self._request.admission, self._authorized, self._access, (self.start, self.end))
+        return WatchedRange(
+            self._request.access_control, self._authorized, self._access, (self.start, self.end)
+        )
 
     async def _pause(self) -> None:
         await time_slices.take_next(self._request)
@@ -405,11 +407,11 @@ class WatchedRange:
     """Authorized access to the changes of `keys`. Unlike a view, it does not keep its request in memory,
     because a node may have many thousands of idle watches."""
 
-    __slots__ = ("_access", "_admission", "_authorized", "keys")
+    __slots__ = ("_access", "_access_control", "_authorized", "keys")
 
-    def __init__(self, admission: AccessControl, caller: Caller, access: KeyAccess, keys: Range) -> None:
+    def __init__(self, access_control: AccessControl, caller: Caller, access: KeyAccess, keys: Range) -> None:
         self.keys: Final = keys
-        self._admission = admission
+        self._access_control = access_control
         self._authorized = caller
         self._access = access
 
@@ -420,7 +422,7 @@ class WatchedRange:
 
     def recheck(self) -> None:
         """Raises Unauthenticated or Forbidden once the caller may no longer read the range."""
-        caller = self._admission.current_rights(self._authorized)
+        caller = self._access_control.current_rights(self._authorized)
         if caller is not self._authorized:
             self._access.permit(caller)
             self._authorized = caller

@@ -53,7 +53,7 @@ from raftkv.metrics import RequestTimes
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import Freshness
 from raftkv.system.clock import Deadline
-from raftkv.values.cache import Read
+from raftkv.tiered.cache import Read
 from raftkv.wire.body import Body, BodyConnection
 from raftkv.wire.headers import Routing, media_type
 from raftkv.wire.parsing import body_too_large, check_key, decoded, quoted
@@ -213,11 +213,11 @@ class RequestPipeline(Protocol):
     """The part of `pipeline.Pipeline` that a request uses."""
 
     service: KVService
-    admission: AccessControl
+    access_control: AccessControl
     limits: Limits
     accounting: ClientAccounting
     published_urls: dict[str, str]  # by member name; see `published.py`
-    turns: Scheduler  # grants time slices on the event loop to expensive requests
+    scheduler: Scheduler  # grants time slices on the event loop to expensive requests
 
     async def execute(self, request: Request, plan: RequestPlan) -> Response | Streamed: ...
 
@@ -405,8 +405,8 @@ class Request:
         return self.pipeline.limits
 
     @property
-    def admission(self) -> AccessControl:
-        return self.pipeline.admission
+    def access_control(self) -> AccessControl:
+        return self.pipeline.access_control
 
     @property
     def route(self) -> Route:
@@ -472,16 +472,16 @@ class Request:
         return (
             (self.head.routing or self.endpoint.routing) == "forward"  # `self.routing` would cost a call.
             and not self.endpoint.is_administrative
-            and ("Authorization" not in self.head.headers or self.pipeline.admission.guard is not None)
+            and ("Authorization" not in self.head.headers or self.pipeline.access_control.guard is not None)
         )
 
     def recheck_rights(self) -> None:
         """Call this after a wait, before the request reads or writes more. It continues if its token's
         current rights still allow it. Otherwise this raises Unauthenticated or Forbidden."""
-        admission = self.pipeline.admission
-        caller = admission.current_rights(self.caller)
+        access_control = self.pipeline.access_control
+        caller = access_control.current_rights(self.caller)
         if caller is not self.caller:
-            admission.admit(caller, self.route, guarded_key(self), self.query)
+            access_control.admit(caller, self.route, guarded_key(self), self.query)
             if self.permitted is not None:
                 self.permitted.permit(caller)
             self.caller = caller

@@ -1,7 +1,7 @@
 """Makes an expensive request wait for a time slice on the event loop.
 
 A *time slice* is a request's turn to block the loop. Taking turns keeps expensive requests from starving
-cheap ones and Raft's heartbeats. `Pipeline.turns` is the scheduler (`scheduler.py`) that decides the order.
+cheap ones and Raft's heartbeats. `Pipeline.scheduler` (`scheduler.py`) decides the order.
 
 A time slice needs no release. It ends with the current iteration of the loop, so take it right before the
 work.
@@ -49,7 +49,7 @@ async def take_for_write(request: Request) -> None:
     memory."""
     try:
         async with asyncio.timeout(seconds_until(request.deadline)):
-            await request.pipeline.turns.take(request.client)
+            await request.pipeline.scheduler.take(request.client)
     except TimeoutError:
         raise Overloaded(
             f"after {request.timeout_s:g} s, this request was still queued behind large requests and was not "
@@ -61,7 +61,7 @@ async def take_for_write(request: Request) -> None:
 
 async def take_next(request: Request) -> None:
     """Waits for a time slice for the next part of a large response, without a timeout."""
-    await request.pipeline.turns.take(request.client, continuation=True)
+    await request.pipeline.scheduler.take(request.client, continuation=True)
 
 
 async def take_for_scan(request: Request) -> None:
@@ -120,10 +120,10 @@ async def take_for_range(request: Request, command: Command) -> int:
     await take_for_write(request)
     request.recheck_rights()
     # Hold other expensive requests back while the nodes apply this write.
-    request.pipeline.turns.keep(keys * SECONDS_PER_KEY)
+    request.pipeline.scheduler.keep(keys * SECONDS_PER_KEY)
     return keys
 
 
 def charge(request: Request, *, keys: int, size_bytes: int = 0) -> None:
     """Charges the caller for an applied write of `size_bytes` that scanned `keys` keys."""
-    request.pipeline.turns.spent(request.client, size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)
+    request.pipeline.scheduler.spent(request.client, size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)

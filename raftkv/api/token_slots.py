@@ -18,7 +18,7 @@ from raftkv.kv.tokens import TOKENS_MAX, Token, TokenTable
 
 # The last slots are reserved. Half are for administrators of a prefix (*teams*) that have few tokens, and
 # half for cluster-wide administrators.
-TOKENS_KEPT: Final = TOKENS_MAX // 4
+TOKENS_RESERVED: Final = TOKENS_MAX // 4
 REMOVED_MAX: Final = 32  # the limit per request, which keeps the request short
 
 
@@ -26,7 +26,7 @@ async def free_expired_slots(request: Request) -> int:
     """Revokes expired tokens if few slots are left. Call this before a token or a user is added. Returns how
     many tokens and users still need a slot. Raises NotLeader."""
     tokens = request.service.machine.tokens
-    if tokens.count < TOKENS_MAX - TOKENS_KEPT:
+    if tokens.count < TOKENS_MAX - TOKENS_RESERVED:
         return tokens.count
     request.service.check_leads()
     ended = [token for token in tokens if _has_ended(token, tokens)]

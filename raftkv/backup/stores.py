@@ -1,9 +1,9 @@
 """The stores that one node can reach, and which of them is the cluster's.
 
 The replicated membership lists the cluster's stores by id (`StoreList`). A node's flags say how to reach
-stores, and which one its operator wants. The two differ during a migration (`replicas/migration.py`), and on
-a node with outdated flags. Such a node still uses the recorded store, for its backups and for its clients'
-values.
+stores, and which one its operator wants. The two differ during a migration (`backup_repair/migration.py`),
+and on a node with outdated flags. Such a node still uses the recorded store, for its backups and for its
+clients' values.
 
 A recorded URL is only a hint where to look, because it leaves out which Ceph cluster is meant. A node tries
 each *route* (a connection with particular settings) that it has to that URL, and reads the id there.

@@ -1,6 +1,6 @@
 """The HTTP server: builds the pipeline, and owns the listeners, the connections and what they share.
 
-This is where the API is put together: the handlers of `rest/`, access control (`admission`), and the pipeline
+This is where the API is put together: the handlers of `rest/`, access control, and the pipeline
 of `api/`. No request passes through this module. Connections call the pipeline themselves, and see the server
 only as a `connection.Server`. What is left here concerns all connections at once: the periodic check of their
 timeouts, dropping them after the process was paused, and stopping.
@@ -55,7 +55,7 @@ from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.writes.dispatch import NODE_OWNER
 from raftkv.system.build import VERSION
 from raftkv.system.clock import deadline_in
-from raftkv.values.status import values_samples
+from raftkv.tiered.status import values_samples
 from raftkv.wire.headers import Routing
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.origins import AllowedSites
@@ -95,7 +95,8 @@ class ApiServer:
         "_tasks",
         "_timeout_check",
         "_unready_checks",
-        "admission",
+        "access_control",
+        "accounting",
         "bytes_received",
         "bytes_sent",
         "connections",
@@ -107,7 +108,6 @@ class ApiServer:
         "hasher",
         "heads",
         "last_client",
-        "ledger",
         "limits",
         "listeners",
         "memory",
@@ -140,7 +140,7 @@ class ApiServer:
         tasks_only: bool = False,
         security: Security | None = None,
         issuers: Issuers | None = None,
-        notes: Attestations | None = None,
+        attestations: Attestations | None = None,
         sign_ins: SignIns | None = None,
         requests: RequestLog | None = None,
         away_s: float = PAUSE_THRESHOLD_S,
@@ -158,7 +158,7 @@ class ApiServer:
         tasks_only         turns off the fast path of HTTP/1.1, which changes no response
         security           TLS and `--auth`. Its API credentials are also used to call older nodes.
         issuers            verifies the identities of clients
-        notes              lets members vouch for a client's certificate when they relay a request
+        attestations       lets members vouch for a client's certificate when they relay a request
         sign_ins           issues and verifies the expiring tokens of users with a password
         requests           logs and traces requests that have ended
         away_s             a pause of the process that lasts this long drops all connections
@@ -179,10 +179,10 @@ class ApiServer:
         # State shared by all connections.
         self.connections: MutableSet[AnyConnection] = set()
         self.watch_streams: set[WatchStream] = set()
-        self.ledger = ClientAccounting(limits, resources.memory_limit())  # tracks each client's resources
-        self.slots = self.ledger.slots  # the budget for connections, streams and watches
+        self.accounting = ClientAccounting(limits, resources.memory_limit())  # tracks each client's resources
+        self.slots = self.accounting.slots  # the budget for connections, streams and watches
         self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
-        self.memory = self.ledger.memory  # the budget for incomplete requests and unread responses
+        self.memory = self.accounting.memory  # the budget for incomplete requests and unread responses
         # Large values may use half of `memory`. Downloads get only a part of that half, so that stalled ones
         # leave space for uploads.
         self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
@@ -210,10 +210,12 @@ class ApiServer:
             self.hasher,
             partial(_refresh_tokens, service),
             issuers=issuers,
-            notes=notes,
+            attestations=attestations,
             sign_ins=sign_ins,
         )
-        self.admission = AccessControl(self.guard, service, sites, audit, notes, required=needs_tokens)
+        self.access_control = AccessControl(
+            self.guard, service, sites, audit, attestations, required=needs_tokens
+        )
         self.heads = Heads(limits, sites)
         self._snapshot_operations = Operations()
         self.pipeline = self._make_pipeline(route, other, cluster_name)
@@ -234,10 +236,10 @@ class ApiServer:
         native_handlers = handlers(node_handlers, self._snapshot_operations, self)
         return Pipeline(
             self.service,
-            self.admission,
+            self.access_control,
             Router(native_handlers, other, self.limits, self.metrics, routing=route),
             limits=self.limits,
-            accounting=self.ledger,
+            accounting=self.accounting,
             scheduler=scheduler,
             requests=self.requests,
             spawn=self._spawn,
@@ -340,7 +342,7 @@ class ApiServer:
         await _until_zero(self._close_idle_connections, timeout_s)
         self.abort()
         await self._end_tasks()
-        await self.admission.close()
+        await self.access_control.close()
         self.hasher.close()
         await self._snapshot_operations.close()
         await self.pipeline.relay.close()
@@ -370,7 +372,7 @@ class ApiServer:
         """Whether several clients are connected, in which case expensive requests get only half of the time.
         With authentication, a new connection counts only once it has presented a token. Otherwise a single
         client that reconnects for each request would look like two."""
-        return self.slots.is_shared if self.admission.guard is None else self.slots.is_surely_shared
+        return self.slots.is_shared if self.access_control.guard is None else self.slots.is_surely_shared
 
     def _take_last_client(self) -> str | None:
         """Returns who has sent the last fast-path request, or None if there was none since the last call."""
@@ -434,13 +436,13 @@ class ApiServer:
 
 
 def _register_metrics(server: ApiServer, node_samples: Source) -> None:
-    metrics, service, audit = server.metrics, server.service, server.admission.audit
+    metrics, service, audit = server.metrics, server.service, server.access_control.audit
     metrics.source(node_samples)
     metrics.source(lambda: samples(service, VERSION, server.security, audit))
     metrics.source(lambda: values_samples(service.machine, service.resolver.cache))
     metrics.source(lambda: http_samples(server))
     metrics.source(server.pipeline.causes.samples)
-    metrics.source(lambda: usage_samples(service.machine, server.ledger, server.pipeline.turns))
+    metrics.source(lambda: usage_samples(service.machine, server.accounting, server.pipeline.scheduler))
     metrics.source(lambda: tls_samples(server.security))
     metrics.source(lambda: access_samples(audit, service.machine.tokens.count))
 

@@ -636,7 +636,7 @@ class Http2Connection(StreamConnection):
         token = stream.headers.get("token") or stream.headers.get("authorization")
         if token is None:  # The client may have a certificate.
             return self._token or self.who
-        return self._server.pipeline.admission.known_token(as_bearer(token)) or self.who
+        return self._server.pipeline.access_control.known_token(as_bearer(token)) or self.who
 
     def identified(self, token_id: str) -> None:
         """Charges the connection to the token of its streams. A connection that carries several tokens, as a

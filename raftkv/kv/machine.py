@@ -22,7 +22,7 @@ Sealing is lazy: it happens when the next entry begins, or when something needs 
 (`history`, `state_hash`, images and copies). Its result is the same at any moment between two entries. But an
 operation runs within an entry, so it must use `open_history` instead. A test checks this for all operations.
 
-The backup store holds large and offloaded values (`values/`). The machine has only references to
+The backup store holds large and offloaded values (`tiered/`). The machine has only references to
 those values, and a table of the objects that hold them (`objects.py`).
 
 A *record* is a key's value and metadata, encoded as bytes. A *block* is a dict of a few hundred neighboring

@@ -27,8 +27,8 @@ from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
 from raftkv.backup.restore.recovery import Target
+from raftkv.backup_repair.check import Check
 from raftkv.errors import RaftkvError
-from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import manifest_like
 
@@ -63,7 +63,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     restored = manifest_like(expected, recovered.machine)
     if difference := _difference(expected, restored):
         return difference
-    if problem := check.values(expected.cluster, recovered.machine):
+    if problem := check.problem_with_values(expected.cluster, recovered.machine):
         return problem
     if recovered.damage:
         return (

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
+from raftkv.backup_repair.maintenance import MaintenanceSettings
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.kv.history.bounds import Window
 from raftkv.model import Member, Placement
@@ -14,7 +15,6 @@ from raftkv.peers.transport import Limits
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.engine_setup import HISTORY
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.replicas.maintenance import MaintenanceSettings
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,12 +21,12 @@ from raftkv.backup.layout.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.restore.replay import Progress
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.shipping.backup import Backup
+from raftkv.backup_repair.check import Check
 from raftkv.errors import BadRequest, SnapshotDamaged
 from raftkv.kv.image import Layout
 from raftkv.node.store_jobs import StoreJobs
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
-from raftkv.replicas.check import Check
 from raftkv.snapshot.codec import FORMAT_WITH_SHARED_RECORDS, FORMATS, Chunk, Manifest
 from raftkv.snapshot.conversion import Conversion, omitted_from
 from raftkv.snapshot.directory import DirectoryStore

@@ -1,7 +1,7 @@
 """What a node does for the backup store, if it was started with one.
 
 Every node probes the store and its mirror, and tracks the backup's progress. The leader also writes
-the backup, and maintains the offloaded values. `backup/` and `values/` do that work. This module connects
+the backup, and maintains the offloaded values. `backup/` and `tiered/` do that work. This module connects
 them to the engine and the threads.
 
 The *mirror* is a second backup store that holds a copy of the first. The *scrub* checks the store for damage,
@@ -26,6 +26,8 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.log_shipper import WAITING_BYTES_MAX
 from raftkv.backup.shipping.position import Position
+from raftkv.backup_repair.jobs import Member
+from raftkv.backup_repair.maintenance import Maintenance
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
@@ -35,12 +37,10 @@ from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
 from raftkv.raft.health.assessment import Condition
 from raftkv.raft.status import NodeStatus
-from raftkv.replicas.jobs import Member
-from raftkv.replicas.maintenance import Maintenance
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
 from raftkv.system.supervisor import Supervisor
-from raftkv.values.store import ValueStore
+from raftkv.tiered.store import ValueStore
 
 log = logging.getLogger("raftkv.backup")
 

@@ -8,7 +8,7 @@ loop as callbacks.
     archive …       uploads snapshots to one store, and `log-archive …` the log
     conversion      converts a snapshot that an older client downloads
     store-probe     checks that the backup store responds, and `mirror-probe` its mirror
-    values-…        read and write offloaded values (`values/store.py`)
+    values-…        read and write offloaded values (`tiered/store.py`)
 
 A call to the backup store can block for as long as the store is unreachable. Unlike those of
 ThreadPoolExecutor, these are daemon threads, so such a call can't keep the process from exiting.

@@ -50,12 +50,12 @@ from raftkv.server.capacity_check import CapacityCheck
 from raftkv.server.client_url import OwnUrl
 from raftkv.server.logs import audit_to_file, hide_in_log
 from raftkv.server.wiring import (
+    attestations_of,
     history_bytes_in_memory,
     host_names,
     issuers_of,
     make_service,
     node_settings,
-    notes_of,
     open_store,
     request_log,
     security_of,
@@ -278,7 +278,7 @@ class NodeServer:
             node_samples=self.raft.samples,
             security=self.security,
             issuers=issuers,
-            notes=notes_of(config),
+            attestations=attestations_of(config),
             sign_ins=SignIns(config.secrets, config.sign_in_ttl),
             requests=request_log(config, spans),
             other=etcd_api(),

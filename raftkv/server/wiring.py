@@ -25,6 +25,7 @@ from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.expiry.retention import Newest, Window
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
+from raftkv.backup_repair.maintenance import MaintenanceSettings
 from raftkv.client.compat import Compat
 from raftkv.config.kinds import value_for
 from raftkv.config.limits import Limits, with_lasting_history, within_memory
@@ -44,13 +45,12 @@ from raftkv.peers.identity import REPLACING
 from raftkv.peers.transport import Limits as TransportLimits
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.replicas.maintenance import MaintenanceSettings
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.system.build import VERSION
 from raftkv.system.watched_files import Keys
-from raftkv.values.offload import Marks
+from raftkv.tiered.offload import Marks
 
 if TYPE_CHECKING:
     from raftkv.access.issuers import Issuers
@@ -284,7 +284,7 @@ def issuers_of(config: Config) -> Issuers | None:
     )
 
 
-def notes_of(config: Config) -> Attestations | None:
+def attestations_of(config: Config) -> Attestations | None:
     """Returns what signs a client's certificate identity when its request is relayed to another member, or
     None unless client certificates are required."""
     return None if config.tls_client_ca is None else Attestations(config.secrets)

@@ -39,9 +39,9 @@ from raftkv.service.writes.dispatch import NODE_OWNER, GroupDone, Outcome, Write
 from raftkv.service.writes.idempotency import IdempotencyKeys, OutcomeExpiry
 from raftkv.system.clock import Deadline, deadline_in, now_s
 from raftkv.system.futures import outcome_of
-from raftkv.values.offload import NO_MARKS, Marks
-from raftkv.values.resolver import Resolver, has_offloaded_value
-from raftkv.values.store import ValueStore
+from raftkv.tiered.offload import NO_MARKS, Marks
+from raftkv.tiered.resolver import Resolver, has_offloaded_value
+from raftkv.tiered.store import ValueStore
 
 LONG_BYTES = 64 << 10  # A larger value or transaction blocks the event loop for more than 0.1 ms.
 

@@ -19,7 +19,7 @@ from raftkv.kv.operations.values import AbandonObject, AbandonUpload, ExtendRese
 from raftkv.service.kv_service import KVService
 from raftkv.service.writes.dispatch import NODE_OWNER
 from raftkv.system.clock import Deadline, seconds_until
-from raftkv.values.store import reserving
+from raftkv.tiered.store import reserving
 
 T = TypeVar("T")
 

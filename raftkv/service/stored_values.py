@@ -39,9 +39,9 @@ from raftkv.system.clock import Deadline, deadline_in, seconds_until
 from raftkv.system.futures import callback_for
 from raftkv.system.supervisor import Supervisor
 from raftkv.system.units import readable_size
-from raftkv.values.garbage import Collector, Holds
-from raftkv.values.offload import Marks, Offloader
-from raftkv.values.store import ValueStore
+from raftkv.tiered.garbage import Collector, Holds
+from raftkv.tiered.offload import Marks, Offloader
+from raftkv.tiered.store import ValueStore
 
 log = logging.getLogger("raftkv.values")
 

@@ -32,8 +32,8 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.model import Reference
 from raftkv.service.watchers import WatcherSet
-from raftkv.values.cache import Values
-from raftkv.values.resolver import BATCH_BYTES, filled_change, offloaded_references
+from raftkv.tiered.cache import Values
+from raftkv.tiered.resolver import BATCH_BYTES, filled_change, offloaded_references
 
 Range = tuple[Key, Key | None]  # start <= key < end; None: no end
 Revision = tuple[int, list[bytes]]  # a revision, and its changes as `MessageFormat.encode` returned them

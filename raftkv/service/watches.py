@@ -37,7 +37,7 @@ from raftkv.kv.record import Key
 from raftkv.service.watch_feeds import Backlog, Feed, MessageFormat, Range, Revision
 from raftkv.service.watchers import TakeResult, Watcher, WatcherState
 from raftkv.system.clock import Deadline, deadline_in, seconds_until
-from raftkv.values.resolver import Resolver
+from raftkv.tiered.resolver import Resolver
 
 log = logging.getLogger("raftkv.service")
 

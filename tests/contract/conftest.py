@@ -23,7 +23,7 @@ from raftkv.http.app import ApiServer
 from raftkv.kv.machine import Machine
 from raftkv.raft.protocol import PROTOCOL
 from raftkv.service.kv_service import KVService
-from raftkv.values.store import ValueStore
+from raftkv.tiered.store import ValueStore
 from tests.contract.backends import backend
 from tests.contract.local import LocalConsensus
 from tests.contract.plain import Http, Reply

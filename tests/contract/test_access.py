@@ -33,7 +33,7 @@ from raftkv.levels import (
 from raftkv.model import Member
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.credentials import Security
-from raftkv.rest.admin.access import TOKENS_KEPT
+from raftkv.rest.admin.access import TOKENS_RESERVED
 from raftkv.rest.keyspace import ranges, watch
 from raftkv.server.client_url import probe
 from raftkv.wire.http2.grpc_calls import Grpc
@@ -805,7 +805,7 @@ async def test_a_prefix_administrator_cannot_exhaust_the_token_limit(guarded: No
         install_token(make_token(("admin", b"app/")), guarded),
     )
     tokens, reads = guarded.consensus.machine.tokens, [{"role": "read", "prefix": "app/"}]
-    for number in range(tokens.count, TOKENS_MAX - TOKENS_KEPT - 1):
+    for number in range(tokens.count, TOKENS_MAX - TOKENS_RESERVED - 1):
         tokens.set(msgspec.structs.replace(part.record, id=f"{number:016x}"))
     assert (await create(guarded, part, reads)).status == 201
     reply = await create(guarded, part, reads)
@@ -942,7 +942,7 @@ async def test_tokens_can_be_created_before_auth_is_required(node: Node) -> None
 async def test_a_node_that_checks_its_own_client_url_is_not_denied(guarded: Node) -> None:
     install_token(make_token(("admin", b"")), guarded)
     await probe(Member("n1", "127.0.0.1:1", f"http://127.0.0.1:{guarded.api.port}"), "", None, Resolver())
-    assert not any(guarded.api.pipeline.admission.audit.denials.values())
+    assert not any(guarded.api.pipeline.access_control.audit.denials.values())
 
 
 async def test_denials_and_admin_actions_are_audited_by_route_only(

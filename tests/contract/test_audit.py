@@ -45,7 +45,7 @@ async def start(path: Path, name: str = "n1", **options: Any) -> Node:
 async def stop_and_read_log(node: Node) -> list[Line]:
     """Stops the node and returns all recorded lines."""
     await node.api.close()
-    file = node.api.admission.audit.file
+    file = node.api.access_control.audit.file
     assert file is not None
     file.stop()
     text = file.path.read_text()
@@ -203,12 +203,12 @@ async def test_keys_may_be_recorded_as_keyed_hashes(tmp_path: Path) -> None:
 async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> None:
     """This holds for every kind of write. Reads, which are not audited here, and keepalives continue."""
     node = await start(tmp_path / "audit.log", recorded="writes", required=True)
-    node.api.admission.audit.file._report_failure = lambda failure: (
+    node.api.access_control.audit.file._report_failure = lambda failure: (
         None
     )  # its thread would clear the failure below
     token = admin(node)
     assert (await node.http("POST", "/v1/leases", b'{"ttl": 60, "id": "beef"}', token.headers)).status == 201
-    file, proposed = node.api.admission.audit.file, len(node.consensus.proposed)
+    file, proposed = node.api.access_control.audit.file, len(node.consensus.proposed)
     assert file is not None
     file.failure = "No space left on device"
     for method, target, body in (

@@ -64,10 +64,10 @@ async def deployment(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIte
             Limits(),
             name,
             security=Security(certificates.api(name, clients=True), auth="tokens"),
-            notes=notes,
+            attestations=attestations,
             tasks_only=request.param,
         )
-        for name, notes in (("n1", Attestations([OLD])), ("n2", Attestations([NEW, OLD])))
+        for name, attestations in (("n1", Attestations([OLD])), ("n2", Attestations([NEW, OLD])))
     ]
     follower.consensus.follow("n1", f"https://127.0.0.1:{leader.api.port}")
     follower.consensus.connect(leader.consensus)
@@ -178,13 +178,13 @@ async def test_only_members_vouch_for_a_certificate(deployment: Deployment) -> N
     ):
         headers = {"Authorization": f"Bearer {note}"}
         assert (await bob("GET", "/v1/kv/app/x", headers=headers)).status == status, note
-    caller = deployment.leader.api.admission.guard.caller(f"Bearer {valid}")  # type: ignore[union-attr]  # tokens are on
+    caller = deployment.leader.api.access_control.guard.caller(f"Bearer {valid}")  # type: ignore[union-attr]  # tokens are on
     deployment.leader.api.guard.set_secrets([NEW, OLD])
-    deployment.leader.api.admission.current_rights(caller)  # as for a watch, which survives a rotation
+    deployment.leader.api.access_control.current_rights(caller)  # as for a watch, which survives a rotation
     deployment.leader.api.guard.set_secrets([NEW])
     assert (await bob("GET", "/v1/kv/app/x", headers={"Authorization": f"Bearer {valid}"})).status == 401
     with pytest.raises(Unauthenticated):
-        deployment.leader.api.admission.current_rights(caller)
+        deployment.leader.api.access_control.current_rights(caller)
 
 
 async def test_an_expired_certificate_cannot_resume_a_session(

@@ -54,7 +54,7 @@ class Team:
 
     @property
     def waiters(self) -> int:
-        return sum(usage.waiters for usage in self.node.api.ledger.usage().values())
+        return sum(usage.waiters for usage in self.node.api.accounting.usage().values())
 
     async def until_waiting(self) -> None:
         await until(lambda: self.waiters)
@@ -119,7 +119,7 @@ async def test_a_wait_ends_when_its_connection_is_evicted(team: Team, query: str
     async with team.http.connect() as connection:
         connection.send(request("GET", waiting_target(team, query), team.http.headers))
         await team.until_waiting()
-        (slot,) = team.node.api.ledger.slots.allocations()
+        (slot,) = team.node.api.accounting.slots.allocations()
         assert slot.holder.evict()
         await until(lambda: not team.waiters)
 

@@ -32,9 +32,9 @@ from raftkv.service.writes import offloaded
 from raftkv.service.writes.idempotency import keyed
 from raftkv.service.writes.offloaded import OffloadedWrites
 from raftkv.system.clock import deadline_in
-from raftkv.values import cache, resolver
-from raftkv.values.objects import Objects
-from raftkv.values.store import ValueStore
+from raftkv.tiered import cache, resolver
+from raftkv.tiered.objects import Objects
+from raftkv.tiered.store import ValueStore
 from tests.contract.conftest import start_node
 from tests.contract.plain import request
 from tests.contract.test_http_watch import watching

@@ -162,7 +162,7 @@ async def test_a_denial_within_a_stream_is_audited(node: Node) -> None:
     await caller.first_json("/v3/watch", watch)
     await caller.first(OBSERVE, pb.LeaderRequest(name=b"hr"), pb.LeaderResponse)
     await caller.close()
-    assert node.api.admission.audit.denials == {"forbidden": 3}
+    assert node.api.access_control.audit.denials == {"forbidden": 3}
 
 
 async def test_a_revocation_spares_a_lease_that_is_granted_after_its_check(node, admin, shop) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.rest.keyspace import large_values
-from raftkv.values.cache import Cache
+from raftkv.tiered.cache import Cache
 from raftkv.wire import body
 from tests.contract.large_values import large_node
 from tests.contract.plain import request

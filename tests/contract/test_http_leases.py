@@ -228,7 +228,7 @@ async def test_a_line_that_gets_no_turn_fails_alone(node: Node, monkeypatch: pyt
 
     token = (await post(node.http, "/v1/locks/jobs", {})).json["token"]
     monkeypatch.setattr(time_slices, "RANGE_KEYS_LONG", 0)
-    monkeypatch.setattr(node.api.pipeline.turns, "take", time_out)
+    monkeypatch.setattr(node.api.pipeline.scheduler, "take", time_out)
     lines = ({"key": "a"}, {"key": "b", "lock": "jobs", "token": token}, {"key": "c"})
     body = b"\n".join(json.dumps({**line, "value": ""}).encode() for line in lines)
 
@@ -310,8 +310,8 @@ async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch
     monkeypatch.setattr(time_slices, "RANGE_KEYS_LONG", 2)
     monkeypatch.setattr(time_slices, "SECONDS_PER_KEY", 1)
     charges: list[float] = []
-    monkeypatch.setattr(node.api.pipeline.turns, "keep", charges.append)
-    monkeypatch.setattr(node.api.pipeline.turns, "spent", lambda caller, seconds: None)
+    monkeypatch.setattr(node.api.pipeline.scheduler, "keep", charges.append)
+    monkeypatch.setattr(node.api.pipeline.scheduler, "spent", lambda caller, seconds: None)
     for name in ("a/1", "b/1", "b/2", "b/3"):
         assert (await http("PUT", f"/v1/kv/{name}", b"")).status == 201
     put, write = {"put": {"key": "c", "value": ""}}, "/v1/txn"

@@ -815,7 +815,7 @@ async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
         endpoint=SimpleNamespace(times=RequestTimes()),
         pipeline=node.api.pipeline,
         touched=None,
-        admission=node.api.admission,
+        access_control=node.api.access_control,
         caller=ANYONE,
         may_forward=False,
         body=SimpleNamespace(pieces=stalled_body, keep=lambda size: None),

@@ -219,7 +219,7 @@ async def test_a_cached_token_expires_on_time(
     await deployment.create()
     signed = deployment.issuer.sign()
     assert (await deployment.get(signed)).status == 200
-    guard = deployment.node.api.admission.guard
+    guard = deployment.node.api.access_control.guard
     assert guard is not None
     for after_s, status in ((600 + LEEWAY_S - 5, 200), (600 + LEEWAY_S + 1, 401)):
         monkeypatch.setattr(guard, "_clock", lambda after_s=after_s: time.time() + after_s)
@@ -346,7 +346,7 @@ async def test_a_watch_continues_after_token_renewal(
     )
     file = tmp_path / "token"
     file.write_text(deployment.issuer.sign())
-    guard = deployment.node.api.admission.guard
+    guard = deployment.node.api.access_control.guard
     assert guard is not None
     async with (
         asyncio.timeout(20),

@@ -143,7 +143,7 @@ class Crowd:
         await until(lambda: self._held("watches") >= 6 and self._held("waiters") >= 2)
 
     def _held(self, what: str) -> int:
-        return sum(getattr(usage, what) for usage in self.node.api.ledger.usage().values())
+        return sum(getattr(usage, what) for usage in self.node.api.accounting.usage().values())
 
     def close(self) -> None:
         for writer in self.writers:

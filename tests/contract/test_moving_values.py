@@ -21,9 +21,9 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.writes import offloaded
 from raftkv.system.clock import deadline_in
 from raftkv.system.supervisor import Supervisor
-from raftkv.values import garbage, offload
-from raftkv.values.objects import Objects
-from raftkv.values.store import ValueStore
+from raftkv.tiered import garbage, offload
+from raftkv.tiered.objects import Objects
+from raftkv.tiered.store import ValueStore
 from tests.contract.local import LocalConsensus
 from tests.sim.program.store import Store
 from tests.support.waiting import until

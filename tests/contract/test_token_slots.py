@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkv.api.token_slots import TOKENS_KEPT
+from raftkv.api.token_slots import TOKENS_RESERVED
 from raftkv.config.limits import Limits
 from raftkv.kv.tokens import TOKENS_MAX
 from raftkv.net.tls.credentials import Security
@@ -27,7 +27,7 @@ async def guarded() -> AsyncIterator[Node]:
 @pytest.mark.parametrize(
     "ending", [{"expires_ms": 1}, {"created_by": "f" * 16 + "+"}], ids=["expired", "orphan"]
 )
-@pytest.mark.parametrize("count", [10, TOKENS_MAX - TOKENS_KEPT, TOKENS_MAX])
+@pytest.mark.parametrize("count", [10, TOKENS_MAX - TOKENS_RESERVED, TOKENS_MAX])
 async def test_tokens_that_have_ended_hold_no_slot(guarded: Node, count: int, ending: dict[str, Any]) -> None:
     shop = install_token(make_token(("admin", b"shop/")), guarded)
     tokens, job = guarded.consensus.machine.tokens, make_token(("write", b"ci/")).record

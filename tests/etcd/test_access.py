@@ -234,7 +234,7 @@ async def test_a_user_is_a_token() -> None:
     request.password = secret[:-1] + ("0" if secret[-1] != "0" else "1")
     refused = await caller.call(path, request, etcd.AuthenticateResponse)
     assert refused == (3, "etcdserver: authentication failed, invalid user ID or password")
-    assert node.api.admission.audit.denials == {"unauthenticated": 1}
+    assert node.api.access_control.audit.denials == {"unauthenticated": 1}
     await caller.close()
     await node.api.close()
 

@@ -56,7 +56,9 @@ class Probe(Client):
 async def probe(tmp_path, request):
     certificates = Certificates(tmp_path)
     security = Security(certificates.api(clients=True), auth=getattr(request, "param", "off"))
-    node = await start_node(Limits(), other=etcd_api(), security=security, notes=Attestations([b"s" * 32]))
+    node = await start_node(
+        Limits(), other=etcd_api(), security=security, attestations=Attestations([b"s" * 32])
+    )
     node.consensus.machine.tokens.set_state(AuthState(enabled=True))
     probe = Probe(node, certificates)
     yield probe

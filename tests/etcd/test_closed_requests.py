@@ -57,7 +57,7 @@ async def test_a_half_closed_watch_runs_until_its_quota_is_needed(node, shop, ca
         await connection.reader.readuntil(b"news")
         assert await is_accepted(watch_stream(caller, shop), b"s")
         await until(lambda: not node.api.watch_streams)
-        assert node.api.ledger.reclaimable == {}
+        assert node.api.accounting.reclaimable == {}
 
 
 @pytest.mark.parametrize("limits", [Limits(connections_max=16)])

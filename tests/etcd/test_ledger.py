@@ -59,7 +59,7 @@ def team(node: Node, prefix: bytes) -> SampleToken:
 
 
 def held(node: Node, owner: str) -> Usage:
-    return replace(node.api.ledger.usage().get(owner, Usage()), requests=0)
+    return replace(node.api.accounting.usage().get(owner, Usage()), requests=0)
 
 
 def watch_stream(caller: Caller, token: SampleToken) -> Any:
@@ -80,10 +80,10 @@ async def test_a_grpc_connection_and_its_watches_belong_to_their_token(node: Nod
     assert held(node, ADDRESS) == Usage()
     await stream.write(etcd.WatchRequest(cancel_request={"watch_id": 0}))
     await stream.read()
-    assert node.api.ledger.watches_of(token.record.id) == 1
+    assert node.api.accounting.watches_of(token.record.id) == 1
     stream.cancel()
     await until(lambda: held(node, token.record.id) == Usage(connections=1))
-    assert node.api.ledger.watch_memory.taken == 0
+    assert node.api.accounting.watch_memory.taken == 0
 
 
 async def test_a_connection_with_several_tokens_belongs_to_its_address(node: Node, caller: Caller) -> None:
@@ -120,7 +120,7 @@ async def test_native_watches_waiters_and_requests_are_counted(node: Node) -> No
     token = team(node, b"a/")
     owner, headers = token.record.id, list(token.headers.items())
     assert (await node.http("POST", "/v1/locks/a%2Fjob", b"{}", token.headers)).status == 200
-    assert node.api.ledger.usage()[owner].requests == 1
+    assert node.api.accounting.usage()[owner].requests == 1
     async with node.http.connect() as watch, node.http.connect() as poll, node.http.connect() as lock:
         watch.send(request("GET", "/v1/watch?prefix=a/", headers))
         poll.send(request("GET", f"/v1/kv/a/k?after={node.service.machine.revision}&timeout=50s", headers))
@@ -141,7 +141,7 @@ async def test_a_token_lists_its_own_empty_leases_and_no_others(node: Node, has_
 
 
 async def test_a_leak_of_watches_is_refused_and_makes_way_for_others(node: Node, caller: Caller) -> None:
-    node.api.ledger.watch_memory.capacity = 4 * WATCH_BYTES
+    node.api.accounting.watch_memory.capacity = 4 * WATCH_BYTES
     leaker, other = team(node, b"a/"), team(node, b"b/")
     leaking = watch_stream(caller, leaker)
     assert all([await is_accepted(leaking, b"a/%d" % n) for n in range(3)])

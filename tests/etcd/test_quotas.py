@@ -114,7 +114,7 @@ async def test_the_watches_of_both_apis_share_a_quota(
             await anext(aiter(client.watch("shop/")))
     assert await is_accepted(watch_stream(caller, team(node, b"search/")), b"search/1")
     stream.cancel()
-    await until(lambda: not node.api.ledger.watches_of(shop.record.id))
+    await until(lambda: not node.api.accounting.watches_of(shop.record.id))
     assert await is_accepted(watch_stream(caller, shop), b"shop/1")
 
 
@@ -184,7 +184,7 @@ async def test_usage_takes_a_turn_for_each_block_and_shows_one_revision(
 
 async def test_a_team_finds_no_usage_of_others_in_the_metrics(node: Node, admin: Client, shop) -> None:
     await admin.set_prefix_quota("search/classified/", keys_max=1)
-    node.api.pipeline.turns.spent("10.0.0.1", 1.0)
+    node.api.pipeline.scheduler.spent("10.0.0.1", 1.0)
     async with client_of(node, shop) as client:
         limited, whole = await client.metrics(), await admin.metrics()
     for text in ("search/classified/", "10.0.0.1", "raftkv_client_held"):
@@ -204,8 +204,8 @@ async def test_only_the_fullest_quotas_and_the_largest_clients_are_exported(
     await admin.put("5/k", "")
     for number in range(usage.QUOTAS_MAX + 5):
         await admin.set_prefix_quota(f"{number}/", keys_max=number)
-        node.api.pipeline.turns.spent(f"10.0.0.{number}", 0.002 + number / 1_000)
-    node.api.pipeline.turns.spent("10.0.1.1", 100.0)
+        node.api.pipeline.scheduler.spent(f"10.0.0.{number}", 0.002 + number / 1_000)
+    node.api.pipeline.scheduler.spent("10.0.1.1", 100.0)
     metrics = await admin.metrics()
     assert metrics.count("raftkv_owner_quota_limit{") == usage.QUOTAS_MAX
     assert 'raftkv_owner_quota_used{owner="5/",what="keys"} 1' in metrics

@@ -33,7 +33,7 @@ from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.peers.identity import load_or_create
 from raftkv.server.main import serve
 from raftkv.system.etcd_directory import reject_unrestored
-from raftkv.values.resolver import Resolver
+from raftkv.tiered.resolver import Resolver
 from tests.etcd.peers import Caller, real_etcd
 from tests.support.seeds import sample
 

@@ -636,7 +636,7 @@ async def test_a_sign_in_expires_and_its_watch_continues(monkeypatch):
         assert await client.status("PUT", "/v1/kv/c") == 201
         assert await client.put(b"a") == DENIED
 
-        monkeypatch.setattr(node.api.admission.guard, "_clock", lambda: time.time() + 301)
+        monkeypatch.setattr(node.api.access_control.guard, "_clock", lambda: time.time() + 301)
         assert await client.put(b"b") == INVALID_TOKEN
         assert await client.status("PUT", "/v1/kv/c") == 401
         await root.sign_in("root")

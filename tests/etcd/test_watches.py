@@ -45,11 +45,11 @@ async def node() -> AsyncIterator[Node]:
 
 
 def watch_charge(node: Node) -> WatchCharge:
-    return WatchCharge(node.api.ledger, "client", FakeHolder(), quota=lambda: None)
+    return WatchCharge(node.api.accounting, "client", FakeHolder(), quota=lambda: None)
 
 
 def any_range(node: Node, start: bytes, end: bytes | None) -> WatchedRange:
-    return WatchedRange(node.api.admission, ANYONE, GetRange(start, end, 1, 1), (start, end))
+    return WatchedRange(node.api.access_control, ANYONE, GetRange(start, end, 1, 1), (start, end))
 
 
 class Stream:
@@ -307,4 +307,4 @@ async def test_watches_get_distinct_ids_and_only_running_ones_are_charged(node: 
         assert (await stream.read()).watch_id == 2
         assert (await stream.create(key=b"a", start_revision=3)).watch_id == 3
         assert (await stream.read()).compact_revision == 4
-        assert node.api.ledger.watches_of("client") == 2
+        assert node.api.accounting.watches_of("client") == 2

@@ -112,7 +112,7 @@ class Cluster:
     def _forward(self, command: Command, done: Any, *, deadline: float, owner: str) -> None:
         leader = self._leader
         if owner != NODE_OWNER:
-            authorize_forwarded(leader.service, leader.api.admission.guard, owner, command)
+            authorize_forwarded(leader.service, leader.api.access_control.guard, owner, command)
         leader.consensus.propose_soon([command], done, deadline=deadline)
 
     def fill(self, team: Team, seed: int, *, is_busy: bool) -> None:

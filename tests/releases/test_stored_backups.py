@@ -10,8 +10,8 @@ import pytest
 
 from cluster.backups.restore import open_store
 from raftkv.backup.restore.recovery import History, Target
+from raftkv.backup_repair.check import Check
 from raftkv.config.secrets import read_backup_keys
-from raftkv.replicas.check import Check
 from tests.releases import test_stored_data, test_stored_values
 from tests.releases.test_stored_data import archive_id, extract, raftkv
 
@@ -32,5 +32,7 @@ def test_every_offered_moment_is_sound(archive: Path, tmp_path: Path, monkeypatc
             assert all(history.accepts(each.time_ms) for each in history.listed_points() if each.time_ms)
             for span in history.offered:
                 for end in (span.begin, span.end):
-                    assert not check.values(history.cluster, check.state(Target(to_index=end.index)).machine)
+                    assert not check.problem_with_values(
+                        history.cluster, check.state(Target(to_index=end.index)).machine
+                    )
             assert store.catalogue(history.cluster) == history.catalogue

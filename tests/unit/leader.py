@@ -12,6 +12,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
+from raftkv.backup_repair.maintenance import Maintenance, MaintenanceSettings
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import BeginTerm, Delete, Put
@@ -26,10 +27,9 @@ from raftkv.kv.operations.values import (
 )
 from raftkv.model import Member, Membership, Reference
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.replicas.maintenance import Maintenance, MaintenanceSettings
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.values.objects import Objects
-from raftkv.values.store import ValueStore
+from raftkv.tiered.objects import Objects
+from raftkv.tiered.store import ValueStore
 from tests.sim.program.store import Store
 from tests.unit.snapshot_samples import CLUSTER, publish
 

@@ -37,7 +37,7 @@ from raftkv.backup.restore.recovery import History, Target, choose_cluster, clus
 from raftkv.client.encoding import key_text
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.snapshot.codec import cluster_of
-from raftkv.values.objects import Objects
+from raftkv.tiered.objects import Objects
 
 ENDED_MS = 3_600_000  # A cluster that has sent a backup within this time is assumed to be running.
 ID_DIGITS_MIN = 8

@@ -39,7 +39,7 @@ from raftkv.backup.restore.recovery import History, Recovered, Target, choose_cl
 from raftkv.backup.restore.replay import Reporter
 from raftkv.client.encoding import key_text
 from raftkv.model import Item, key_fields
-from raftkv.values.objects import Objects
+from raftkv.tiered.objects import Objects
 from raftkv.wire.responses import encode_json, envelope
 
 

@@ -30,8 +30,8 @@ from raftkv.backup.restore.recovery import Target
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key
 from raftkv.model import Item
-from raftkv.values.copying import read_pieces
-from raftkv.values.objects import Objects
+from raftkv.tiered.copying import read_pieces
+from raftkv.tiered.objects import Objects
 
 
 @click.command(

@@ -50,16 +50,16 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import NotRestorable, text_of
 from raftkv.backup.restore.recovery import LATEST, Target
 from raftkv.backup.restore.tokens import Download, load_download, save_download
+from raftkv.backup_repair.check import Check
 from raftkv.client import ClientError, SyncClient
 from raftkv.errors import SnapshotDamaged
 from raftkv.kv.image import Section
-from raftkv.replicas.check import Check
 from raftkv.rest.schemas.snapshots import describe_snapshot
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader
 from raftkv.system.phrases import byte_size, counted, phrase
-from raftkv.values.objects import Objects
+from raftkv.tiered.objects import Objects
 
 _COLUMNS = ("id", "index", "term", "revision", "time", "keys", "bytes")
 _VERIFIED = ("id", "index", "revision", "time", "keys", "bytes")
@@ -308,7 +308,7 @@ def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, s
     with snapshots.store() as source, ProgressBar(click.echo) as bar:
         store.identify(manifest.cluster, recorded=None)
         target = Objects(store.bucket, manifest.cluster)
-        return Check(source, progress=bar.show).values_of(manifest, target, reader)
+        return Check(source, progress=bar.show).problem_with_snapshot_values(manifest, target, reader)
 
 
 def _describe_download(

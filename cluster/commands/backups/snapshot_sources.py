@@ -40,11 +40,11 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import History, choose_cluster, warn_if_superseded
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import Download, records_of, staleness_of
+from raftkv.backup_repair.check import Check
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.levels import WITH_VERIFIED_VALUES
-from raftkv.replicas.check import Check
 from raftkv.rest.schemas.snapshots import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of
 from raftkv.snapshot.store import Reader

@@ -54,7 +54,7 @@ from raftkv.node.succession import forget_verdict, generate_recovered_id, load_v
 from raftkv.peers.identity import name_in
 from raftkv.raft.core.quorum import majority
 from raftkv.system.phrases import counted, inflected, phrase
-from raftkv.values.objects import Objects
+from raftkv.tiered.objects import Objects
 
 _WARNING = """\
 Recovery loses any data that was stored only on the lost disks: the newest acknowledged writes may be missing,

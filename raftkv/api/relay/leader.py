@@ -144,7 +144,7 @@ def identity_of(request: Request) -> dict[str, str]:
     """Returns the request's id, and its token or a signed attestation of its certificate, which the leader
     checks."""
     headers = {"Request-Id": request.request_id}
-    credentials = request.admission.credentials(request.head, request.connection.certificate)
+    credentials = request.access_control.credentials(request.head, request.connection.certificate)
     return headers if credentials is None else {**headers, "Authorization": credentials}
 
 

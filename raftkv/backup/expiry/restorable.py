@@ -1,4 +1,4 @@
-"""Decides whether a backup still needs a value object (`raftkv/values`). No I/O.
+"""Decides whether a backup still needs a value object (`raftkv/tiered`). No I/O.
 
 A value object holds offloaded values. It is *retired* when no key refers to it any more.
 

@@ -105,8 +105,8 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True, d
     values_floor: int = 0  # before this index, only snapshots still have their values (`restorable.py`)
     lost: tuple[Extent, ...] = ()  # the entries that are known to be unreadable or missing; sorted, disjoint
     # The damaged value objects, and the details of damage to snapshots and the log. An older release drops
-    # this field when it rewrites the catalogue, and the leader's next repair pass (`replicas/replica.py`)
-    # fills it again.
+    # this field when it rewrites the catalogue, and the leader's next repair pass
+    # (`backup_repair/replica.py`) fills it again.
     findings: tuple[Damage, ...] = ()
     damaged_ms: int = 0  # the Unix time at which new damage was last found, or 0 if none was
     scrubbed_ms: int = 0  # the scrub has read everything that was due by this Unix time

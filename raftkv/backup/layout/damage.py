@@ -3,7 +3,8 @@ the log. No I/O.
 
 The record is in the catalogue, the store's index of a cluster's backups. The status, the alarms and the
 available restore points all derive from it, and the leader's periodic repair *pass* works through it
-(`raftkv/replicas`). A *value object* is a numbered object in the backup store that holds offloaded values.
+(`raftkv/backup_repair`). A *value object* is a numbered object in the backup store that holds offloaded
+values.
 
     suspect ---a read fails---> lost ---another store has it---> no entry
 

@@ -93,12 +93,14 @@ def change_catalogue(
 def read_catalogues(bucket: Bucket, index: Index | None = None) -> Mapping[str, Catalogue]:
     """Returns each cluster's catalogue, with details from the manifests that the old index lacked."""
     return {
-        cluster: catalogue.with_uploads(*(_described(bucket, snapshot) for snapshot in catalogue.snapshots))
+        cluster: catalogue.with_uploads(
+            *(_with_manifest_details(bucket, snapshot) for snapshot in catalogue.snapshots)
+        )
         for cluster, catalogue in catalogues(bucket.index_of_format_1() if index is None else index).items()
     }
 
 
-def _described(bucket: Bucket, upload: Upload) -> Upload:
+def _with_manifest_details(bucket: Bucket, upload: Upload) -> Upload:
     if upload.bytes:  # This release wrote the entry, with all details.
         return upload
     try:

@@ -7,8 +7,8 @@ Signing in returns a token, which the client sends with its later calls. A user 
 has only a bcrypt hash, from which no token can be derived. The user's first sign-in supplies the password,
 from which the node derives and stores the hash that tokens are checked against (`users.CompletePassword`).
 
-`request.admission.guard` is None while authentication is off. `request.admission.required` means that the
-node runs with `--auth tokens`, so that it cannot be turned off.
+`request.access_control.guard` is None while authentication is off. `request.access_control.required` means
+that the node runs with `--auth tokens`, so that it cannot be turned off.
 """
 
 from __future__ import annotations
@@ -64,16 +64,18 @@ async def authenticate(request: Request, message: pb.AuthenticateRequest) -> pb.
     """Accepts a user's name and password, or a token's id and secret. Returns a token for both APIs."""
     token = await _sign_in_as_token(request, message) or await _sign_in_as_user(request, message)
     if token is None:
-        request.admission.audit_denial(request.caller, request.log_name, unknown_token(), request.request_id)
+        request.access_control.audit_denial(
+            request.caller, request.log_name, unknown_token(), request.request_id
+        )
         raise EtcdError(errors.WRONG_PASSWORD)
     return pb.AuthenticateResponse(header=header(request.service), token=token)
 
 
 async def _sign_in_as_token(request: Request, message: pb.AuthenticateRequest) -> str | None:
     """Returns the token whose id and secret were sent, or None. Needs no leader if this node knows it."""
-    if request.admission.guard is None:  # This node may not have applied `auth enable` yet.
+    if request.access_control.guard is None:  # This node may not have applied `auth enable` yet.
         await request.read_barrier(LINEARIZABLE)
-    guard = request.admission.guard
+    guard = request.access_control.guard
     if guard is None:
         raise EtcdError(errors.NO_AUTH)
     token = f"rkv_{message.name}_{message.password}"
@@ -87,14 +89,16 @@ async def _sign_in_as_token(request: Request, message: pb.AuthenticateRequest) -
 async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) -> str | None:
     """Returns a token for the user, or None if the name or the password is wrong."""
     await request.read_barrier(LINEARIZABLE)
-    guard = request.admission.guard
+    guard = request.access_control.guard
     if guard is None:
         raise EtcdError(errors.NO_AUTH)
     user = guard.user(message.name)
     if user is None:
         return None
     if user.no_password:
-        request.admission.audit_denial(request.caller, request.log_name, unknown_token(), request.request_id)
+        request.access_control.audit_denial(
+            request.caller, request.log_name, unknown_token(), request.request_id
+        )
         raise EtcdError(errors.NO_PASSWORD_USER)
     caller = f"{request.connection.who} {user.id}"
     if user.bcrypt and not user.hash:  # the first sign-in of a user from etcd
@@ -116,11 +120,11 @@ async def _sign_in_as_user(request: Request, message: pb.AuthenticateRequest) ->
 
 
 async def status(request: Request, message: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
-    if not request.admission.required:
+    if not request.access_control.required:
         await request.read_barrier(LINEARIZABLE)
     return pb.AuthStatusResponse(
         header=header(request.service),
-        enabled=request.admission.guard is not None,
+        enabled=request.access_control.guard is not None,
         authRevision=request.service.machine.tokens.state.revision,
     )
 
@@ -131,7 +135,7 @@ async def enable(request: Request, message: pb.AuthEnableRequest) -> pb.AuthEnab
 
 
 async def disable(request: Request, message: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
-    if request.admission.required:
+    if request.access_control.required:
         raise EtcdError(errors.AUTH_REQUIRED)
     command = users.SwitchAuth(_anonymous(request), enabled=False)
     return pb.AuthDisableResponse(header=await _change(request, command))
@@ -207,7 +211,7 @@ async def _with_password(request: Request, user: User, password: str) -> User:
     if len(password.encode()) > PASSWORD_BYTES_MAX:
         raise BadRequest(f"a password may have {PASSWORD_BYTES_MAX} bytes at most")
     request.service.check_leads()  # don't waste a hash on a follower
-    return await request.admission.hasher.run(lambda: with_password(user, password), request.client)
+    return await request.access_control.hasher.run(lambda: with_password(user, password), request.client)
 
 
 async def add_role(request: Request, message: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:

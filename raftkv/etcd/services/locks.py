@@ -42,7 +42,7 @@ from raftkv.service.lock_queue import lock_prefix
 from raftkv.service.locks import LockRequest
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.system.clock import deadline_in
-from raftkv.values.resolver import stream_deadline
+from raftkv.tiered.resolver import stream_deadline
 from raftkv.wire.parsing import check_key, check_value
 
 TTL_MS: Final = 60_000  # A client without a lease is granted one with this TTL.

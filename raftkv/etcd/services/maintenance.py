@@ -25,7 +25,7 @@ from raftkv.kv.table import Table
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads.past import table_at
 from raftkv.system.clock import deadline_in
-from raftkv.values.resolver import BATCH_BYTES
+from raftkv.tiered.resolver import BATCH_BYTES
 
 # The etcd release that raftkv reports. Clients use it to decide which features to request.
 VERSION: Final = "3.6.5"
@@ -86,7 +86,7 @@ async def save_snapshot(
     with (
         service.exports.slot(request.client, request.connection),
         closing(
-            SnapshotWriter(service.machine, tokens_required=request.admission.required, level=level)
+            SnapshotWriter(service.machine, tokens_required=request.access_control.required, level=level)
         ) as file,
     ):
         for _ in file.prepare():
@@ -235,7 +235,7 @@ class Alarms:
 
 def _audit(request: Request) -> None:
     """Audits a change of alarms. The pipeline does not audit this method, since every caller may use it."""
-    audit, revision = request.admission.audit, request.service.machine.revision
+    audit, revision = request.access_control.audit, request.service.machine.revision
     audit.check()
     audit.done(
         request.caller.who, request.log_name, status=200, revision=revision, request_id=request.request_id

@@ -34,7 +34,7 @@ from raftkv.service.reads import scans
 from raftkv.service.reads.barrier import Freshness
 from raftkv.service.reads.scans import Selection
 from raftkv.system.clock import Deadline
-from raftkv.values.resolver import blank, stream_deadline
+from raftkv.tiered.resolver import blank, stream_deadline
 from raftkv.wire.problems import NotImplementedHere
 
 NO_END: Final = b"\0"  # the `range_end` of an unbounded range

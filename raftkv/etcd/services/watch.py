@@ -62,7 +62,7 @@ from raftkv.service.watch_feeds import Feed, Range, Revision
 from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import Watches
 from raftkv.system.clock import deadline_in, seconds_until
-from raftkv.values.resolver import records_of
+from raftkv.tiered.resolver import records_of
 
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
 

@@ -57,7 +57,7 @@ from raftkv.kv.table import Table
 from raftkv.kv.tokens import RECORDS_MAX, TokenTable
 from raftkv.levels import FIRST_LEVEL, WITH_LOGGED_LEASES
 from raftkv.model import DEFAULT_CONTENT_TYPE, ETCD_CLUSTER
-from raftkv.values.resolver import Resolver, blank, stream_deadline
+from raftkv.tiered.resolver import Resolver, blank, stream_deadline
 from raftkv.wire.parsing import quoted
 
 # The log index of a state that is loaded from a file. It must be higher than 1, because a backup whose log

@@ -28,7 +28,7 @@ from raftkv.kv.collector import untracked
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.record import Heads, Key, Record
 from raftkv.kv.table import Block, Table
-from raftkv.values.resolver import BATCH_BYTES
+from raftkv.tiered.resolver import BATCH_BYTES
 
 # etcd stores each change under its position: the revision, "_", and a sub-revision that counts from 0.
 POSITION: Final = struct.Struct(">QcQ")

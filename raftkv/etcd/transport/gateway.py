@@ -160,7 +160,7 @@ async def _read_json(request: Request, kind: type[Message], count_max: int = 1) 
     await time_slices.take(request)
     # The thread competes with the event loop for the GIL, so `keep` delays other expensive requests
     # meanwhile.
-    request.pipeline.turns.keep(parts * SECONDS_PER_PART)
+    request.pipeline.scheduler.keep(parts * SECONDS_PER_PART)
     return await asyncio.to_thread(decode)
 
 

@@ -136,7 +136,7 @@ class StreamingCalls:
         def open_range(start: bytes, end: bytes | None) -> WatchedRange:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
             # `touched` collects the keys for the audit log.
-            request.touched = request.admission.begin_audit(request.route, None, {})
+            request.touched = request.access_control.begin_audit(request.route, None, {})
             watched = Reader(request).watch(start, end)
             audit_keys(request, 200)
             return watched
@@ -166,7 +166,7 @@ class StreamingCalls:
         async for message in _messages(stream):
             payload = message
         request = await self._open(stream)
-        request.touched = request.admission.begin_audit(request.route, None, {})
+        request.touched = request.access_control.begin_audit(request.route, None, {})
         try:
             leaders = locks.observe(request, _decode(LeaderRequest, payload))
         except Forbidden as error:

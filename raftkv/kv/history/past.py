@@ -38,7 +38,7 @@ class Past:
         "_first_keys",
         "_fold",
         "_machine",
-        "_noted",
+        "_retained_revision",
         "_rows",
         "_start",
         "items",
@@ -66,7 +66,7 @@ class Past:
         self._fold = fold
         self._first_keys: dict[Key, Key] = {}  # the lowest that was found so far, by folded prefix
         self._changes: deque[Segment] = deque()  # after `revision`; the history may drop them meanwhile
-        self._noted = revision  # The changes up to this revision have been added to `_changes`.
+        self._retained_revision = revision  # The changes up to this revision have been added to `_changes`.
 
     def steps(self) -> Iterator[None]:
         """Each step takes less than a millisecond, unless one revision takes longer. Raises Compacted."""
@@ -85,7 +85,7 @@ class Past:
                 for key, stored in zip(keys, records, strict=True):
                     self._add(key, stored)
             yield
-        self._cut()
+        self._drop_excess_rows()
 
     def _current_items(self) -> Iterator[tuple[list[Key], list[Record]]]:
         """Scans the current items of the range, in the requested direction, until enough rows have been
@@ -94,7 +94,7 @@ class Past:
         start: Key | None = self._start
         end = self._end
         while start is not None and self.items.count < self._rows:
-            self._note_changes()
+            self._retain_changes()
             if self._descending:
                 keys, records = self._machine.items.read_backward(start, end, SCANNED_AT_ONCE)
                 if not keys:
@@ -106,7 +106,7 @@ class Past:
 
     def _scan_history(self) -> Iterator[None]:
         """Collects the records of that revision which have been overwritten or deleted since."""
-        self._note_changes()  # later changes only replace records that were found already
+        self._retain_changes()  # later changes only replace records that were found already
         while self._changes:
             segment = self._changes.popleft()
             for at in segment.within(self._start, self._end):
@@ -114,9 +114,9 @@ class Past:
                 if old is not None and record.mod_revision(old) <= self.revision:
                     self._add(segment.keys[at], old)
             if self.items.count > self._rows + SCANNED_AT_ONCE:
-                self._cut()
+                self._drop_excess_rows()
             yield
-        self._cut()
+        self._drop_excess_rows()
 
     def _add(self, key: Key, stored: Record) -> None:
         """Keys arrive in any order, so this one may displace the key that stood for its prefix so far."""
@@ -129,15 +129,15 @@ class Past:
             self._first_keys[prefix] = key
         self.items.set(key, stored)
 
-    def _note_changes(self) -> None:
+    def _retain_changes(self) -> None:
         """Retains the latest changes before they can be compacted. Raises Compacted if it is too late."""
         history = self._machine.history
-        self._noted = history.require(self._noted, self._start, self._end)
-        for segment in history.after(self._noted):
+        self._retained_revision = history.require(self._retained_revision, self._start, self._end)
+        for segment in history.after(self._retained_revision):
             self._changes.append(segment)
-            self._noted = segment.revisions[-1]
+            self._retained_revision = segment.revisions[-1]
 
-    def _cut(self) -> None:
+    def _drop_excess_rows(self) -> None:
         """Drops the rows beyond the requested number."""
         excess = self.items.count - self._rows
         if excess < 0:

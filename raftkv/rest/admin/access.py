@@ -31,7 +31,7 @@ from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, spli
 from raftkv.api.authorization import permit
 from raftkv.api.reads import leader_read, linearizable_read
 from raftkv.api.request import Request, no_body, path_parameter, read_body
-from raftkv.api.token_slots import TOKENS_KEPT, free_expired_slots, free_identity, slots_of_team
+from raftkv.api.token_slots import TOKENS_RESERVED, free_expired_slots, free_identity, slots_of_team
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, NotReady, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, DeleteRole, RevokeToken, SetRole
@@ -126,7 +126,7 @@ async def create_token(request: Request) -> Response:
         created = await _create_identity_token(body.identity, token, request)
     if token.expires_ms != _requested_expiry_ms(body, token.created_ms):
         created["warning"] = _expiry_warning(token, request.caller)
-    elif request.admission.guard is None:
+    elif request.access_control.guard is None:
         created["warning"] = (
             "authentication is off, so this token restricts nothing, and anyone can read and write every "
             "key. To require tokens, start the nodes with --auth tokens, or create a local cluster with "
@@ -152,7 +152,7 @@ async def _create_secret_token(text: str, token: Token, request: Request) -> sch
     parts = split(text)
     assert parts is not None
     _, secret = parts
-    hashed = await request.admission.hasher.hash(secret, token, request.client)
+    hashed = await request.access_control.hasher.hash(secret, token, request.client)
     token = msgspec.structs.replace(token, hash=hashed)
     result = await write(request, CreateToken(token))
     assert isinstance(result, TokenCreated)
@@ -204,16 +204,16 @@ def _capped_expiry_ms(expires_ms: int, caller: Caller) -> int:
 
 
 def _check_token_count(request: Request, count: int) -> None:
-    """Raises TooManyTokens if only the last `TOKENS_KEPT` slots for tokens are free, and the caller may not
-    use one.
+    """Raises TooManyTokens if only the last `TOKENS_RESERVED` slots for tokens are free, and the caller may
+    not use one.
 
     Half of them are reserved for cluster-wide administrators. The administrator of a prefix (a *team*) gets a
     slot from the other half only if it administers fewer tokens than that half has left.
     """
     administers_every_key = b"" in request.caller.admins
-    if count < TOKENS_MAX - TOKENS_KEPT or administers_every_key:
+    if count < TOKENS_MAX - TOKENS_RESERVED or administers_every_key:
         return
-    held, left_for_teams = slots_of_team(request), TOKENS_MAX - TOKENS_KEPT // 2 - count
+    held, left_for_teams = slots_of_team(request), TOKENS_MAX - TOKENS_RESERVED // 2 - count
     if held >= left_for_teams:
         raise TooManyTokens(
             f"there are {count} tokens already, of which you administer {held}. The rest of the {TOKENS_MAX} "
@@ -355,7 +355,7 @@ async def revoke_token(request: Request) -> Response:
 
 def _check_revocable(request: Request, token: Token, all_tokens: Iterable[Token]) -> None:
     """Raises Forbidden or LastAdmin."""
-    if request.admission.guard is not None:
+    if request.access_control.guard is not None:
         request.caller.check_token(token)
     if token.is_root and not any(other.is_root and other.id != token.id for other in all_tokens):
         rejected = rejection(TokenRefused("last_admin"))

@@ -24,7 +24,7 @@ from raftkv.raft.health.grouping import group_problems
 from raftkv.rest.openapi import document
 from raftkv.rest.schemas import node as schemas
 from raftkv.system.build import BUILD, VERSION
-from raftkv.values.status import values_status
+from raftkv.tiered.status import values_status
 from raftkv.wire.responses import Response, encode_json, json_response
 
 
@@ -95,7 +95,7 @@ class NodeHandlers:
     async def status(self, request: Request) -> Response:
         service = request.service
         node_status = service.consensus.status()
-        raised = list(alarms(service, node_status, self._security, request.admission.audit))
+        raised = list(alarms(service, node_status, self._security, request.access_control.audit))
         node_status = with_local_status(node_status, raised, self._security)
         machine, health = service.machine, health_of(node_status)
         capacity, shortages = service.capacity, service.capacity.shortages(machine.bytes)

@@ -83,7 +83,7 @@ async def get_client_usage(request: Request) -> Response:
     request.recheck_rights()
     machine, pipeline = request.service.machine, request.pipeline
     clients = []
-    for client, usage in sorted(usage_by_client(machine, pipeline.accounting, pipeline.turns).items()):
+    for client, usage in sorted(usage_by_client(machine, pipeline.accounting, pipeline.scheduler).items()):
         token = machine.tokens.get(client)
         if _sees_client(request.caller, token):
             clients.append({"client": client, "name": token and token.name, **asdict(usage)})
@@ -165,7 +165,7 @@ def _prefix_of(request: Request) -> bytes:
     prefix: bytes | None = request.query.get("prefix")
     if prefix is None:
         raise BadRequest("query parameter prefix: missing; an empty prefix matches all keys")
-    (request.audit_target,) = request.admission.audit.render_keys([prefix])
+    (request.audit_target,) = request.access_control.audit.render_keys([prefix])
     return prefix
 
 

@@ -202,12 +202,12 @@ class BatchRunner:
         lock and idempotency key applied, or else the error that rejects it."""
         if isinstance(line, RaftkvError) or line.operation is None:
             return line
-        request, admission = self._request, self._request.admission
+        request, access_control = self._request, self._request.access_control
         operation: Command | Get = line.operation
         try:
             # `bucket` is the caller's rate limit, if it has one.
             if request.caller.bucket is not None:
-                admission.check_rate(request.caller)
+                access_control.check_rate(request.caller)
             if isinstance(operation, Get):
                 permit(request, operation)
             else:
@@ -215,7 +215,7 @@ class BatchRunner:
                 if key is None and self._idempotency_key is not None:
                     key = _key_of_line(self._idempotency_key, number)
                 operation = prepare(request, operation, key, ttl_ms=line.idempotency_ttl_ms)
-            if admission.audit.writes:
+            if access_control.audit.writes:
                 check_auditable(request, operation)
             return line if operation is line.operation else replace(line, operation=operation)
         except RaftkvError as error:
@@ -286,7 +286,7 @@ class BatchRunner:
     ) -> None:
         """Records the outcome of `count` lines of the part, from the index `start` on."""
         lines = part_lines[start : start + count]
-        if self._request.admission.audit.writes:
+        if self._request.access_control.audit.writes:
             for index, line in enumerate(lines):
                 error = outcome if isinstance(outcome, RaftkvError) else rejection(outcome[index].result)
                 assert line.operation is not None

@@ -51,7 +51,7 @@ from raftkv.kv.operations.put import Written
 from raftkv.model import Item, Result
 from raftkv.rest.keyspace import large_values
 from raftkv.service.kv_service import LONG_BYTES
-from raftkv.values.resolver import blank
+from raftkv.tiered.resolver import blank
 from raftkv.wire.conditions import (
     NO_READ_CONDITIONS,
     ByteRange,

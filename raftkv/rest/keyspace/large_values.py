@@ -41,10 +41,10 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads.barrier import LINEARIZABLE
 from raftkv.service.reservations import Reservation, across_elections, reserve
 from raftkv.system.clock import deadline_in, seconds_until
-from raftkv.values.cache import store_timed_out
-from raftkv.values.objects import PART_BYTES
-from raftkv.values.store import ValueStore
-from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, SecondCopy, read_range, write_object
+from raftkv.tiered.cache import store_timed_out
+from raftkv.tiered.objects import PART_BYTES
+from raftkv.tiered.store import ValueStore
+from raftkv.tiered.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, SecondCopy, read_range, write_object
 from raftkv.wire.conditions import WriteConditions
 from raftkv.wire.headers import parse_idempotency_key
 from raftkv.wire.parsing import over_limit, value_too_large

@@ -35,7 +35,7 @@ from raftkv.kv.prefixes import prefix_end
 from raftkv.model import key_fields
 from raftkv.rest.schemas import keys as schemas
 from raftkv.service.reads.scans import EXAMINED_KEYS_MAX, FOLDED, Selection, select_matches
-from raftkv.values.resolver import stream_deadline
+from raftkv.tiered.resolver import stream_deadline
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.responses import (
     NDJSON,

@@ -50,7 +50,7 @@ from raftkv.service.watch_feeds import Feed, Range, Revision
 from raftkv.service.watchers import TakeResult
 from raftkv.service.watches import PROGRESS_S
 from raftkv.system.clock import now_s
-from raftkv.values.resolver import records_of, stream_deadline
+from raftkv.tiered.resolver import records_of, stream_deadline
 from raftkv.wire.conditions import REVISION
 from raftkv.wire.headers import wants_ndjson
 from raftkv.wire.parsing import quoted

@@ -13,7 +13,7 @@ from raftkv.raft.health.verdict import ClusterHealth
 from raftkv.raft.status import PeerStatus
 from raftkv.rest.schemas.fields import ClusterId, Count, doc, example
 from raftkv.system.build import Build
-from raftkv.values.status import ValuesStatus
+from raftkv.tiered.status import ValuesStatus
 
 ACKNOWLEDGED_MEANS = "fsynced on a majority of the members, the leader among them"
 Resource = Literal["quota", "disk", "memory"]

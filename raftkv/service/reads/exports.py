@@ -13,7 +13,7 @@ from raftkv.errors import Overloaded
 from raftkv.kv.image import Image
 from raftkv.kv.machine import Machine
 from raftkv.kv.table import TableView
-from raftkv.values.garbage import Holds
+from raftkv.tiered.garbage import Holds
 
 
 class Exports:

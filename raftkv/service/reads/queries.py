@@ -26,7 +26,7 @@ from raftkv.service.reads.scans import copy_of_items, read_transaction
 from raftkv.service.writes.admission import Admission
 from raftkv.service.writes.offloaded import OffloadedWrites
 from raftkv.system.clock import Deadline
-from raftkv.values.resolver import Resolver, filled, offloaded_references
+from raftkv.tiered.resolver import Resolver, filled, offloaded_references
 
 
 class Queries:

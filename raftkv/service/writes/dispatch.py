@@ -43,7 +43,7 @@ from raftkv.service.writes.admission import Admission, Admitted, size_of
 from raftkv.service.writes.idempotency import keys_of
 from raftkv.service.writes.offloaded import Attempt, OffloadedWrites, Throttle
 from raftkv.system.clock import Deadline, deadline_in
-from raftkv.values.resolver import Resolver
+from raftkv.tiered.resolver import Resolver
 
 # Batched writes share a log entry, which must fit into one message between members.
 ENTRY_BYTES_MAX = 1 << 20

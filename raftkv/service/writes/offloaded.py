@@ -28,8 +28,8 @@ from raftkv.raft.requests.proposals import Done
 from raftkv.service.shares import BYTES_DIVISOR, Shares
 from raftkv.service.writes.idempotency import IdempotencyKeys, keys_of
 from raftkv.system.clock import Deadline, seconds_until
-from raftkv.values import offload
-from raftkv.values.resolver import HELD_BYTES_MAX, Resolver
+from raftkv.tiered import offload
+from raftkv.tiered.resolver import HELD_BYTES_MAX, Resolver
 
 DELAY_S: Final = 1.0  # the longest that a response is held back
 

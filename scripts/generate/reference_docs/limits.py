@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftkv.api.accounting import WATCHES_PER_SLOT
-from raftkv.api.token_slots import TOKENS_KEPT
+from raftkv.api.token_slots import TOKENS_RESERVED
 from raftkv.client.retry import IN_FLIGHT_MAX
 from raftkv.client.transport import requests
 from raftkv.config.durations import format_duration
@@ -28,7 +28,7 @@ from raftkv.kv.history import summaries
 from raftkv.objects.replica import QUEUED_CALLS_MAX
 from raftkv.rest.admin.quotas import HELD_LEASES_MAX
 from raftkv.service.reads.scans import EXAMINED_KEYS_MAX
-from raftkv.values.resolver import HELD_BYTES_MAX, STREAM_FETCH_S
+from raftkv.tiered.resolver import HELD_BYTES_MAX, STREAM_FETCH_S
 
 ETCD = "After the first write or watch through the etcd API, the default becomes"
 # Details that would make the help of a flag too long.
@@ -224,8 +224,8 @@ SECTIONS = {
             ("Grants per token, or per role defined through the HTTP API.", tokens.GRANTS_MAX),
             ("Permissions per role defined through the etcd API.", tokens.PERMISSIONS_MAX),
         ],
-        f"To prevent one team from exhausting the token limit, {TOKENS_KEPT} slots are reserved: "
-        f"{TOKENS_KEPT // 2} for cluster administrators, and {TOKENS_KEPT // 2} for teams with few "
+        f"To prevent one team from exhausting the token limit, {TOKENS_RESERVED} slots are reserved: "
+        f"{TOKENS_RESERVED // 2} for cluster administrators, and {TOKENS_RESERVED // 2} for teams with few "
         "tokens. A team can use the second reserve only while it has fewer tokens than there are free "
         "slots in that reserve.",
     ),

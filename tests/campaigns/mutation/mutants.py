@@ -23,7 +23,7 @@ from tests.campaigns.mutation.functions import Definition, Function
 
 SOURCES = (
     *(f"raftkv/{package}/**/*.py" for package in ("raft", "journal", "disk", "peers", "node", "service")),
-    *(f"raftkv/{package}/**/*.py" for package in ("values", "backup", "replicas", "access")),
+    *(f"raftkv/{package}/**/*.py" for package in ("tiered", "backup", "backup_repair", "access")),
     *(f"raftkv/{package}/**/*.py" for package in ("kv", "client", "objects")),
     "raftkv/etcd/services/auth.py",
     "raftkv/etcd/snapshot/*.py",

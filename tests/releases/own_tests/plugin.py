@@ -48,6 +48,7 @@ RENAMED: dict[str, str] = {
     "CUT_OFF": "ATTEMPT_TIMED_OUT",
     "Doubt": "Ambiguity",
     "drawn": "tree_lines",
+    "TOKENS_KEPT": "TOKENS_RESERVED",
 }
 
 # A shell makes background jobs ignore SIGINT, and child processes would inherit that.

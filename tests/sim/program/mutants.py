@@ -35,7 +35,7 @@ from raftkv.rest.keyspace import batch
 from raftkv.service import capacity, locks, watch_feeds, watches
 from raftkv.service.reads import barrier
 from raftkv.service.writes import idempotency
-from raftkv.values import garbage
+from raftkv.tiered import garbage
 from raftkv.wire import pause_detector, problems
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources

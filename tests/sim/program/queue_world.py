@@ -23,7 +23,7 @@ from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.prefixes import prefix_end
 from raftkv.model import Item
 from raftkv.service import queue_waiters
-from raftkv.values.offload import Marks
+from raftkv.tiered.offload import Marks
 from tests.model.history import Violation
 from tests.model.queue_clients import QUEUE, TTL_S, name_of, produce, work
 from tests.model.queue_history import Event, check_drained, check_idle

@@ -24,7 +24,7 @@ from raftkv.errors import RaftkvError, StoreUnavailable, ValueLost
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
-from raftkv.values.objects import Objects
+from raftkv.tiered.objects import Objects
 from tests.model.history import Violation
 from tests.sim.program.places import Place, with_keys
 

@@ -9,9 +9,9 @@ from raftkv.backup.buckets import timeouts
 from raftkv.backup.expiry import agreed_retention, restorable
 from raftkv.backup.layout import snapshots, stored_log
 from raftkv.backup.restore import timeline
-from raftkv.replicas import backups, migration, replica
+from raftkv.backup_repair import backups, migration, replica
 from raftkv.service import reservations
-from raftkv.values import mirror_writer, offload, store
+from raftkv.tiered import mirror_writer, offload, store
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.store_world import Story

@@ -19,18 +19,18 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup_repair import maintenance
 from raftkv.errors import ValueLost
 from raftkv.kv import record
 from raftkv.kv.history.changes import is_gone
 from raftkv.kv.machine import Machine
 from raftkv.model import Reference
-from raftkv.replicas import maintenance
 from raftkv.service import reservations, stored_values
 from raftkv.service.writes import offloaded
-from raftkv.values import garbage, offload
-from raftkv.values import objects as object_format
-from raftkv.values.objects import Objects, parse_part_name
-from raftkv.values.resolver import offloaded_items
+from raftkv.tiered import garbage, offload
+from raftkv.tiered import objects as object_format
+from raftkv.tiered.objects import Objects, parse_part_name
+from raftkv.tiered.resolver import offloaded_items
 from tests.campaigns.plain_http import NoResponse, NotSent
 from tests.model.history import Failure, Violation
 from tests.model.protocol import Attempt

@@ -433,9 +433,9 @@ async def test_token_loses_the_key_ranges_of_its_role_when_its_creator_is_narrow
 
 
 async def test_a_certificate_without_a_token_counts_as_presented(harness: Harness) -> None:
-    notes = Attestations([b"cluster secret"])
-    guard = Guard(lambda: harness.machine.tokens, harness.hasher, harness.refresh, notes=notes)
-    note = notes.write(Certificate(("stranger",), 1e12))
+    attestations = Attestations([b"cluster secret"])
+    guard = Guard(lambda: harness.machine.tokens, harness.hasher, harness.refresh, attestations=attestations)
+    note = attestations.write(Certificate(("stranger",), 1e12))
 
     with pytest.raises(Unauthenticated, match="has no token for 'stranger'") as raised:
         await guard.identify(f"Bearer {note}", deadline=deadline_in(60))
@@ -443,10 +443,10 @@ async def test_a_certificate_without_a_token_counts_as_presented(harness: Harnes
 
 
 async def test_a_users_note_lasts_as_long_as_the_secret_that_signed_it(harness: Harness) -> None:
-    notes = Attestations([b"old"])
-    guard = Guard(lambda: harness.machine.tokens, harness.hasher, harness.refresh, notes=notes)
+    attestations = Attestations([b"old"])
+    guard = Guard(lambda: harness.machine.tokens, harness.hasher, harness.refresh, attestations=attestations)
     harness.run(users.AddUser(False, without_password("0" * 16, "anna", created_ms=0)))
-    header = f"Bearer {notes.write(Certificate(('anna',), 1e12))}"
+    header = f"Bearer {attestations.write(Certificate(('anna',), 1e12))}"
     watcher = await guard.identify(header, deadline=deadline_in(60))
 
     guard.set_secrets([b"new", b"old"])

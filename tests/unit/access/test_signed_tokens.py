@@ -1,4 +1,5 @@
-"""The tokens that nodes sign with the cluster secret: users' sign-ins, and notes about certificates."""
+"""The tokens that nodes sign with the cluster secret: users' sign-ins, and attestations about
+certificates."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ WEB_TOKEN = "Bearer head.claims.signature"
 @pytest.fixture
 def guard(harness: Harness) -> Iterator[Guard]:
     harness.run(users.AddUser(False, ANNA))
-    yield guard_of(harness, notes=Attestations(SECRETS), sign_ins=SignIns(SECRETS, ttl_s=10))
+    yield guard_of(harness, attestations=Attestations(SECRETS), sign_ins=SignIns(SECRETS, ttl_s=10))
     harness.hasher.close()
 
 
@@ -141,13 +142,17 @@ def test_nothing_else_is_admitted_as_a_monitor(harness: Harness, guard: Guard) -
     assert guard_of(harness).monitor(note("prometheus")) is None
 
 
-@pytest.mark.parametrize("trusts", ["nothing", "notes", "issuers"])
+@pytest.mark.parametrize("trusts", ["nothing", "attestations", "issuers"])
 def test_only_a_token_that_this_node_could_verify_gets_to_wait_for_that(
     harness: Harness, trusts: str
 ) -> None:
-    verifiers = {"notes": Attestations(SECRETS), "issuers": Issuers({}, audience="raftkv")}
+    verifiers = {"attestations": Attestations(SECRETS), "issuers": Issuers({}, audience="raftkv")}
     guard = guard_of(harness, **{kind: each for kind, each in verifiers.items() if kind == trusts})
 
-    for kind, header in (("notes", note("anna")), ("issuers", WEB_TOKEN), ("garbage", "Bearer garbage")):
+    for kind, header in (
+        ("attestations", note("anna")),
+        ("issuers", WEB_TOKEN),
+        ("garbage", "Bearer garbage"),
+    ):
         with pytest.raises(Unverified if kind == trusts else Unauthenticated):
             guard.caller(header)

@@ -14,7 +14,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Forwarded
 from raftkv.kv.usage import Usage
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch
-from raftkv.values.resolver import has_offloaded_value
+from raftkv.tiered.resolver import has_offloaded_value
 from tests.releases.history import RELEASES
 from tests.releases.stored_logs import FILE_NAME, describe, read_logs
 from tests.unit.kv.logs import TOPICS, log_of, shrink_steps

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup_repair.maintenance import MaintenanceSettings
 from raftkv.encryption import DiskKeys
 from raftkv.errors import (
     BadRequest,
@@ -45,7 +46,6 @@ from raftkv.raft.health.assessment import Condition
 from raftkv.raft.membership import Remove, changed
 from raftkv.raft.messages import Heartbeat, LogWatermarks, PreVote, Removed, RequestVote
 from raftkv.raft.snapshots.retention import CompactionLimits
-from raftkv.replicas.maintenance import MaintenanceSettings
 from raftkv.system.clock import deadline_in, now_s
 from tests.sim.bucket import MemoryBucket
 from tests.support.waiting import until

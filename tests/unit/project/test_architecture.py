@@ -34,7 +34,7 @@ SERVING = FOUNDATION | {
     "net",
     "raft",
     "service",
-    "values",
+    "tiered",
     "wire",
 }
 PARTS = {
@@ -51,9 +51,9 @@ PARTS = {
     "journal": FOUNDATION | {"encryption", "kv"},
     "snapshot": FOUNDATION | {"encryption", "kv", "journal.disk", "journal.reserve"},
     "backup": FOUNDATION | {"encryption", "kv", "snapshot"},
-    "values": FOUNDATION | {"backup", "kv", "metrics"},
-    "replicas": FOUNDATION
-    | {"backup", "kv", "snapshot.codec", "snapshot.loader", "snapshot.store", "values"},
+    "tiered": FOUNDATION | {"backup", "kv", "metrics"},
+    "backup_repair": FOUNDATION
+    | {"backup", "kv", "snapshot.codec", "snapshot.loader", "snapshot.store", "tiered"},
     "raft": FOUNDATION | {"kv", "journal", "snapshot", "metrics", "backup.status"},
     "disk": FOUNDATION | {"journal", "kv", "raft", "snapshot"},
     "peers": FOUNDATION | {"net", "raft"},
@@ -68,11 +68,11 @@ PARTS = {
         "net",
         "peers",
         "raft",
-        "replicas",
+        "backup_repair",
         "snapshot",
-        "values",
+        "tiered",
     },
-    "service": FOUNDATION | {"budget", "backup", "disk", "kv", "metrics", "raft", "snapshot", "values"},
+    "service": FOUNDATION | {"budget", "backup", "disk", "kv", "metrics", "raft", "snapshot", "tiered"},
     "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
     "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.

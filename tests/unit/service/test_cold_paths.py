@@ -38,7 +38,7 @@ from raftkv.service.watchers import TakeResult
 from raftkv.service.writes import offloaded
 from raftkv.service.writes.idempotency import keyed
 from raftkv.system.clock import deadline_in
-from raftkv.values.offload import VALUE_BYTES_MIN, Marks
+from raftkv.tiered.offload import VALUE_BYTES_MIN, Marks
 from tests.unit.client.virtual import now_s
 from tests.unit.service.bench import cold_service, forwarding, in_virtual_time, settle, write
 from tests.unit.service.test_service import make_service

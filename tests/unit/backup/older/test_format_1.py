@@ -25,7 +25,7 @@ from raftkv.errors import BadRequest, SnapshotDamaged
 from tests.sim.bucket import MemoryBucket
 from tests.unit.backup.layout.test_catalogue import make_snapshot
 from tests.unit.backup.shipping.test_backup import Member
-from tests.unit.replicas.passes import copy_backups, replica_of
+from tests.unit.backup_repair.passes import copy_backups, replica_of
 from tests.unit.snapshot_samples import CLUSTER, publish, random_machine
 
 

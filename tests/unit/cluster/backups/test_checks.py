@@ -12,11 +12,11 @@ import pytest
 from cluster.backups.freshness import choose_node, describe_staleness
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.restore.recovery import Target, recover
+from raftkv.backup_repair.check import Check
 from raftkv.client import SyncClient
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
-from raftkv.replicas.check import Check
 from raftkv.rest.schemas.snapshots import describe_backups
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns.backup_checks import run_seed

@@ -7,8 +7,8 @@ from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.values.copying import copy_values
-from raftkv.values.objects import Objects
+from raftkv.tiered.copying import copy_values
+from raftkv.tiered.objects import Objects
 from tests.unit.cluster.commands.test_cli import run
 from tests.unit.leader import OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER, publish

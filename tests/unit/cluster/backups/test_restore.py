@@ -30,7 +30,7 @@ from raftkv.model import Member, Reference
 from raftkv.node import copies
 from raftkv.node import restore as node_restore
 from raftkv.node.salvage import read_salvaged
-from raftkv.values.objects import Objects
+from raftkv.tiered.objects import Objects
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 
 NEW = "ab" * 16
