@@ -13,10 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
@@ -62,6 +60,7 @@ from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.model import UNREACHABLE_REVISION
 from raftkv.system.phrases import counted, phrase
+from raftkv.system.threads import in_thread
 
 if TYPE_CHECKING:
     from cluster.formats.source import Source
@@ -388,7 +387,8 @@ class FileImport:
         """Reads the source from its start, and prepends `--prefix` to each key."""
         prefix = self._options.prefix
         groups = iter(source)
-        while (group := await _next_in_thread(groups)) is not None:
+        # `asyncio.to_thread` would keep a failed import waiting for a silent pipe.
+        while (group := await in_thread(lambda: next(groups, None))) is not None:
             for record in group:
                 if record.type_is_inferred and ";" in record.operation.get("content_type", ""):
                     record = await self._with_type_that_fits(record)
@@ -421,24 +421,6 @@ async def _send_batch(
             yield line
 
     await client.batch(numbered(), lambda result: on_result(in_flight.pop(result.number), result))
-
-
-async def _next_in_thread(groups: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
-    """Returns the next group, or None at the end.
-
-    It uses a daemon thread, because an executor's would keep a failed import waiting for a silent pipe.
-    """
-    future: Future[Iterable[Record] | None] = Future()
-    future.set_running_or_notify_cancel()
-
-    def advance() -> None:
-        try:
-            future.set_result(next(groups, None))
-        except Exception as error:  # noqa: BLE001 (the awaiting task raises it)
-            future.set_exception(error)
-
-    threading.Thread(target=advance, name="raftkv-import", daemon=True).start()
-    return await asyncio.wrap_future(future)
 
 
 class ImportFailed(Exception):
