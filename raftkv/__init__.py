@@ -86,6 +86,57 @@ Life of a restart
        unfinished last write. Any other damage stops it, with the file and the offset.
     2. It writes and syncs the journal again, because parts of it may have been in the page cache only.
     3. It connects, learns what is committed, and is ready once a linearizable read succeeds.
+
+Terms
+    `docs/glossary.md` has the terms that users see. In the code, the module that owns a term defines it:
+
+    level, `WITH_*`, `rules_level`   levels.py
+    item, reference                  model.py
+    budget, eviction                 budget.py
+    log time                         kv/command.py
+    block                            kv/table.py
+    outcome, long-lived key          kv/idempotency.py
+    lease, lock, fencing token       kv/leases.py
+    value object, retired            kv/objects.py
+    frame, position                  journal/
+    manifest, chunk, page            snapshot/codec.py
+    echo                             raft/core/replication.py
+    instance, a member's disk        peers/identity.py
+    headroom, stage                  disk/stages.py
+    read barrier                     service/reads/barrier.py
+    feed                             service/watch_feeds.py
+    fast path                        api/pipeline.py
+    time slice                       api/scheduler.py
+    relay                            api/relay/
+    grant                            access/
+    bucket, register                 backup/buckets/bucket.py
+    catalogue, chain                 backup/layout/catalogue.py
+    upload, pin, sweep               backup/layout/uploads.py
+    predecessor, successor           backup/restore/recovery.py
+    scrub, migration                 backup_repair/
+    drill                            node/drill_schedule.py
+    offloaded, large or cold value   tiered/
+    pack                             tiered/offload.py
+    hook, origin                     objects/hooks.py
+    checkpoint, dispute              objects/log.py
+
+    Some words have several meanings:
+
+    claim     a key that holds or waits for a lock (`kv/leases.py`), or marks a job as taken (`kv/queues.py`).
+              In backups, it reserves an upload (`backup/layout/publishing.py`) or a restored member's name
+              (`backup/restore/restore_plan.py`).
+    copy      a cluster beside its original (`backup/restore/recovery.py`), or a store that receives the
+              backups of another (`backup_repair/backups.py`)
+    floor     of the revision history (`kv/history/history.py`), or of backups (`backup/expiry/restorable.py`)
+    mirror    of the backup store (`backup_repair/`), or of a prefix in a client (`client/mirror.py`)
+    range     of keys, or of the log in a backup store (`backup/layout/ranges.py`)
+    record    of a key (`kv/record.py`), in the journal (`journal/record.py`), or of a member's health
+              (`raft/health/records.py`)
+    replica   a member's state machine, a backup store (`backup_repair/replica.py`), or one process's
+              replicated objects (`objects/replica.py`)
+    section   of a snapshot (`snapshot/codec.py`), or of the stored log (`backup/layout/catalogue.py`)
+    segment   of the journal (`journal/`), of the revision history (`kv/history/history.py`), or of the log of
+              replicated objects (`objects/log.py`)
 """
 
 TYPE_CHECKING = False  # Type checkers know this name. Importing `typing` would slow down every other import.

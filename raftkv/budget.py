@@ -1,8 +1,9 @@
 """Shares connection slots and memory fairly among callers. No I/O.
 
-A **caller** is a token, or the address of clients that present none. One caller may use all of a budget
-that nobody else needs. Once the budget is full, the largest caller's holders are evicted: idle ones first,
-then busy ones if the requesting caller holds less. So a caller can only slow itself down.
+A **budget** is a limit that all callers share. A **caller** is a token, or the address of clients that
+present none. One caller may use all of a budget that nobody else needs. Once the budget is full, the largest
+caller's holders, such as its connections, are closed or aborted (*evicted*): idle ones first, then busy ones
+if the requesting caller holds less. So a caller can only slow itself down.
 
 For example, with 100 connection slots, caller A may open 100 connections. When B connects, one of A's is
 closed, preferably an idle one. B can continue to displace A until both have about half.

@@ -1,8 +1,10 @@
 """The protocol level that each feature needs. `raft/protocol.py` explains how a cluster's level rises.
 
-Like etcd's cluster version, the level rises once all members support it. Code compares a level with one of
-these names, never with a number, so a search for a name finds what is kept for older members. Each command
-class declares the level that it needs in its `since` attribute. The values are stored, and must never change.
+A cluster's *level* is the protocol version that it uses. Like etcd's cluster version, it rises once all
+members support a higher one. Each `WITH_*` constant is the first level that has a feature. Code compares a
+level with one of these names, never with a number, so a search for a name finds what is kept for older
+members. Each command class declares the level that it needs in its `since` attribute. The values are stored,
+and must never change.
 
 Compare these names with the membership's level, which says what may be sent and logged now. The state
 machine's `rules_level` says under which rules an entry is applied, and does not rise with the cluster's.
