@@ -46,6 +46,7 @@ def test_uncommitted_entries_are_salvaged_and_the_journal_is_only_read(directory
         return {path: path.read_bytes() for path in (directory / "journal").iterdir()}
 
     before, salvaged = files(), read_salvaged(directory)
+    # The log ends at term 1 and index 4, but is known to be committed only up to index 2.
     assert (salvaged.last, salvaged.committed, salvaged.recovered.term) == ((1, 4), 2, 5)
     assert (salvaged.recovered.machine.get(b"a").value, files()) == (b"4", before)
 
