@@ -7,9 +7,9 @@
 `what` is the route's template. Only `data_access` has keys, and only the audit file has that event. `target`
 is a token's id, a member's name, a snapshot's id or a quota's prefix.
 
-The node that serves or denies a request records it, so a request that a follower relays (proxies) to the
-leader is recorded by the leader. Leaving that to the follower would be unsafe: a client could then avoid the
-audit by claiming that its request was relayed.
+The node that serves or denies a request records it, so a request that a follower relays to the leader is
+recorded by the leader. Leaving that to the follower would be unsafe: a client could then avoid the audit by
+claiming that its request was relayed.
 
 Every action is logged. Anyone can cause denials and fill the disk, so they are limited to
 `DENIALS_PER_SECOND` per token, and for all anonymous callers together. One caller therefore can't crowd out

@@ -18,10 +18,6 @@ grants and key ranges. A user has only roles, and `root` is `admin` of every key
 
 A write reveals the revision, whether the key existed, and the length after an append. It reveals no value, so
 it needs no `read`. A failed revision condition (If-Match) reveals the current revision.
-
-A *grant* is a role on a key prefix, or a role without one. A *fenced* write applies only while a given lock
-is held, and a lock's *claim* is the key of a holder or a waiter. A *sign-in* is the expiring token that a
-user gets for a password.
 """
 
 from __future__ import annotations

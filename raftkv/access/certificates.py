@@ -2,7 +2,7 @@
 
 Only the node that a client is connected to sees its certificate. So that node writes an **attestation** of
 it, which stands in for a token: it is verified and cached like one, and accompanies a request that the node
-relays (proxies) to the leader. It is signed with the cluster secret.
+relays to the leader. It is signed with the cluster secret.
 
     attestation = "rkc_" expires "_" names "_" mac+
 

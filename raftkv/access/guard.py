@@ -15,10 +15,10 @@ Each kind of token is verified in its own way:
 The last two prove only an identity, such as a name. The client gets the permissions of the token that an
 administrator has created in the cluster for that identity.
 
-This node may not have applied a new token yet, so it catches up with the leader (a *read barrier*) before it
-rejects a token as unknown. Token ids are not secret, so an unknown id is rejected without running scrypt to
-hide the timing. A token with a known id waits in the queue of `hasher.py`, which is shared fairly among pairs
-of client address and token id.
+This node may not have applied a new token yet, so it passes a read barrier before it rejects a token as
+unknown. Token ids are not secret, so an unknown id is rejected without running scrypt to hide the timing. A
+token with a known id waits in the queue of `hasher.py`, which is shared fairly among pairs of client address
+and token id.
 
 A node rejects a revoked token as soon as it has applied the revocation. A request that has waited, such as a
 watch or a linearizable read, asks for its token's `current_rights`. While no token has changed, that is one
@@ -92,8 +92,7 @@ class Guard:
         self._clock = clock
         self._cache = TokenCache(tokens)
         self._verifying: dict[bytes, asyncio.Task[None]] = {}  # the running checks, by the token's digest
-        # Brings the cache up to date, and returns the epoch: an object that is replaced whenever any token
-        # changes. Every request calls it, so it has no wrapper.
+        # Brings the cache up to date, and returns its epoch. Every request calls it, so it has no wrapper.
         self.current = self._cache.catch_up
 
     def caller(self, authorization: str | None) -> Caller:

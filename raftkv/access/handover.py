@@ -1,8 +1,7 @@
 """Plans the handover of the tokens that one administrator has created to another, its *successor*.
 
-Revoking an administrator normally revokes the tokens that it created: their `ends_with` has its id. The
-exception is a *permanent administrator* (`is_root`), a token that administers all keys, never expires and
-depends on no other. A handover lets the tokens outlive their creator.
+Revoking an administrator revokes the tokens that it created, unless it is a permanent administrator. A
+handover lets the tokens outlive their creator.
 
 A handover changes no token's effective permissions or expiry. Losing permissions would cause the outage that
 the handover is meant to avoid, and gaining permissions would undo a restriction. A token is limited by its

@@ -18,7 +18,7 @@ REDACTED = "[redacted]"
 SECRET_BYTES_MIN = 8  # shorter secrets are not removed: they would match everywhere
 
 _TOKEN = re.compile(r"rkv_([0-9a-z]{8,32})_[0-9A-Za-z_-]{8,}")
-# A node's signed statement that a client has presented a certificate. It grants access like a token.
+# An attestation grants access like a token.
 _ATTESTATION = re.compile(r"rkc_[0-9a-f]+_[0-9a-f]+_[0-9a-f]+")
 _SIGNED = re.compile(r"eyJ[0-9A-Za-z_-]{8,}\.[0-9A-Za-z_-]+\.[0-9A-Za-z_-]+")  # a JSON Web Token
 # It ends before a backslash, because removing that from an escaped quote would end the quoted value.
