@@ -26,8 +26,4 @@ here. Consistency and the outcome of writes are the job of `service/`.
     telemetry/         metrics, the request log, traces and alarms
 
 All state here belongs to the node's event loop, so no entry is applied in the middle of a step.
-
-The *fast path* serves simple requests through callbacks, without the cost of an asyncio task. To *relay* a
-request is to proxy it to the leader. Once all members run 0.2.0 or later, ordinary writes are not relayed:
-`raft/requests/forwarding.py` sends them as operations.
 """

@@ -11,9 +11,9 @@ proxy are told apart by their tokens.
 | a watch | `watch_memory`; also `slots`, if it shares a stream with many others |
 | a request that waits for a lock, a change or a revision | the slot of its connection or stream |
 
-`slots`, `memory` and `watch_memory` are *budgets* (`raftkv/budget.py`): limits that all owners share. Nothing
-is rejected until a budget is full. Then only the owner that holds the most is rejected, or has a connection
-or stream closed (*evicted*).
+`slots`, `memory` and `watch_memory` are budgets (`raftkv/budget.py`) that all owners share. Nothing is
+rejected until a budget is full. Then only the owner that holds the most is rejected, or has a connection or
+stream evicted.
 """
 
 from __future__ import annotations

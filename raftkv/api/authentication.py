@@ -12,9 +12,6 @@ for tokens.
 
 With `--auth off`, no request needs a token until etcd's `auth enable`. `check_site` still applies, and
 administrative actions are still audited.
-
-A `Head` holds the parsed headers of a request, and a `Caller` the permissions of a token. A follower *relays*
-a request that only the leader can serve: it proxies the whole request to the leader.
 """
 
 from __future__ import annotations
@@ -96,8 +93,8 @@ class AccessControl:
             )
 
     def credentials(self, head: Head, certificate: Certificate | None) -> str | None:
-        """Returns the Authorization header, or an *attestation* in its place: this member's signed statement
-        of the client's certificate (`access/certificates.py`). Returns None if there is neither."""
+        """Returns the Authorization header, or in its place an attestation of the client's certificate.
+        Returns None if there is neither."""
         proof = self._proof(head, certificate)
         if self._attestations is None or not isinstance(proof, Certificate):
             return head.headers.get("Authorization")

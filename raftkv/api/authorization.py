@@ -9,14 +9,12 @@ The two belong together, because authorization finds the keys that the audit log
 After a wait, `Request.recheck_rights` repeats the checks of the route and of the latest operation, if the
 token's rights have changed.
 
-A request that a follower has relayed (proxied) to the leader is audited by the leader. A denial is audited by
+A request that a follower has relayed to the leader is audited by the leader. A denial is audited by
 `audit_denial`.
 
 Two checks depend on replicated state. A lease may be used by whoever may write all of its keys, so
 `permit_lease` looks those keys up. And a follower authorizes a write against its own state, which may be
 behind, so the leader checks each forwarded write again (`authorize_forwarded`).
-
-`access_control.guard` is None while authentication is off.
 """
 
 from __future__ import annotations
@@ -66,8 +64,8 @@ def permit_another(request: Request, operation: KeyAccess) -> None:
 
 
 def permit_lookup(request: Request, lookup: Lookup) -> None:
-    """Like `permit`, for a read that is served without an asyncio task. Its caller has only just been
-    authenticated, so the token need not be checked again."""
+    """Like `permit`, for a read on the fast path. Its caller has only just been authenticated, so the token
+    need not be checked again."""
     request.permitted = lookup
     lookup.permit(request.caller)
     if request.touched is not None:

@@ -28,8 +28,7 @@ def random_lease_id() -> int:
 async def grant(request: Request, ttl_ms: int, requested_id: int) -> LeaseGranted:
     """Grants a lease, with a random id if `requested_id` is 0."""
     lease, owner = requested_id or random_lease_id(), request.caller.id
-    # Record which token owns the lease, if the protocol version that all members support (`level`) has that
-    # command.
+    # Record which token owns the lease, if the cluster's level has that command.
     has_owner = owner and request.service.leadership.level >= GrantOwnedLease.since
     command = GrantOwnedLease(ttl_ms, lease, owner=owner) if has_owner else GrantLease(ttl_ms, lease)
     # A retry under an idempotency key is recognized by comparing `requested`, which omits the random id.
@@ -56,8 +55,8 @@ async def revoke(request: Request, lease: int) -> LeaseEnded:
 
 
 async def schedule_lock_scan(request: Request, prefix: bytes) -> None:
-    """Waits for the request's turn on the event loop if scanning the keys under a lock's prefix is expensive,
-    and charges the caller for that scan."""
+    """Waits for a time slice if scanning the keys under a lock's prefix is expensive, and charges the caller
+    for that scan."""
     # Scanning the lock's keys costs as much as checking a write that is conditional on that lock.
     fenced_write = Fenced(lock=prefix, token=0, command=Put(prefix, b""))  # only measured, never proposed
     time_slices.charge(request, keys=await time_slices.take_for_range(request, fenced_write))

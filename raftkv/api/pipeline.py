@@ -32,8 +32,7 @@ request. `Request.routing` says what happens then:
     redirect   307, with the leader's URL
     local      503 not_leader
 
-The record of an offloaded value holds only a reference to the backup store. A request is *next*
-once all earlier responses on its connection have been written.
+A request is *next* once all earlier responses on its connection have been written.
 """
 
 from __future__ import annotations
@@ -597,7 +596,6 @@ def _instead_of_relay(request: Request, error: NotLeader) -> Response | None:
 def _awaits_history(consensus: Consensus) -> bool:
     """Whether all members support the revision history, but this node has yet to apply the entry that enables
     it. That happens just after a start, and the node would then reject every write but a plain put."""
-    # `window` has the history's retention limits. `level` is the protocol version that all members support.
     return consensus.machine.open_history.window is None and consensus.leadership.level >= WITH_HISTORY
 
 

@@ -1,8 +1,7 @@
 """The steps of requests to work queues. `kv/operations/queues.py` has the commands.
 
-A worker takes a job with a write called a *claim*. A request for a job proposes one only once this node sees
-a ready job, so an idle worker writes nothing. If a claim through another node gets the job first, the request
-continues to wait.
+A request for a job proposes `ClaimJob` only once this node sees a ready job, so an idle worker writes
+nothing. If another node claims the job first, the request continues to wait.
 """
 
 from __future__ import annotations
@@ -99,8 +98,7 @@ async def _despite_shortage(send: Callable[[_Command], Awaitable[_Result]], comm
 class JobRequest:
     """One request for a job, which waits for up to `wait_s`.
 
-    A job that has already had `attempts_max` attempts becomes a *dead letter* instead, and is no longer
-    delivered. 0 means no limit.
+    A job that has already had `attempts_max` attempts becomes a dead letter instead. 0 means no limit.
 
     With `accepts_invitation`, a request that has waited invites its worker instead of claiming a job
     (`service/queue_waiters.py`).

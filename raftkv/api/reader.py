@@ -12,10 +12,6 @@ costs nothing. Every read checks again if the caller's permissions have changed 
 
 A read of one key that needs no task is a `Lookup` plan instead, which the pipeline authorizes and executes.
 `tests/unit/project/test_architecture.py` rejects any other access to keys from a handler.
-
-A *read barrier* waits until this node's state is recent enough for a read, like etcd's ReadIndex. A *claim*
-is the key that a holder or a waiter writes under a lock's prefix. Expensive work first waits for a *time
-slice*, its turn on the event loop, so that it does not starve other requests.
 """
 
 from __future__ import annotations

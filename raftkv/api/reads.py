@@ -1,8 +1,4 @@
-"""The steps that all reads share: the read barrier and the long poll.
-
-A *read barrier* waits until this node's state is recent enough for a read, like etcd's ReadIndex. Expensive
-work first waits for a *time slice*, its turn on the event loop, so that it does not starve other requests.
-"""
+"""The steps that all reads share: the read barrier and the long poll."""
 
 from __future__ import annotations
 
@@ -50,7 +46,7 @@ async def linearizable_read(request: Request) -> Machine:
 
 async def leader_read(request: Request) -> Machine:
     """Like `linearizable_read`, on the leader. A follower raises NotLeader, which causes the request to be
-    proxied to the leader."""
+    relayed to the leader."""
     request.service.check_leads()
     return await linearizable_read(request)
 

@@ -14,10 +14,6 @@ Requests and plans are plain classes with `__slots__`, because compiled code cre
 dataclasses. For speed, too, their constructors are called without keywords.
 
 The functions at the end read the parts of a request for its handler, and reject those that it would ignore.
-
-The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. The *fast
-path* serves simple requests through callbacks, without the cost of an asyncio task. A follower *relays* a
-request that only the leader can serve: it proxies the whole request to the leader.
 """
 
 from __future__ import annotations

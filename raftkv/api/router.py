@@ -101,8 +101,8 @@ class Router:
         return endpoint
 
     def planned(self) -> dict[tuple[bytes, bytes | None], Endpoint]:
-        """Returns our API's endpoints that can be served without an asyncio task, by method and path. The
-        path is None for `/v1/kv/{key}`."""
+        """Returns our API's endpoints that can take the fast path, by method and path. The path is None for
+        `/v1/kv/{key}`."""
         endpoints: dict[tuple[bytes, bytes | None], Endpoint] = {}
         for route in ROUTES:
             if isinstance(self._handlers[route.name], Planned):

@@ -4,8 +4,8 @@
 keys for 7 ms, and one client may request hundreds of 8 MiB lists at once. The responses would exhaust
 memory, the leader would lose its followers, and other clients' small requests would wait.
 
-So a *long* request, one that blocks the loop, first waits for a *time slice*. The long requests of one
-iteration of the loop are a *round*.
+So a *long* request, one that blocks the loop, first waits for a *time slice*: its turn to do so. The long
+requests of one iteration of the loop are a *round*.
 
 - Within one loop iteration, no long request starts after `ROUND_S`. The rest wait, with no response in
   memory.

@@ -1,7 +1,7 @@
 """Makes an expensive request wait for a time slice on the event loop.
 
-A *time slice* is a request's turn to block the loop. Taking turns keeps expensive requests from starving
-cheap ones and Raft's heartbeats. `Pipeline.scheduler` (`scheduler.py`) decides the order.
+That keeps expensive requests from starving cheap ones and Raft's heartbeats. `Pipeline.scheduler`
+(`scheduler.py`) decides the order.
 
 A time slice needs no release. It ends with the current iteration of the loop, so take it right before the
 work.

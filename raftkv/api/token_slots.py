@@ -16,8 +16,8 @@ from raftkv.api.request import Request
 from raftkv.kv.operations import RevokeToken
 from raftkv.kv.tokens import TOKENS_MAX, Token, TokenTable
 
-# The last slots are reserved. Half are for administrators of a prefix (*teams*) that have few tokens, and
-# half for cluster-wide administrators.
+# This many of the last slots are reserved. Half are for administrators of a prefix (*teams*) that have few
+# tokens, and half for cluster-wide administrators.
 TOKENS_RESERVED: Final = TOKENS_MAX // 4
 REMOVED_MAX: Final = 32  # the limit per request, which keeps the request short
 

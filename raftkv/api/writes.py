@@ -2,11 +2,6 @@
 
 `prepare` makes the command that is proposed, and `result_of` interprets the outcome. `write` does both for a
 handler in a task, while the fast path and batches propose commands themselves.
-
-A *fenced* write applies only while a given fencing token holds a lock. A *fingerprint* is a digest of the
-request, which tells a retry from another request with the same idempotency key. The *fast path* serves simple
-requests through callbacks, without the cost of an asyncio task. `leadership.level` is the highest protocol
-version that all members support, and a `WITH_…` constant is the version that introduced a feature.
 """
 
 from __future__ import annotations
@@ -203,7 +198,7 @@ def result_of(request: Request, applied: Applied, *, first: bool = True) -> Resu
 
 def check_history_and_leases(request: Request, command: Command) -> None:
     """Raises NotReady while a member's release may not support the command, and Forbidden if the caller may
-    not use one of its leases. `command.level` is the protocol version that the command needs."""
+    not use one of its leases."""
     level = command.level
     if level < WITH_HISTORY:
         return

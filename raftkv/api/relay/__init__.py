@@ -1,8 +1,8 @@
-"""Relays whole HTTP requests to the leader.
+"""A follower *relays* a request that only the leader can serve: it proxies the whole HTTP request there.
 
-Writes are normally forwarded as operations (`raft/requests/forwarding.py`). This is for requests that need
-the leader itself, such as a membership change, and for all writes while a member may run a release before
-0.2.0.
+Writes are normally forwarded as operations (`raft/requests/forwarding.py`). Relaying is for requests that
+need the leader itself, such as a membership change, and for all writes while a member may run a release
+before 0.2.0.
 
 A request travels over the Raft connection (`peers/tunnel.py`). While a member may run a release before 0.3.0,
 the leader may not support that, so it goes to the leader's client URL instead.

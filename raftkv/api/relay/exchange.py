@@ -1,4 +1,4 @@
-"""One request to the leader and its response, independent of the transport."""
+"""An *exchange* is one request to the leader and its response, independent of the transport."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Sends one request to the current leader, and reports truthfully whether it may have arrived.
 
-The request normally goes through a *tunnel*, a stream of its own in the Raft connection (`peers/tunnel.py`).
-Tunnels don't use aiohttp, because importing it would delay a node's first relayed request by a quarter of a
-second or more, and would cost every follower memory. An *exchange* is one request with its response.
+The request normally goes through a tunnel in the Raft connection (`peers/tunnel.py`). Tunnels don't use
+aiohttp, because importing it would delay a node's first relayed request by a quarter of a second or more, and
+would cost every follower memory.
 """
 
 from __future__ import annotations

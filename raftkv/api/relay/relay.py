@@ -1,13 +1,12 @@
-"""Relays (proxies) a request to the leader, and retries it until its outcome is certain or its deadline has
-passed.
+"""Relays a request to the leader, and retries it until its outcome is certain or its deadline has passed.
 
 - A relayed write carries an idempotency key, the client's or a generated one. So it can be retried after a
   lost response, even at a new leader, and is still applied once.
 - The node acts as a client of the leader. `client/retry.py` decides on retries and on the final response.
 - Some requests, such as membership changes, take no idempotency key. They are retried only if they certainly
   were not applied.
-- The number of relayed requests is limited, and clients share those *slots* fairly (`raftkv/budget.py`). A
-  request that loses its slot to another client is *evicted*, and retried.
+- The number of relayed requests is limited, and clients share those slots fairly (`raftkv/budget.py`). A
+  request that loses its slot to another client is retried.
 
 A `/v1/batch` request is the exception: its response arrives while its body is being sent, so it is sent only
 once. The body waits for the leader's 100 Continue. A leader that is shutting down may close the connection

@@ -1,5 +1,5 @@
 """Sends requests to the client URL of a leader that may predate 0.3.0, and so may not accept them over the
-Raft connection. An *exchange* is one such request with its response. `leader.py` imports this on demand."""
+Raft connection. `leader.py` imports this on demand."""
 
 from __future__ import annotations
 

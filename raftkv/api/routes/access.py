@@ -1,9 +1,4 @@
-"""The routes of tokens and roles. PURE (no I/O).
-
-`access` says who may call a route: any valid token ("token"), administrators within their own prefixes
-("tokens"), or administrators of all keys ("cluster"). A route with `keyed=False` takes no idempotency key. A
-token's *dependent* tokens are those that it created and that are revoked with it.
-"""
+"""The routes of tokens and roles. PURE (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The routes of the cluster's status, members and settings. PURE (no I/O).
-
-`access` says who may call a route: any valid token ("token"), operators ("operator"), or only administrators
-of all keys ("cluster"). A `node_route` neither reads nor writes keys. `at_leader` means that the request may
-need the leader. A route with `keyed=False` takes no idempotency key.
-"""
+"""The routes of the cluster's status, members and settings. PURE (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The routes of watches and of the history of changes. PURE (no I/O).
-
-`access` says who may call a route: those who may read the keys ("read_range"), or administrators of all keys
-("cluster"). `problems` lists a route's additional error codes.
-"""
+"""The routes of watches and of the history of changes. PURE (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The routes of keys, ranges, transactions and batches. PURE (no I/O).
-
-`access` names the permission that a route needs. With "operations", each operation in the body is authorized
-separately. `problems` lists a route's additional error codes.
-"""
+"""The routes of keys, ranges, transactions and batches. PURE (no I/O)."""
 
 from __future__ import annotations
 

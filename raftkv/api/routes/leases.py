@@ -1,9 +1,4 @@
-"""The routes of leases, and of the locks and elections that are built on them. PURE (no I/O).
-
-`access` names the permission that a route needs: "token" is any valid token, and with "operations" the
-handler authorizes the keys involved. `at_leader` means that the request may need the leader. A route with
-`keyed=False` takes no idempotency key.
-"""
+"""The routes of leases, and of the locks and elections that are built on them. PURE (no I/O)."""
 
 from __future__ import annotations
 

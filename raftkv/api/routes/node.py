@@ -1,8 +1,4 @@
-"""The routes of probes, metrics and web pages, which every node serves by itself. PURE (no I/O).
-
-`access` says who may call a route: anyone ("open"), or any valid token ("token"). `problems` lists a route's
-additional error codes.
-"""
+"""The routes of probes, metrics and web pages, which every node serves by itself. PURE (no I/O)."""
 
 from __future__ import annotations
 

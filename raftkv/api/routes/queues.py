@@ -1,10 +1,7 @@
 """The routes of work queues. PURE (no I/O).
 
 The queue's name is in the query, where no proxy rewrites it. A fixed path also lets the server skip the
-router and serve a request without an asyncio task.
-
-With `access="operations"`, the handler authorizes the keys involved. `problems` lists a route's additional
-error codes. A *dead letter* is a job that has used up its attempts.
+router and serve a request on the fast path.
 """
 
 from __future__ import annotations

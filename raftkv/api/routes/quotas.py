@@ -1,8 +1,4 @@
-"""The routes that show who uses what, and those of quotas. PURE (no I/O).
-
-`access` says who may call a route: any valid token ("token"), those who may read the keys ("read_range"), or
-administrators of all keys ("cluster"). `problems` lists a route's additional error codes.
-"""
+"""The routes that show who uses what, and those of quotas. PURE (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The routes of snapshots, and of the long operations on them. PURE (no I/O).
-
-`access` says who may call a route: operators ("operator"), or only administrators of all keys ("cluster"). A
-`node_route` neither reads nor writes keys. `at_leader` means that the request may need the leader.
-"""
+"""The routes of snapshots, and of the long operations on them. PURE (no I/O)."""
 
 from __future__ import annotations
 

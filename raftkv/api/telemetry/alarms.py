@@ -2,9 +2,6 @@
 
 These are persistent problems that only the node can see. The rules in `cluster/monitoring/` cover those that
 show in a time series, such as a high error rate.
-
-The *mirror* is a second copy of the backup store. The *scrub* verifies that store in the background, and a
-*drill* is an automatic test restore. `status.unfit` lists the node's own health problems.
 """
 
 from __future__ import annotations
@@ -88,7 +85,7 @@ def _retention_alarms(service: KVService) -> Iterator[Alarm]:
             f"writes with an idempotency key are rejected: {service.writes.keys.rejection()}",
         )
     # etcd clients compact the history themselves, and expect later revisions to remain. This detects that
-    # automatic compaction has discarded some of those. `floor` is the oldest readable revision.
+    # automatic compaction has discarded some of those.
     if machine.history.outran_compaction(service.estimate_log_time_ms()):
         yield Alarm(
             "history_cut",
@@ -206,7 +203,6 @@ def _node_alarms(status: NodeStatus) -> Iterator[Alarm]:
         yield Alarm("no_leader", status.ready_reason or "no leader is known here")
     if errors := [peer.client_url_error for peer in status.peers if peer.client_url_error]:
         yield Alarm("client_url_failing", "; ".join(errors))
-    # A predecessor is a cluster from which this one was restored or recovered.
     if status.running_predecessor:
         yield Alarm(
             "predecessor_running",

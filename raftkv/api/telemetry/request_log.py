@@ -43,7 +43,7 @@ class Spans(Protocol):
     """A sink for spans, implemented by `spans.py`. Each request has one span, a child of its caller's."""
 
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[AnySpan, TraceContext]:
-        """Starts a span before the request is handled, since it may be proxied to the leader. Also returns
+        """Starts a span before the request is handled, since it may be relayed to the leader. Also returns
         the parent context for the other node's span."""
         ...
 

@@ -4,9 +4,6 @@
 scrape time.
 
 The manual's list of metrics is generated from this source, so names and help texts must be literals.
-
-The *archive* is the upload of snapshots, or of the log, to the backup store. The *scrub* verifies that store
-in the background, a *drill* is an automatic test restore, and the *mirror* is a second copy of the store.
 """
 
 from __future__ import annotations
@@ -169,7 +166,7 @@ def _readiness_samples(service: KVService, status: NodeStatus) -> Iterable[Sampl
 def _readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
     """Returns why the node is not ready, as one of `NOT_READY_REASONS`, or None. /readyz gives the
     details."""
-    # `unfit` lists the node's health problems. Only some keep it from serving requests.
+    # Only some of the node's defects keep it from serving requests.
     blocking = [defect.reason for defect in status.unfit if not defect.serves]
     if status.draining or "stopping" in blocking:
         return "stopping"

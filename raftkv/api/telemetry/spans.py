@@ -1,10 +1,9 @@
 """Exports requests as OpenTelemetry spans over OTLP/HTTP. Requires the extra `otel`.
 
-Each request is one span, a child of the caller's if it sent a `traceparent`. A request that is relayed
-(proxied) to the leader has a span here and a child span at the leader. Spans are queued when a request ends,
-and the library's thread sends them. If its queue is full, spans are dropped; nothing blocks. The library's
-environment variables apply, such as OTEL_TRACES_SAMPLER, OTEL_EXPORTER_OTLP_HEADERS and
-OTEL_RESOURCE_ATTRIBUTES.
+Each request is one span, a child of the caller's if it sent a `traceparent`. A request that is relayed to the
+leader has a span here and a child span at the leader. Spans are queued when a request ends, and the library's
+thread sends them. If its queue is full, spans are dropped; nothing blocks. The library's environment
+variables apply, such as OTEL_TRACES_SAMPLER, OTEL_EXPORTER_OTLP_HEADERS and OTEL_RESOURCE_ATTRIBUTES.
 """
 
 from __future__ import annotations
