@@ -23,15 +23,14 @@ requested point, or it fails and names the points that it can restore.** Absence
 decide belong to the event loop, and their jobs' results arrive there, so they need no locks unless a class
 says otherwise.
 
-**Concepts.**
+**Design.**
 
-- An **object** is immutable. A **register** changes only by compare-and-swap, so a delayed write or a deposed
-  leader does no harm.
+- Mutable data is kept in **registers** (`buckets/bucket.py`), so a delayed write or a deposed leader does no
+  harm.
 - The cluster records the **id** of its store, and writes nothing to a location without that id.
-- A **range** is a segment of the log. It has the previous one's hash, which reveals gaps and divergence.
-- **Log time** advances only with the leaders' monotonic clocks, and decides what is old enough to delete, so
-  a wrong wall clock can't delete a backup. If a wall clock was set back, some times are ambiguous, and a
-  restore asks which one you mean.
+- Each **range** of the log has the previous one's hash, which reveals gaps and divergence.
+- **Log time** decides what is old enough to delete, so a wrong wall clock can't delete a backup. If a wall
+  clock was set back, some times are ambiguous, and a restore asks which one you mean.
 - Snapshots **share** unchanged chunks, but never with their immediate predecessor (`layout/publishing.py`).
 - Large snapshots are **rare**, because the log after the last one has the same changes and costs less.
 - A snapshot is deleted only after its replacement has been read back completely.

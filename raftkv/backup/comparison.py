@@ -3,9 +3,6 @@
 A store has *another history* if its log has diverged from the cluster's. That happens if the cluster's disks
 were rolled back or cloned since it was written. Copying would then join two histories, and a restore would
 give a state that never existed.
-
-The *catalogue* is a backup store's index of a cluster's snapshots and log. The log is stored in segments
-called *ranges*. The newest one grows until it is *sealed*, and then the next one begins.
 """
 
 from __future__ import annotations

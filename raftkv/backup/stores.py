@@ -1,9 +1,9 @@
 """The stores that one node can reach, and which of them is the cluster's.
 
-The replicated membership lists the cluster's stores by id (`StoreList`). A node's flags say how to reach
-stores, and which one its operator wants. The two differ during a migration (`backup_repair/migration.py`),
-and on a node with outdated flags. Such a node still uses the recorded store, for its backups and for its
-clients' values.
+The replicated membership lists the cluster's stores by id (`StoreList`). The primary one is called the
+*recorded* store. A node's flags say how to reach stores, and which one its operator wants: its *own* store
+(`--snapshots`). The two differ during a migration (`backup_repair/migration.py`), and on a node with outdated
+flags. Such a node still uses the recorded store, for its backups and for its clients' values.
 
 A recorded URL is only a hint where to look, because it leaves out which Ceph cluster is meant. A node tries
 each *route* (a connection with particular settings) that it has to that URL, and reads the id there.
@@ -37,8 +37,8 @@ def _cannot_open(url: str, *, encrypted: bool) -> Bucket:
 class Stores:
     """Remembers which store each of this node's routes has led to.
 
-    `own` is the node's `--snapshots`, and `mirror` its second store, `--mirror`. For further routes,
-    `addresses` completes a recorded URL, and `open_bucket` opens each result.
+    `own` is the node's `--snapshots`, and `mirror` its `--mirror`. For further routes, `addresses` completes
+    a recorded URL, and `open_bucket` opens each result.
 
     The event loop and the jobs' threads share it. Methods that block say so, and must not run on the loop.
     """

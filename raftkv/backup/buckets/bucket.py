@@ -87,8 +87,8 @@ class Bucket(Protocol):
         """
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        """Returns the index of backups in the first release's store layout, *format 1* (`older/`), which has
-        no registers. It is empty if the store has none. Raises SnapshotDamaged.
+        """Returns the index of backups in format 1 (`older/`), which has no registers. It is empty if the
+        store has none. Raises SnapshotDamaged.
         """
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
@@ -187,8 +187,7 @@ def layers_of(bucket: Bucket) -> Iterator[Bucket]:
 
 
 class KnownCatalogues(WrappedBucket):
-    """Caches each cluster's catalogue (its index of backups), which the leader would otherwise download for
-    every periodic check.
+    """Caches each cluster's catalogue, which the leader would otherwise download for every periodic check.
 
     Encrypted or not, a register ends with a checksum of its content. If the stored register ends with the
     same checksum as the cached one, it has not changed. Threads share the cache without a lock, because each

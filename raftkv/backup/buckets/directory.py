@@ -4,9 +4,6 @@
     lock               flock: held while a name is taken or a register changes; released when its process ends
     index, index.lock  format 1, which has no registers
 
-A *bucket* is the storage behind a backup store, and maps names to bytes. A *register* is a file that changes
-only by compare-and-swap. *Format 1* is the store layout of the first release.
-
 Only `prepare` creates the directory. A file system that is not mounted must not become a store.
 
 An administrator may run `raftkv backup …` as root. Files that root creates are given to the owner of their

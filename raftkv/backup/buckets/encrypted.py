@@ -1,13 +1,11 @@
 """An encrypting wrapper around a `Bucket`, for untrusted stores.
 
-A *bucket* is the storage behind a backup store, and maps names to bytes. A *register* is a stored object that
-changes only by compare-and-swap. *Format 1* is the store layout of the first release. It is never encrypted.
-
 Without a key, objects can't be read or modified undetected. Each is a file in the format of
 `raftkv/encryption.py`. Names and sizes are not hidden, and the store can still delete an object or serve an
 older version. `docs/backup-and-restore.md` explains what that means for a restore.
 
-The first key encrypts and any key decrypts, so keys can be rotated while the cluster runs.
+The first key encrypts and any key decrypts, so keys can be rotated while the cluster runs. A store in format
+1 is never encrypted.
 """
 
 from __future__ import annotations

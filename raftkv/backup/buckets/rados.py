@@ -4,10 +4,8 @@
                      write operation compares the version, sets the next one and writes the data
     raftkv.index     format 1: an object without data, with an omap instead of registers
 
-A *bucket* is the storage behind a backup store, and maps names to bytes. A *register* is an object that
-changes only by compare-and-swap. *Format 1* is the store layout of the first release. In Ceph, an *omap* is
-an object's key-value metadata, an *OSD* is a storage daemon, and an *ioctx* is an open pool. A *handle* is
-one connection to Ceph.
+In Ceph, an *omap* is an object's key-value metadata, an *OSD* is a storage daemon, and an *ioctx* is an open
+pool. A *handle* is one connection to Ceph.
 
 The binding is Debian's `python3-rados`, tested with 16.2, 18.2 and 20.2. Its pitfalls, and the workarounds:
 
@@ -581,8 +579,8 @@ class _Handle:
         return ",".join(f"[{each}]" for each in addresses)
 
 
-# All buckets share these handles. A follower may first open its second store (`--mirror`) long after the
-# monitors have changed, and must then learn their addresses from another bucket's handle.
+# All buckets share these handles. A follower may first open its mirror long after the monitors have changed,
+# and must then learn their addresses from another bucket's handle.
 _open_handles: Final[weakref.WeakSet[_Handle]] = weakref.WeakSet()
 _handles_lock: Final = threading.RLock()  # guards that set, and each handle's count of users
 

@@ -2,9 +2,6 @@
 
     <prefix>/<name>    one object per name. The version of a register is its ETag
 
-A *bucket* is the storage behind a backup store, and maps names to bytes. A *register* is a stored object that
-changes only by compare-and-swap.
-
 Safety rests on conditional writes: `If-None-Match: *` writes only a new name, `If-Match: ETAG` only
 over that version. Some servers get them wrong, so `prepare` tests them for each new store. SeaweedFS
 before 4.18 lets concurrent writes all succeed. MinIO of January 2025 ignores `If-Match` for a new name.
@@ -55,7 +52,7 @@ RESPONSE_S: Final = 10.0
 RETRY_S: Final = 15.0  # no new attempt after this time
 PAUSE_S: Final = 0.1  # The initial backoff, which doubles with each attempt.
 # A server that restarts refuses connections for a moment. Reads wait only this long for it, counted from its
-# first refusal, because they may fall back to the mirror, a second backup store.
+# first refusal, because they may fall back to the mirror.
 RESTART_S: Final = 3.0
 EXPLANATION_LENGTH_MAX: Final = (
     600  # A denial by AWS names the role, the action, the resource and the policy.

@@ -239,8 +239,7 @@ class ObjectErrors(WrappedBucket):
 
 
 class BlockedRegisters(ObjectErrors):
-    """Also treats a register (an object changed by compare-and-swap) whose requests hang as empty, for a
-    restore that can do without it."""
+    """Also treats a register whose requests hang as empty, for a restore that can do without it."""
 
     def load(self, name: str) -> Register | None:
         try:

@@ -1,9 +1,5 @@
 """Removes the snapshots and the log that `retention.py` no longer needs. The functions block.
 
-The *catalogue* is a backup store's index of a cluster's snapshots and log. The log is stored in segments
-called *ranges*. A *chain* is a run of ranges without a gap, and a *section* summarizes consecutive ranges of
-a chain. `now_log_ms` is the time on the cluster's own monotonic clock, by which backups age.
-
 A store can lose an object at any time. So before a snapshot replaces older ones, or the log before it, it is
 read back completely. If it is damaged, it stays listed as such, and retention keeps more.
 
@@ -123,8 +119,7 @@ def prune_log(store: BackupStore, cluster: str, index: int) -> None:
 
 
 def expired_ranges(store: BackupStore, cluster: str, index: int) -> Iterator[Scanned]:
-    """Yields what `prune_log` would remove. A store in the first release's layout (format 1) is pruned only
-    after its conversion."""
+    """Yields what `prune_log` would remove. A store in format 1 is pruned only after its conversion."""
     if index == 0 or store.has_format_1():
         return
     log = LogReader(store, cluster)

@@ -1,7 +1,5 @@
 """Decides whether a backup still needs a value object (`raftkv/tiered`). No I/O.
 
-A value object holds offloaded values. It is *retired* when no key refers to it any more.
-
 An object can be referenced from the log entry that makes it live until the entry that retires it. A backup
 needs it if the state after any entry in that interval can be restored:
 
@@ -11,13 +9,13 @@ needs it if the state after any entry in that interval can be restored:
 
 The *floor* is the oldest log index from which every state must be restorable.
 
-The log is pruned only in whole segments, so it may begin before the floor. The values of those restore points
-may be gone. The catalogue, the store's index of backups, therefore records the floor, and `raftkv backup
-status` does not offer earlier restore points.
+The log is pruned only in whole ranges, so it may begin before the floor. The values of those restore points
+may be gone. The catalogue therefore records the floor, and `raftkv backup status` does not offer earlier
+restore points.
 
 The floor rises only after a newer snapshot is uploaded, which is impossible if the store is full. In a full
 store, an object therefore also expires by age: if it was retired before the backup window began, it is kept
-only for a *pinned* snapshot, one that is exempt from retention.
+only for a pinned snapshot.
 """
 
 from __future__ import annotations
@@ -35,8 +33,7 @@ from raftkv.kv.objects import StoredObject
 @dataclass(frozen=True, slots=True)
 class Restorable:
     """The log indexes that can be restored: all from `floor` on, and those of `snapshots`. An object that was
-    retired before `expired_ms` on the cluster's own clock is needed only by the snapshots at the `pinned`
-    indexes.
+    retired before the log time `expired_ms` is needed only by the snapshots at the `pinned` indexes.
 
     This set only shrinks, so a stale instance is safe. The default keeps every object.
     """

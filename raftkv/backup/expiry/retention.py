@@ -1,14 +1,10 @@
 """Decides which snapshots, and how much of the log, a store no longer has to keep. No I/O.
 
 The *base* is the snapshot from which the oldest state that has to be kept is restored. Everything before it
-goes, except the snapshots that an operator has *pinned*. Snapshots after it only make restores faster, so
+goes, except the snapshots that an operator has pinned. Snapshots after it only make restores faster, so
 retention by time (`Window`) keeps fewer of them the older they are.
 
-Ages are in *log time*, which advances only with the leaders' monotonic clocks. So a wrong wall clock can't
-expire a backup.
-
-The *catalogue* is a backup store's index of a cluster's snapshots and log. It has an `Upload` for each
-snapshot, and a *chain* for each part of the log without a gap.
+Ages are in log time, so a wrong wall clock can't expire a backup.
 """
 
 from __future__ import annotations
@@ -100,7 +96,8 @@ def prunable(catalogue: Catalogue, keep: Retention, now_log_ms: int, now_ms: int
             recent = (snapshot for snapshot in newest if now_ms - snapshot.time_ms <= keep.age_s * 1000)
             base = next(recent, intact[-1]) if keep.age_s else newest[0]
         case Window():
-            # The oldest of the `count` snapshots that stay in any case can still be the base.
+            # The newest `count` snapshots stay in any case. The base stays too, so the oldest of them can
+            # still be the base, hence the + 1. With A B C D and a count of 2, the candidates are A B C.
             candidates = intact[: max(len(intact) - keep.count, 0) + 1]
             before_window = _count_until(candidates, horizon_ms(keep, now_log_ms))
             if before_window == 0:  # The window begins before the oldest snapshot, so keep the whole log.

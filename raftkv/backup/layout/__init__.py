@@ -22,7 +22,4 @@ The names in a store:
     <cluster>.move, <cluster>.superseded           a move to this store, and from it
     <cluster>.mirror, <cluster>.scrub              the mirror's identity, and values reported as damaged
     values.<cluster>.<object>.<part>               values in the store
-
-A *register* is a stored object that changes only by compare-and-swap. A *move* is a migration to another
-store. The *mirror* is an optional second backup store (`--mirror`).
 """

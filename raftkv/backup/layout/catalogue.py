@@ -1,15 +1,13 @@
-"""The catalogue of one cluster's backups. No I/O.
+"""The *catalogue* is a store's index of one cluster's backups. No I/O.
 
-A `Catalogue` is the content of the register `<cluster>.catalogue`, an object that changes only by
-compare-and-swap. A *decision* is a function that takes a catalogue and returns the next one.
-`BackupStore.change` writes it, and decides again if another writer has changed the register, so a decision
-must allow for a catalogue that is newer than its caller's. The decisions about the log are here, and those
-about snapshots in `publishing.py`.
+A `Catalogue` is the content of the register `<cluster>.catalogue`. A *decision* is a function that takes a
+catalogue and returns the next one. `BackupStore.change` writes it, and decides again if another writer has
+changed the register, so a decision must allow for a catalogue that is newer than its caller's. The decisions
+about the log are here, and those about snapshots in `publishing.py`.
 
-It lists two things. Each snapshot is an `Upload` (`uploads.py`). The log is stored in segments called
-*ranges* (`ranges.py`), which are too many to list, so the catalogue only summarizes them. A *chain* is a part
-of the log that was sent without a gap, and only the last one grows. A *section* summarizes consecutive ranges
-of a chain:
+It lists two things. Each snapshot is an `Upload` (`uploads.py`). The ranges of the log (`ranges.py`) are too
+many to list, so the catalogue only summarizes them. A *chain* is a part of the log that was sent without a
+gap, and only the last one grows. A *section* summarizes consecutive ranges of a chain:
 
     chains      [---------------------)   gap   [---------------------------->
     sections    [--------)[--------)            [--------)[--------)
@@ -18,10 +16,6 @@ of a chain:
 **Damage.** Whoever finds something unreadable records that here (`damage.py`). From then on it is not listed
 as restorable, new snapshots don't reuse its chunks, and retention does not count it as a backup. The leader
 repairs it from another copy, or else sends a snapshot from after it (`Catalogue.damaged_index`).
-
-A *state* is the cluster's data at one log index. A *value object* is a numbered object in the backup store
-that holds offloaded values. The *scrub* is the leader's periodic verification of the backup store. A *pinned*
-snapshot is kept whatever its age.
 """
 
 from __future__ import annotations

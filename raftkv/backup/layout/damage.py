@@ -1,10 +1,8 @@
 """The record of what is wrong in a store: one entry for each damaged value object, snapshot or part of
 the log. No I/O.
 
-The record is in the catalogue, the store's index of a cluster's backups. The status, the alarms and the
-available restore points all derive from it, and the leader's periodic repair *pass* works through it
-(`raftkv/backup_repair`). A *value object* is a numbered object in the backup store that holds offloaded
-values.
+The record is in the catalogue. The status, the alarms and the available restore points all derive from it,
+and the leader's periodic repair pass works through it (`raftkv/backup_repair`).
 
     suspect ---a read fails---> lost ---another store has it---> no entry
 

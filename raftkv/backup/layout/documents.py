@@ -1,4 +1,4 @@
-"""The format of the small documents in a backup store, such as its index of backups. No I/O.
+"""The format of the small documents in a backup store, such as a catalogue. No I/O.
 
 document = JSON | newline | SHA-256 of the JSON, in hex
 """

@@ -1,8 +1,8 @@
 """The object `<cluster>.original`, which marks a cluster in a backup store as a copy. The functions block.
 
-A *copy* is a cluster that was restored with `--copy`, to run alongside its original. It is often started with
-its original's settings, and then backs up to the same store. Without the mark, the original's restores and
-restore tests would find two clusters there, and the copy might even look newer.
+A cluster that was restored with `--copy` is often started with its original's settings, and then backs up to
+the same store. Without the mark, the original's restores and drills would find two clusters there, and the
+copy might even look newer.
 """
 
 from __future__ import annotations

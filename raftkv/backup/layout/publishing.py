@@ -1,10 +1,5 @@
 """Decides how snapshots enter and leave the catalogue, and which chunks they share. No I/O.
 
-The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
-*chunks*, and a *manifest* that lists them with their hashes. An *upload* is one attempt to copy a snapshot
-into the store. Its state is "uploading", "whole" (complete) or "gone" (aborted or deleted). StoreFenced means
-that another leader or writer has taken over.
-
 A snapshot is published in three steps:
 
     1  claim      rejected if a later leader has published; aborts all other unfinished uploads
@@ -12,12 +7,12 @@ A snapshot is published in three steps:
     3  commit     rejected if the upload was aborted meanwhile; from now on the snapshot is listed
 
 An upload is in the catalogue from before its first object is written until its last one is removed, so no
-object leaks. A write that timed out may arrive after its upload was aborted, so the cleanup is repeated after
-an hour.
+object leaks. Its state there is "uploading", "whole" (complete) or "gone" (aborted or deleted). A write that
+timed out may arrive after its upload was aborted, so the cleanup is repeated after an hour.
 
 **Shared chunks.** A new upload references chunks that an earlier snapshot has, instead of sending them again.
 Only `claim` adds such references, and only to chunks of a complete snapshot, so a deleted upload gains no new
-ones. A *sweep* removes an object when no upload references it.
+ones. A sweep removes an object when no upload references it.
 
 A snapshot never shares an object with its immediate predecessor. One damaged object therefore can't destroy
 both, and a restore falls back to the other one and the log. The store thus has two copies of unchanged data.
@@ -93,7 +88,7 @@ def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
     """Marks the upload as complete. Raises StoreFenced.
 
     A snapshot that is listed already is uploaded again if it is damaged. The new upload then replaces the old
-    one, and stays pinned (exempt from retention) if that was.
+    one, and stays pinned if that was.
     """
     known = next((other for other in catalogue.uploads if other.name == upload.name), None)
     if known is not None and known.state == "whole":

@@ -8,14 +8,13 @@
 A *range* is a segment of the log in the backup store. The newest one is rewritten as it grows, until it is
 *sealed* and never changes again. A sealed range is the object `<cluster>.<first index, 20 digits>.range`. It
 has only committed entries. So every leader that writes "from index 100 on" writes the same ones, and since a
-name can be taken only once, there is a single sequence of ranges. A *chain* is a part of it without a gap.
+name can be taken only once, there is a single sequence of ranges.
 
-A restore to a point in time needs each entry's wall time. Entries carry only *log time*, which advances with
-the leaders' monotonic clocks. So the head has `clocks`: the offsets from log time to each leader's wall
-clock. If a leader never reported its offset, only bounds on it are known.
+A restore to a point in time needs each entry's wall time. Entries carry only log time, so the head has
+`clocks`: the offsets from log time to each leader's wall clock. If a leader never reported its offset, only
+bounds on it are known.
 
-Format 1, of the first release, stored wall times instead (`Head.times`). They are converted when a range is
-read.
+Format 1 stored wall times instead (`Head.times`). They are converted when a range is read.
 """
 
 from __future__ import annotations
@@ -77,9 +76,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     first: int
     last: int  # `first - 1` if the range is empty, which only the newest one may be
     base_term: int  # the term of the entry before `first`
-    # The hex SHA-256 of the previous range, or "" at the start of a chain. It is `PATCH` in a range that
-    # replaces lost ones with entries from another store. That store divides its log into different ranges, so
-    # only indexes and terms link a patch to its neighbours, and no hash does.
+    # The hex SHA-256 of the previous range, or "" at the start of a chain. It is `PATCH` in a *patch*, a
+    # range that replaces lost ones with entries from another store. That store divides its log into different
+    # ranges, so only indexes and terms link a patch to its neighbours, and no hash does.
     previous: str
     raw_bytes: int  # the size of the body before compression
     log_time_ms: int = 0  # as of the entry before `first`; after a gap, only an upper bound

@@ -1,12 +1,8 @@
 """Rebuilds a lost or damaged catalogue from the objects in the store.
 
-The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
-*chunks*, and a *manifest* that lists them with their hashes. An *upload* is one attempt to copy a snapshot
-into the store. The log is stored in segments called *ranges*. A *chain* is a run of ranges without a gap.
-
 Names say which upload or log index an object belongs to. A manifest is written last and removed first, so an
-upload that has one is complete. A *pin*, which exempts a snapshot from retention, is an object too. The
-result is marked as `rebuilt`, because it can't show whether there was a log of which nothing is left.
+upload that has one is complete. A pin is an object too. The result is marked as `rebuilt`, because it can't
+show whether there was a log of which nothing is left.
 """
 
 from __future__ import annotations

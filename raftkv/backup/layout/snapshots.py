@@ -1,10 +1,5 @@
 """Reads, uploads, pins and removes a cluster's snapshots in a store, as `publishing.py` decides.
 
-The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
-*chunks*, and a *manifest* that lists them with their hashes. An *upload* is one attempt to copy a snapshot
-into the store. A *sweep* removes the objects of deleted or aborted uploads. `store.guarded` is the store's
-bucket, wrapped so that one unreadable object raises ObjectUnreadable instead of looking like an outage.
-
 The catalogue has the hash of each manifest, and a manifest has the hash of each chunk. So whatever a store
 has altered is noticed. The catalogue also records where every object is and whether it is still needed, so
 nothing depends on a listing.

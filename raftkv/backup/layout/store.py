@@ -3,9 +3,8 @@
     store                  register: {"id": <32 hex digits>, "clusters": [<cluster id>, …], "format": 3}
     <cluster>.catalogue    register: the snapshots and the log of one cluster (`catalogue.py`)
 
-A *register* is an object that changes only by compare-and-swap. The register `store` is the store's *record*.
-A cluster remembers the id in it, and checks that before each job, because a URL may lead elsewhere one day:
-to an empty mount point, for example.
+The register `store` is the store's *record*. A cluster remembers the id in it, and checks that before each
+job, because a URL may lead elsewhere one day: to an empty mount point, for example.
 
 Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
 from the objects (`rebuild.py`).
@@ -83,6 +82,7 @@ class BackupStore:
     ) -> None:
         self.bucket = bucket
         self._clock = clock
+        # Through this wrapper, one unreadable object raises ObjectUnreadable, and is not taken for an outage.
         self.guarded = bucket if isinstance(bucket, ObjectErrors) else ObjectErrors(bucket, clock)
         self._has_record = False  # whether a record was seen, after which the store never has format 1 again
         # The record of an empty store that this object has created, until it has seen a catalogue there.

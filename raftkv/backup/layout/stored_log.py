@@ -3,10 +3,9 @@
     C.…0002.range   C.…0371.range   C.…0802.range   C.log
     sealed          sealed          sealed          the newest range: entries from 1093 on, perhaps none yet
 
-A *range* is a segment of the log. The newest one is a *register*, which changes by compare-and-swap. The
-leader rewrites it at every interval, until it holds `SEAL_BYTES`. Then the range is sealed: it becomes an
-object that never changes, and the next one begins. So a store has few objects, however short the interval is.
-A write that leaves no backlog also records a time up to which the stored log is complete.
+The newest range is a register. The leader rewrites it at every interval, until it holds `SEAL_BYTES`. Then
+the range is sealed, and the next one begins. So a store has few objects, however short the interval is. A
+write that leaves no backlog also records a time up to which the stored log is complete.
 
 The newest range is also sealed at the last entry of a new snapshot, if it has that entry. Retention always
 cuts the log at a snapshot, so it can remove old entries even if a cluster writes too few to fill a range.
@@ -15,10 +14,9 @@ A range is sealed before the register continues. If the leader dies in between, 
 range, checks that it has the same entries, and continues after it. A deposed leader can only seal committed
 entries, which does no harm. Its `swap` fails if its successor has rewritten the register meanwhile.
 
-The catalogue, the store's index of backups, records where each *chain* (a part of the log without a gap) and
-each *section* (a group of its ranges) begins. A range is named after its first index, so from there on the
-end of one range gives the name of the next. The reader lists the store only to get past an unreadable range,
-because a listing may be incomplete.
+The catalogue records where each chain and each section begins. A range is named after its first index, so
+from there on the end of one range gives the name of the next. The reader lists the store only to get past an
+unreadable range, because a listing may be incomplete.
 
 There are two ways to read. `walk` is for a restore, and fails unless it can deliver every entry. All other
 methods skip what is unreadable, so that copies, repairs and reports can use what is left.
@@ -209,8 +207,7 @@ class LogReader:
         return sealed
 
     def _check_follows(self, before: Range, log_range: Range) -> None:
-        """Compares index, term and hash. No hash links a *patch*, a range that was repaired from another
-        store, to its neighbours."""
+        """Compares index, term and hash. No hash links a patch to its neighbours."""
         head = log_range.head
         is_patched = ranges.PATCH in (before.head.previous, head.previous)
         is_adjacent = head.first == before.head.last + 1 and head.base_term == before.last_term

@@ -1,9 +1,5 @@
 """What the catalogue records about one snapshot, and which objects hold it. No I/O.
 
-The *catalogue* is a backup store's index of a cluster's snapshots and log. A snapshot consists of compressed
-*chunks*, and a *manifest* that lists them with their hashes. *Log time* is the cluster's own clock, which
-advances only with the leaders' monotonic clocks.
-
 An *upload* is one attempt to copy a snapshot into the store. Its name is unique, and begins the names of the
 objects that it writes:
 
@@ -75,8 +71,8 @@ class Stage(Enum):
 
 
 class Pin(Enum):
-    """Where a snapshot's pin, which exempts it from retention, comes from. A mirror (a second backup store)
-    has to tell a removed pin from a lost one."""
+    """Where a snapshot's pin, which exempts it from retention, comes from. A mirror has to tell a removed pin
+    from a lost one."""
 
     NEVER = "never"  # No pin is known, as in a snapshot that was uploaded again after its pin was lost.
     OWN = "own"  # It was pinned in this store.

@@ -9,12 +9,9 @@
 
     entry = JSON | "\\n" | first 32 hex digits of sha256(key | "\\n" | JSON)
 
-Later formats have a separate index for each cluster, its *catalogue*. An *upload* is one attempt to copy a
-snapshot into the store. The log is stored in segments called *ranges*. The *protocol level* is the highest
-protocol version that all members support.
-
-A cluster at protocol level 1 keeps writing this format, because any member may go back to the first release.
-This module translates between the index and catalogues. `format_1_log.py` writes the log.
+Later formats have a catalogue for each cluster instead. A cluster at protocol level 1 keeps writing format 1,
+because any member may go back to the first release. This module translates between the index and catalogues.
+`format_1_log.py` writes the log.
 """
 
 from __future__ import annotations
@@ -146,7 +143,7 @@ def with_catalogue(index: Index, catalogue: Catalogue) -> Index:
     """Returns the index with this cluster's publisher and uploads replaced. Its chains stay as they are.
 
     The first release ignores the fields of an upload that it does not know. Raises BadRequest for a pinned
-    snapshot (one that retention must keep), which that release would delete.
+    snapshot, which that release would delete.
     """
     cluster = catalogue.cluster
     documents: dict[str, Any] = {f"h/{cluster}": {"term": catalogue.term, "publisher": catalogue.publisher}}

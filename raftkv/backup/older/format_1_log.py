@@ -1,10 +1,9 @@
 """Uploads the log in store format 1 for as long as the store has that format.
 
-*Format 1* is the store layout of the first release. The log is stored in segments called *ranges*. Later
-formats keep the newest range in a *register*, an object that is rewritten as the range grows. Format 1 has
-none. Every addition is *sealed* (stored as an immutable range) at once, and the index (`format_1.py`) marks
-every 64th range, so that a leader finds the end of the log without reading all of it. Old ranges are removed
-by a leader with the first release, or after the store has been converted.
+Later formats keep the newest range in a register, and rewrite it as the range grows. Format 1 has no
+registers. Every addition is sealed at once, and the index (`format_1.py`) marks every 64th range, so that a
+leader finds the end of the log without reading all of it. Old ranges are removed by a leader with the first
+release, or after the store has been converted.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ class CompatibleLog(StoredLog):
                 first = head.last + 1
 
     def enter_sections(self) -> Catalogue:
-        """Adds summaries of ranges to the store's index of backups, except in format 1, which has none."""
+        """Adds summaries of ranges to the catalogue, except in format 1, which has none."""
         return self._store.catalogue(self.cluster) if self._store.has_format_1() else super().enter_sections()
 
     def _times(self, added: Range) -> tuple[tuple[int, int], ...]:

@@ -7,10 +7,6 @@ writes them. Its functions block.
     <cluster>.superseded   the cluster has moved to another store, so the backups here end early
     <cluster>.scrub        the value objects that are suspect or lost, by their numbers alone
 
-A *register* is an object that changes by compare-and-swap, and a *move* is a migration to another store. The
-*mirror* is an optional second backup store (`--mirror`). A *value object* is a numbered object in the backup
-store that holds offloaded values. The *scrub* is the leader's periodic verification of the backup store.
-
 A running cluster keeps the same facts in its membership (`StoreList`) and in its record of damage
 (`layout/damage.py`). The registers are kept in sync with those, because members with an older release read
 only the registers, and so do backup commands that run without a node. Followers of every release also report

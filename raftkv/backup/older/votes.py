@@ -5,8 +5,8 @@ A member whose `--snapshots` is not the cluster's store says so through the log 
 the id of the store that it has found there. A member that has said nothing wants the recorded store. The
 votes name URLs, because a store gets its id only once they have decided to create it.
 
-The *recorded* store is the one that the cluster uses now. The votes are kept in the replicated `ObjectTable`:
-`nominee` returns the URL that a member has voted for, and `found_store` the id that it has found there.
+The votes are kept in the replicated `ObjectTable`: `nominee` returns the URL that a member has voted for, and
+`found_store` the id that it has found there.
 """
 
 from __future__ import annotations

@@ -9,10 +9,9 @@ entry. An alternative that an error names has itself been restored, so the advic
 `recover` takes the access tokens from the latest state in the store, so that revoked ones stay revoked
 (`tokens.py`). `History.state` keeps those of the restore point.
 
-A restore creates a cluster with a new id. That is either the *successor* of the old one, its *predecessor*,
-or a *copy* (`--copy`) that runs alongside its *original*. One store may hold the backups of all of them. The
-log is stored in segments called *ranges*. The *protocol level* is the highest protocol version that all
-members support.
+A *state* is the cluster's data at one log index, and a restore turns one into a cluster with a new id.
+Normally that is a *successor*, which replaces its *predecessor*. A *copy* (`--copy`) instead runs alongside
+its *original*. One store may hold the backups of all of them.
 """
 
 from __future__ import annotations
@@ -181,8 +180,8 @@ def _has_outlived(store: BackupStore, copy: str, originals: Sequence[str]) -> bo
 
 
 def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter) -> None:
-    """Reports each sign that the data in use is elsewhere. Otherwise, a scheduled test restore that still
-    names the old store or cluster after a recovery would keep passing silently."""
+    """Reports each sign that the data in use is elsewhere. Otherwise, a scheduled drill that still names the
+    old store or cluster after a recovery would keep passing silently."""
     if url := successor_of(store.for_restore(), cluster):
         report(f"WARNING: the cluster has moved to {url}, and only that store has later changes")
     for other in store.clusters():

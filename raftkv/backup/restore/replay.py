@@ -4,9 +4,7 @@ The newest such snapshot is tried first. If it is damaged, an older one takes lo
 result, and so does an empty machine while the store has the log from its first entry. Nothing can replace a
 missing part of the log, so a replay that needs one fails.
 
-A `Timeline` describes one cluster's backups, and its *catalogue* lists the snapshots and the log. The log is
-stored in segments called *ranges*. A *chain* is a run of ranges without a gap. The entry at
-`BOOTSTRAP_INDEX`, with which every log begins, is never stored.
+The entry at `BOOTSTRAP_INDEX`, with which every log begins, is never stored.
 """
 
 from __future__ import annotations

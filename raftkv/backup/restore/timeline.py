@@ -1,11 +1,5 @@
 """Which restore points of a cluster's past a store has, and which log index belongs to a time.
 
-The *catalogue* is a backup store's index of a cluster's snapshots and log. The log is stored in segments
-called *ranges*. A *chain* is a run of ranges without a gap, and a *section* summarizes consecutive ranges of
-a chain. A *block* is a section or a single range with its times, and a *span* is an interval in which every
-state can be restored. Before the log index `values_floor`, only snapshots are certain to still have their
-offloaded values.
-
 Most answers come from the catalogue and the headers of the ranges. `index_at` and `last_membership` also read
 entries. No snapshot is loaded and no entry is applied, so a point that is offered here can still turn out to
 be damaged. `recovery.py` restores it.
@@ -302,9 +296,8 @@ class Timeline:
         """Raises NotRestorable if entries in a gap after index `last` may have been written by `time_ms`.
 
         That can happen if a leader's wall clock was behind its predecessor's. Clocks are compared by their
-        offsets from the cluster's own clock, which stamps the entries. A larger offset than the predecessor's
-        is harmless, and is normal after an outage, because the cluster's clock stands still without a
-        leader.
+        offsets from log time. A larger offset than the predecessor's is harmless, and is normal after an
+        outage, because log time stands still without a leader.
         """
         for before, after in pairwise(blocks):
             is_gap = after.first != before.last + 1

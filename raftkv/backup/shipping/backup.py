@@ -10,9 +10,6 @@ the log. Each needs to know something from the other:
 Both wait until the cluster has recorded the store in its membership. A cluster that may still have members
 with the first release records no store, and does not wait (`registration.py`). Both pause when the cluster is
 about to switch to another store.
-
-A store has *another history* if its log has diverged from the cluster's, for example after the nodes' disks
-were rolled back. The *catalogue* is a backup store's index of a cluster's snapshots and log.
 """
 
 from __future__ import annotations
@@ -195,8 +192,8 @@ class Backup:
         self.released_index = max(self.released_index, index)
 
     def note_losses(self, losses: tuple[str, ...]) -> None:
-        """Reads the catalogue again if the losses in this node's copy differ from `losses`, which the
-        periodic verification of the store has found.
+        """Reads the catalogue again if the losses in this node's copy differ from `losses`, which the scrub
+        has found.
         """
         if losses != self._snapshot_schedule.catalogue.losses:
             self._snapshot_shipper.recheck_store()

@@ -1,18 +1,17 @@
 """Decides what the leader's next write adds to the stored log. No I/O; `log_shipper.py` runs the writes.
 
-The stored log consists of segments called *ranges*, and each write is an *addition* to the newest one. It has
-a bounded slice of the applied entries, and what a restore needs to find a restore point among them: the
-revision after the last one, and the clocks that date them.
+Each write is an *addition* to the newest range of the stored log. It has a bounded slice of the applied
+entries, and what a restore needs to find a restore point among them: the revision after the last one, and the
+clocks that date them.
 
 A write that leaves no backlog also states a time up to which the stored log is complete. That time is one
 election timeout ago, because until then no other leader can have committed an entry that this one is missing.
 An idle leader writes such a *heartbeat* even without any entries, so that a restore to a recent time is known
 to be complete.
 
-An entry carries only its *log time*, from the cluster's own clock, which never goes back and has no date. The
-stored log therefore records the offset between wall time and log time, as a `Clock` for each run of entries.
-Only the leader that created an entry knows its offset. Where the offset is uncertain, the `Clock` gives a
-lower and an upper bound.
+An entry carries only its log time, which has no date. The stored log therefore records the offset between
+wall time and log time, as a `Clock` for each run of entries. Only the leader that created an entry knows its
+offset. Where the offset is uncertain, the `Clock` gives a lower and an upper bound.
 
 A leader may die before it has sent its last entries. So each write to the store also records the offsets of
 the latest leaders, in the range's header (`Head.leaders`), and the next leader dates those entries with them.

@@ -13,8 +13,7 @@ entries either.
 **Shutdown.** A stopping node *flushes* the log if it wrote the last committed entry, even if it no longer
 leads. When a whole cluster stops, the leader often loses its quorum first, and has no successor.
 
-`log_additions.py` decides what each write contains. The log is stored in segments called *ranges*. The
-*catalogue* is a backup store's index of a cluster's snapshots and log.
+`log_additions.py` decides what each write contains.
 
 **Other histories.** A node that reads the end of the stored log compares it with its own log. If the two
 differ, it sends nothing, and keeps its journal, which is the evidence.

@@ -32,7 +32,7 @@ class Position(msgspec.Struct, frozen=True):
     journal: Journal
     applied: int  # The index of the last applied entry.
     revision: int  # The revision after that entry.
-    log_time_ms: int = 0  # The time on the cluster's own monotonic clock. Only a leader knows it.
+    log_time_ms: int = 0  # The current log time. Only a leader knows it.
     # Unsent entries up to this index are uploaded without waiting for the interval. It is the first entry
     # that is followed by at most `log_shipper.WAITING_BYTES_MAX` of entries.
     urgent_index: int = 0

@@ -4,9 +4,8 @@ Nothing is uploaded until the cluster has recorded the store. The leader finds o
 identity becomes part of the membership. Each job then verifies that identity, so nothing is written to the
 mount point of an unmounted file system.
 
-The *protocol level* is the highest protocol version that all members support. Level 1, that of the first
-release, is the exception. The first release has no identities and only store format 1, so a cluster at that
-level keeps using format 1.
+Protocol level 1 is the exception. The first release has no identities and only store format 1, so a cluster
+at that level keeps using format 1.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 The shipper runs on the event loop, and passes blocking work to `run`, one `SnapshotJob` at a time. It only
 reads finished snapshots, so an unreachable, slow or full store never delays a write or a compaction.
 
-Only the leader publishes. The *catalogue*, the store's index of backups, records the latest term and rejects
-a deposed leader (`publishing.claim`, `publishing.commit`). A new leader first reads the catalogue, and
-continues from there.
+Only the leader publishes. The catalogue records the latest term and rejects a deposed leader
+(`publishing.claim`, `publishing.commit`). A new leader first reads the catalogue, and continues from there.
 
 A job starts when somebody requests a snapshot, and after a failure, with exponential backoff. Otherwise
 `SnapshotSchedule` decides, from what the last job found in the store:
@@ -18,10 +17,7 @@ A job starts when somebody requests a snapshot, and after a failure, with expone
 A gap in the archived log, or damage to the newest backup, skips both pauses: until a later snapshot is in the
 store, the newest data can't be restored.
 
-*Log time* is the cluster's own clock, which advances only with the leaders' monotonic clocks. A *value
-object* is a numbered object in the backup store that holds offloaded values. It is *retired* once the current
-state no longer refers to it, and can be deleted once the restore points that need it have been given up, or
-*released*.
+A retired value object can be deleted once the restore points that need it have been given up, or *released*.
 """
 
 from __future__ import annotations
@@ -608,10 +604,10 @@ class SnapshotJob:
         return outcome
 
     def _just_unpinned(self) -> set[str]:
-        """Returns the snapshots whose pin, an exemption from retention, was removed since the last job.
+        """Returns the snapshots whose pin was removed since the last job.
 
-        They are kept until the next job, so that the second store (`--mirror`) can copy the removal.
-        Otherwise it would assume that the pinned snapshots were lost, and keep its copies for ever.
+        They are kept until the next job, so that the mirror can copy the removal. Otherwise it would assume
+        that the pinned snapshots were lost, and keep its copies for ever.
         """
 
         def unpinned(catalogue: Catalogue) -> set[str]:

@@ -1,8 +1,7 @@
 """Runs a shipper's jobs on its thread, one at a time, and counts their failures. Sans-IO.
 
-A *shipper* uploads either snapshots or the log to the backup store. A call to a store may hang for ever, and
-a thread can't be cancelled. So a job has no timeout: it is reported as stalled, and the next one waits for
-it.
+A call to a store may hang for ever, and a thread can't be cancelled. So a job has no timeout: it is reported
+as stalled, and the next one waits for it.
 """
 
 from __future__ import annotations
