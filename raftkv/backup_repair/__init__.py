@@ -1,10 +1,10 @@
 """Keeps the cluster's stores complete: the scrub, the mirror, and migrations to another store.
 
 The *scrub* is the leader's periodic verification of the backup store. The *mirror* is an optional second
-backup store (`--mirror`).
+backup store (`--mirror`). A *migration*, also called a *move*, takes the cluster to another store.
 
 **The problem.** A store can lose objects, and separate repairs would disagree about what is lost. So all
-three are the same work with other settings: one repair *pass* for each store, which finds out what the store
+three are the same work with other settings: one repair pass for each store, which finds out what the store
 lacks, and supplies that from any other.
 
 What no store has goes into the store's record of damage (`backup/layout/damage.py`), from which the status,

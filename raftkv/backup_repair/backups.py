@@ -1,12 +1,6 @@
 """What a repair pass (`replica.py`) does with the snapshots and the log in one store: reads them back, and
 supplies those that the store lacks from other stores.
 
-The *catalogue* is a backup store's index of a cluster's snapshots and log. The log is stored in segments
-called *ranges*. A range is *sealed* once it can no longer change, its *head* is its header, and a *section*
-is a group of sealed ranges. A *patch* is a range that replaces lost entries with those of another store. A
-*pinned* snapshot is kept whatever its age. Before the log index `values_floor`, only snapshots are certain to
-still have their offloaded values.
-
 A *copy* is a store that receives the backups of another, its *origin*: the mirror (`--mirror`), or the target
 of a migration. It is an ordinary store with a catalogue and a log of its own, so every command that reads
 backups works on it. Nothing here removes a snapshot or an entry because another store lacks it. What the
@@ -391,8 +385,7 @@ class AnyCopy:
         raise SnapshotMissing(f"no backup store has the manifest of {snapshot}")
 
     def sent_log_ms(self, snapshot: str) -> int:
-        """Returns the time on the cluster's clock at which the snapshot's upload began, which decides when it
-        expires."""
+        """Returns the log time at which the snapshot's upload began, which decides when it expires."""
         uploads = (each for reader in self._readers for each in self._catalogue_of(reader).snapshots)
         return next((each.sent_log_ms for each in uploads if each.snapshot == snapshot), 0)
 

@@ -1,15 +1,13 @@
 """Verifies that one backup can be restored, and records any damage that it finds.
 
-The backup commands that verify, download or prune use this. So do restore drills, which test a backup by
-restoring it, whether a command or a node's schedule starts them.
+The backup commands that verify, download or prune use this. So do drills, whether a command or a node's
+schedule starts them.
 
-A *state* is the cluster's data at one log index. It is *intact* if it can be read, and so can the offloaded
-value of each of its keys. Those values are in numbered *objects* in the backup store.
+A state is *intact* if it can be read, and so can the offloaded value of each of its keys.
 
-Damage is recorded in the *catalogue*, the store's index of the cluster's backups. `raftkv backup status` then
-no longer lists the affected states as restorable, and the leader tries to repair them in its next repair pass
-(`replica.py`). Unlike such a pass, a check needs no running cluster: it learns from the backups themselves
-which values they need.
+Damage is recorded in the catalogue. `raftkv backup status` then no longer lists the affected states as
+restorable, and the leader tries to repair them in its next repair pass (`replica.py`). Unlike such a pass, a
+check needs no running cluster: it learns from the backups themselves which values they need.
 
 A restore judges values by the same rule (`problem_with`), but only reads its source.
 """
@@ -141,14 +139,15 @@ class Check:
         return LOST_VALUES if index > manifest.index and timeline.lacks_values(index) else ""
 
     def problem_with_values(self, cluster: str, machine: Machine) -> str:
-        """Reads the values of a state. Returns why it is not intact, or ""."""
+        """Verifies the offloaded values of a state, and records any damage. Returns why the state is not
+        intact, or "" if it is."""
         return self._problem_with_objects(cluster, machine, live_objects(machine), copy_to=None)
 
     def problem_with_snapshot_values(
         self, manifest: Manifest, copy_to: Objects | None = None, reader: Reader | None = None
     ) -> str:
-        """Like `problem_with_values`, for a snapshot in the store or in `reader`. Raises SnapshotDamaged if
-        that is itself unreadable."""
+        """Like `problem_with_values`, for a snapshot in the store or in `reader`. With `copy_to`, it also
+        copies the values there. Raises SnapshotDamaged if the snapshot itself is unreadable."""
         reader = reader or self._snapshots(manifest.cluster)
         batches = _batches(reader, reader.manifest(manifest.id))
         problems = [

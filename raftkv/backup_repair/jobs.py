@@ -3,10 +3,6 @@
 A job works in rounds. A round is a coroutine that reads the replicated state on the event loop, and passes
 everything that blocks to the job's own thread (`Job.call`). There it calls `Job.step` before each transfer,
 which ends the round once the node no longer leads.
-
-A *value object* is a numbered object in the backup store that holds offloaded values. The replicated *object
-table* lists the value objects. An object is *retired* once the current state no longer refers to it, and
-*condemned* while it is being deleted.
 """
 
 from __future__ import annotations
@@ -54,7 +50,7 @@ class Member(Protocol):
         """Returns the term in which this node is the leader and has applied all earlier entries, or None."""
 
     def log_time_ms(self) -> int:
-        """Returns the time on the cluster's own monotonic clock on the leader, and 0 on other nodes."""
+        """Returns the log time on the leader, and 0 on other nodes."""
 
     def first_index(self) -> int:
         """Returns the log index at which the journal begins."""

@@ -1,13 +1,9 @@
 """Schedules the scrub, the mirror and migrations to another store, and reports how they are doing.
 
-The *scrub* is the leader's periodic verification of the backup store. The *mirror* is an optional second
-backup store (`--mirror`). Each of the three jobs works in repeated *rounds*.
-
-`scrub.py`, `mirroring.py` and `migration.py` implement the rounds. Each job has a task and a thread of its
-own, so a mirror that hangs does not delay offloading, or reads of offloaded values. The rounds run on every
-node, but do little unless it leads. The cluster's membership lists its stores: the `primary`, its mirrors
-(`copies`), and those that it is `leaving` in a migration. The jobs never change that list themselves: the
-node asks for `wanted_stores`, and proposes that.
+`scrub.py`, `mirroring.py` and `migration.py` implement the rounds of the three jobs. Each job has a task and
+a thread of its own, so a mirror that hangs does not delay offloading, or reads of offloaded values. The
+rounds run on every node, but do little unless it leads. The jobs never change the membership's list of stores
+themselves: the node asks for `wanted_stores`, and proposes that.
 """
 
 from __future__ import annotations

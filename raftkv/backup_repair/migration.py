@@ -18,12 +18,6 @@ lost.
 
 If a key's value is in no store that can be reached, the migration stops. It continues when the old store is
 back, when the key is overwritten or deleted, or when an administrator accepts the loss.
-
-The *recorded* store is the one in the cluster's membership, and a node's *own* store is its `--snapshots`.
-The *mirror* is an optional second backup store (`--mirror`). A repair *pass* finds what is missing or damaged
-in one store, and copies it from another. A store has *another history* if its log has diverged from the
-cluster's, for example after the nodes' disks were rolled back. The *protocol level* is the highest protocol
-version that all members support.
 """
 
 from __future__ import annotations
@@ -371,8 +365,7 @@ class Migration:
             mirror = await self._values.mirror.as_source(cluster)
             sources = reached if mirror is None else [*reached, mirror]
             missing = await self._copy(self._replica_of(store, cluster), sources, None, reads_all=True)
-            # Waiting helps only if an old store may come back. Any other loss is reported by the periodic
-            # verification of the store (`scrub.py`).
+            # Waiting helps only if an old store may come back. Any other loss is reported by the scrub.
             awaited = missing if len(reached) < len(record.previous) else []
             await self._check_loss(cluster, store, record.previous, awaited)
             if is_uploading:

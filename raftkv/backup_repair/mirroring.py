@@ -1,13 +1,8 @@
-"""Keeps a second store (`--mirror`) up to date with repair passes (`replica.py`), and prunes it.
+"""Keeps the mirror up to date with repair passes (`replica.py`), and prunes it.
 
-A repair *pass* finds what is missing or damaged in one store, and copies it from another. The leader runs one
-in each *round*. The *catalogue* is a backup store's index of a cluster's snapshots and log. A *value object*
-is a numbered object in the backup store that holds offloaded values. A *pinned* snapshot is kept whatever its
-age.
-
-The rounds also decide whether the cluster lists the mirror as a copy of its store (`wanted_copies`). It is
-listed once a round has caught up, stays listed through an outage, and is dropped if its log has diverged from
-the cluster's (it has *another history*).
+The leader runs one pass in each round. The rounds also decide whether the cluster lists the mirror as a copy
+of its store (`wanted_copies`). It is listed once a round has caught up, stays listed through an outage, and
+is dropped if it has another history.
 """
 
 from __future__ import annotations

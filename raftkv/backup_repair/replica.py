@@ -1,17 +1,11 @@
 """A repair *pass* finds what is missing or damaged in one store, and copies it from any other.
 
-The *mirror* is an optional second backup store (`--mirror`). The *scrub* is the leader's periodic
-verification of the backup store. The *catalogue* is a backup store's index of a cluster's snapshots and log.
-It includes the record of known damage. A *value object* is a numbered object in the backup store that holds
-offloaded values. The cluster lists these in its replicated *object table*, and stores each in one or more
-*parts*. A *state* is the cluster's data at one log index.
-
 The cluster's store, its mirror and the target of a migration are all *replicas*. Whether a replica is new,
 was emptied, was rolled back or has a bad sector, a pass handles it in the same way: it supplies what is
 missing. The scrub, the mirror and a migration differ only in the settings of their passes (`Pass`).
 
-A store *should have* the backups in its own catalogue, those of the store that it copies from (its *origin*),
-and the value objects that the keys and all those backups need. To find out what it *has*, a pass
+A store *should have* the backups in its own catalogue, those of its origin if it is a copy, and the value
+objects that the keys and all those backups need. To find out what it *has*, a pass
 
 - reads the objects that are due, so that the whole store is read once per scrub interval (`schedule.py`),
 - reads those that were reported as damaged, and retries those in the record of damage when that is due,
@@ -135,7 +129,7 @@ class Replica:
         # The objects known to be damaged. They are read again if the store loses its record of them.
         self._damaged: Collection[int] = ()
         self._searched: set[int] = set()  # the indexes of the snapshots that the record of those reflects
-        # The first index of each stored log segment (*range*) in the last listing, if there was one.
+        # The first index of each range in the last listing, if there was one.
         self._ranges: set[int] | None = None
         self._relist_at = -math.inf  # monotonic
         self._listed_for_ms: int | None = None  # `Catalogue.damaged_ms` at the last listing
@@ -217,9 +211,9 @@ class Replica:
         return work
 
     def _add_forgotten(self, inventory: Inventory, own: Catalogue, compared: Comparison | None) -> None:
-        """Adds the objects that backups need although the cluster's object table has dropped, or *forgotten*,
-        them. A snapshot may have been pinned (exempted from retention) in a mirror, and a copy may keep
-        restore points that its origin has given up.
+        """Adds the objects that backups need although the cluster's object table has forgotten them. A
+        snapshot may have been pinned in a mirror, and a copy may keep restore points that its origin has
+        given up.
 
         For example, a key refers to object 7 from index 100 on, and the mirror pins the snapshot at 150. The
         key is deleted, and in time the table forgets the object. The pinned snapshot's own table still lists
@@ -509,8 +503,8 @@ class Replica:
 
     def _refill(self, work: _Work) -> None:
         """Copies backups back from other stores after this store's catalogue was lost and rebuilt. Only the
-        other stores' catalogues still list the backups that were lost with it. A pin (an exemption from
-        retention) that another store had copied from this one is restored too.
+        other stores' catalogues still list the backups that were lost with it. A pin that another store had
+        copied from this one is restored too.
         """
         snapshots, sources = self.backups.snapshots, work.backup_sources()
         is_uploading = any(each.state == "uploading" for each in snapshots.catalogue().uploads)

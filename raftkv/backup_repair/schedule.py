@@ -1,4 +1,4 @@
-"""Schedules the scrub, which periodically verifies everything in a backup store. No I/O.
+"""Schedules the reads of the scrub. No I/O.
 
 A *piece* is an object with offloaded values, a snapshot or a part of the log, and is identified by a number.
 A hash of that number gives it a fixed time in the scrub's interval. That spreads the reads evenly, and the

@@ -1,11 +1,10 @@
 """The scrub verifies and repairs the cluster's backup store (`replica.py`), and reports its damage.
 
-In each *round*, the leader runs a repair *pass*, which reads what is due and replaces anything damaged from
-the mirror, a second backup store (`--mirror`). A *value object* is a numbered object in the backup store that
-holds offloaded values.
+In each round, the leader runs a repair pass, which reads what is due and replaces anything damaged from the
+mirror.
 
-Every node notes the value objects that its reads found damaged, its *suspects*. A follower reports them
-through the store, and the leader's next pass reads them.
+Every node notes as suspects the value objects that its reads found damaged. A follower reports them through
+the store, and the leader's next pass reads them.
 """
 
 from __future__ import annotations
