@@ -1,12 +1,8 @@
 """Stops writes when a disk that they need has no headroom for them. No I/O.
 
-The stages are AMPLE, SAVING (near the minimum), RECLAIMING (below it, but the node can free space itself),
-LOW (an operator must act) and NO_INODES. A *reading* is a periodic measurement of the disk.
-
-A write needs the leader's disk, and those of enough followers for a majority. A disk's *headroom* is the
-space that will be left after its next snapshot, and its *stage* says how serious a lack of headroom is.
-`stages.py` has the rules. This module keeps the state that they need from one reading to the next.
-`service/capacity.py` asks it about each write.
+A write needs the leader's disk, and those of enough followers for a majority. `stages.py` has the rules. This
+module keeps the state that they need from one reading of the disk to the next. `service/capacity.py` asks it
+about each write.
 """
 
 from __future__ import annotations

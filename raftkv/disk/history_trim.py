@@ -55,8 +55,7 @@ class HistoryTrim:
 
     def _drop_half(self, machine: Machine) -> None:
         # `Compact` would be recorded as a client's request, after which a read of an earlier revision fails
-        # even if its keys have not changed. It is used only while the cluster's protocol version
-        # (`rules_level`) is too old for `TrimHistory`.
+        # even if its keys have not changed. It is used only while `rules_level` is too old for `TrimHistory`.
         command = TrimHistory if machine.rules_level >= WITH_LASTING_HISTORY else Compact
         self._state = _State.WRITING
         self._write(command(machine.history.middle_revision()), self._written)

@@ -1,4 +1,4 @@
-"""Tracks the other members' disk headroom: the space that is left after their next snapshots. No I/O.
+"""Tracks the other members' disk headroom. No I/O.
 
 Followers must store whatever the leader accepts. Once too many of them are full, not even a delete commits.
 So a leader must stop accepting data when the followers that it needs for a majority run short, however much
@@ -41,7 +41,7 @@ class PeerHeadroom:
     def followers_stage(self) -> Stage:
         """On a leader, returns the shortage of the followers that it can't commit without, or else AMPLE. A
         member that reports low headroom, but not the `no_room` alarm, is freeing space itself (RECLAIMING).
-        With that alarm, it needs an operator (LOW). AMPLE means that there is no shortage."""
+        With that alarm, it needs an operator (LOW)."""
         headroom_by_peer = self.low_headroom_by_peer()
         if self._headroom_of_majority(headroom_by_peer) is None:
             return Stage.AMPLE

@@ -1,12 +1,10 @@
 """Measures a node's disk for the rules in `stages.py`, and saves space when they say so.
 
-The *headroom* is what would be left if the next snapshot were written now. Other programs can't take the
-space that the next snapshot needs, because the node holds it in preallocated files, its *reserve*
+Other programs can't take the space that the next snapshot needs, because the node holds it in its reserve
 (`journal/reserve.py`).
 
 `machine.image_bytes` is the size of the next snapshot before compression. `replaceable_bytes` is used space
-that this snapshot can count on: that of older snapshots, and what is written of it already. The stage SAVING
-begins when the headroom is near its minimum.
+that this snapshot can count on: that of older snapshots, and what is written of it already.
 """
 
 from __future__ import annotations
