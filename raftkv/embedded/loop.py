@@ -22,8 +22,7 @@ THREADS_MAX: Final = 8  # for the short jobs that a node takes off its event loo
 def runner_for(config: Config) -> Iterator[asyncio.Runner]:
     """Gives the block a runner that also works once the main thread has returned."""
     # uvloop is built on libuv, which would affect the application in two cases. It installs a SIGCHLD handler
-    # for child processes, such as the node's test restore of a backup (a drill). And it looks up host names
-    # on a thread pool (see `_Loop`).
+    # for child processes, such as a drill. And it looks up host names on a thread pool (see `_Loop`).
     suits_libuv = not config.drill_interval and all(is_numeric(host) for host, _ in listeners_of(config))
     runner = asyncio.Runner(loop_factory=_Loop if suits_libuv else asyncio.SelectorEventLoop)
     executor = _DefaultExecutor(THREADS_MAX, "raftkv-job")
