@@ -25,8 +25,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
 **Concepts.**
 
 - A **range** is `key` and `range_end`: one key, an interval, or all keys from `key` on (`ranges.bounds`).
-- etcd's **compacted** revision is the one after the oldest revision that raftkv's history can serve, its
-  *floor* (`conversions.compacted`).
+- etcd's **compacted** revision is the one after the floor of raftkv's history (`conversions.compacted`).
 
 **Threads.** All state here belongs to the node's event loop, so it needs no locks. A thread only parses or
 encodes a large message.

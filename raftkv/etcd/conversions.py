@@ -1,8 +1,4 @@
-"""The parts of etcd's responses: headers, items and IDs.
-
-The history's `floor` is the oldest revision at which all keys can still be read. A *large value* exceeds
-`--value-bytes-max`, and is streamed directly to and from the backup store.
-"""
+"""The parts of etcd's responses: headers, items and IDs."""
 
 from __future__ import annotations
 
@@ -126,7 +122,6 @@ def compacted(machine: Machine) -> int:
     floor, so the compacted revision is the one after the floor. It never exceeds the current revision, which
     can be read even if its changes did not fit into the history."""
     history = machine.history
-    # `is_whole` means that nothing was ever compacted.
     return 0 if history.is_whole else min(history.floor + 1, machine.revision)
 
 

@@ -4,9 +4,7 @@ Lists and watches encode many `KeyValue` messages. The protobuf library would co
 and takes longer. A tag is `field number << 3 | wire type`, where wire type 0 is a varint and 2 is a length
 followed by bytes. `messages.proto` has the field numbers.
 
-A *record* is the stored form of a key's value and metadata. Its fixed-size head (`kv/record.py`) ends with a
-field that is called `extras` here. It is 0 unless the record has a content type, a lease, or an offloaded
-value. Most have none, and need no further parsing.
+Most records have no `extras` (`kv/record.py`), and need no further parsing.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Maps raftkv's errors to etcd's codes and messages. Clients compare these strings exactly.
 
-`EtcdError` is for errors that only the etcd API has. All others arrive as *problems*, the JSON error bodies
-of the native API (RFC 9457), from this node or from the leader, and are mapped by their code.
+`EtcdError` is for errors that only the etcd API has. All others arrive as problem documents, from this node
+or from the leader, and are mapped by their code.
 
 The conversion starts from a response and not from an exception, because the error of a call that a follower
-has relayed (proxied) was raised on the leader.
+has relayed was raised on the leader.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ def response_status(request: Request, response: Response) -> Status:
 
 
 def render_etcd_error(request: Request, response: Response) -> Response:
-    """Converts an error to the format of etcd's JSON gateway. If a follower has proxied the request, the
+    """Converts an error to the format of etcd's JSON gateway. If a follower has relayed the request, the
     error is returned unchanged, because the follower needs it to decide on a retry."""
     if (
         response.content_type != PROBLEM

@@ -48,9 +48,9 @@ Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 class Method:
     """One of etcd's methods, and the functions that serve it.
 
-    A call goes to `plan` first, which describes a common request as one write, lookup or renewal that can be
-    served without an asyncio task. If there is no `plan`, or it returns None, the call goes to `handler`. A
-    method that streams its responses has `responses` instead, which must yield at least one.
+    A call goes to `plan` first, which describes a common request as one write, lookup or renewal for the fast
+    path. If there is no `plan`, or it returns None, the call goes to `handler`. A method that streams its
+    responses has `responses` instead, which must yield at least one.
     """
 
     service: str
@@ -59,8 +59,6 @@ class Method:
     request: type[Message]
     handler: UnaryHandler | None
     effect: Effect = "read"  # "read", "write", or "node" if it does neither to the keys
-    # Who may call it: anyone ("open"), any valid token ("token"), a token with permissions for the keys
-    # involved ("operations"), an operator ("operator"), or an administrator of all keys ("cluster").
     access: Access = "nobody"
     streams: bool = False  # Over gRPC it takes a stream of requests, and responds to each.
     plan: Planner | None = None

@@ -1,16 +1,12 @@
 """Gets, puts and deletes, and compaction.
 
-Each `plan_` function serves the common form of its request without an asyncio task, by returning a `Lookup`
-or a `Write` for `api/pipeline.py` to execute. For any other form it returns None, and the method's coroutine
-takes over. For a put, that is `put_keeping`. The translation of a put or delete to an operation, and of its
-result to a response, also serves transactions.
+Each `plan_` function serves the common form of its request on the fast path, by returning a `Lookup` or a
+`Write` for `api/pipeline.py` to execute. For any other form it returns None, and the method's coroutine takes
+over. For a put, that is `put_keeping`. The translation of a put or delete to an operation, and of its result
+to a response, also serves transactions.
 
 With `ignore_value` or `ignore_lease`, etcd's put **keeps** the key's value or lease. The log has no such
 command. So the node reads the key, and writes a copy on the condition that the key has not changed since.
-
-The history's `floor` is the oldest revision at which all keys can still be read. `machine.rules_level` is the
-protocol version under whose rules the state machine applies entries. A `WITH_…` constant is the version that
-introduced a feature.
 """
 
 from __future__ import annotations
@@ -66,7 +62,7 @@ _TAG_BYTES: Final = 1  # the tag size of any field of a RangeRequest
 _SMALL_FIELD_BYTES: Final = 2  # a tag, and a boolean or a length below 128
 _COUNT_ONE: Final = b"\x20\x01"  # RangeResponse.count
 
-# Looks up the item whose value or lease a put *keeps*, with `ignore_value` or `ignore_lease`.
+# Looks up the item whose value or lease a put keeps, with `ignore_value` or `ignore_lease`.
 Find = Callable[[pb.PutRequest], Item | None]
 
 ATTEMPTS_MAX: Final = 100  # the limit on attempts to write a key that others change concurrently
@@ -275,8 +271,7 @@ async def compact(request: Request, message: pb.CompactionRequest) -> pb.Compact
             with suppress(Compacted):
                 await write(request, Compact(message.revision - 1))
         raise Compacted(message.revision, oldest_revision=compacted(service.machine))
-    # A restore skips a range of revisions, a *gap*. The revision that precedes the first one after a gap is
-    # the last one before the gap.
+    # The revision that precedes the first one after a restore's gap is the last one before the gap.
     preceding = next(
         (gap.before for gap in history.gaps if gap.after == message.revision), message.revision - 1
     )

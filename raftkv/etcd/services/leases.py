@@ -1,8 +1,4 @@
-"""etcd's `Lease` service. Its TTLs are in seconds, and only the leader knows how much of one is left.
-
-On a follower, `leader_read` causes the request to be proxied to the leader. `signed` and `unsigned` convert
-between etcd's signed lease IDs and raftkv's unsigned ones.
-"""
+"""etcd's `Lease` service. Its TTLs are in seconds, and only the leader knows how much of one is left."""
 
 from __future__ import annotations
 

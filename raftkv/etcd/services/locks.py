@@ -1,12 +1,7 @@
 """etcd's `Lock` and `Election` services. `service/locks.py` does the waiting.
 
-Each contender writes a key `NAME/LEASE`, with its lease ID in hex. This key is its *claim*, and the oldest
-claim holds the lock. An election is a lock whose holder publishes a value. etcd's client libraries and
-raftkv's own API use the same keys, so a lock excludes its contenders however they ask for it.
-
-A follower *relays* a request that only the leader can serve: it proxies the whole request to the leader.
-Expensive work first waits for a *time slice*, its turn on the event loop, so that it does not starve other
-requests.
+A contender's claim is the key `NAME/LEASE`, with its lease ID in hex. etcd's client libraries and raftkv's
+own API use the same keys, so a lock excludes its contenders however they ask for it.
 """
 
 from __future__ import annotations

@@ -4,11 +4,6 @@ The scan returns a selection, which only points to the stored keys and records. 
 **parts** that take one step of the event loop to encode. Protobuf merges concatenated messages, so a response
 is a summary (the header, `more` and `count`) followed by the encoded parts. A large one is sent part by part,
 and is never in memory as a whole.
-
-A *record* is the stored form of a key's value and metadata. The record of an offloaded value holds only a
-*reference* to its location in the backup store. `holds.reading()` keeps such values from being deleted during
-a read. Expensive work first waits for a *time slice*, its turn on the event loop, so that it does not starve
-other requests.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """`Txn`: translates a transaction to one of ours, runs it, and encodes its response.
 
 Most transactions, such as the compare-and-put of Kubernetes, become a plain `Write`: a single command, which
-`api/pipeline.py` serves without the cost of an asyncio task. The others need work before or after the log,
-and run in `_transact`:
+`api/pipeline.py` serves on the fast path. The others need work before or after the log, and run in
+`_transact`:
 
-- A put that *keeps* a key's value or lease (`ignore_value`, `ignore_lease`) must read that key first
+- A put that keeps a key's value or lease (`ignore_value`, `ignore_lease`) must read that key first
   (`keys.write_keeping`).
 - A range at a past revision is read from the history, outside of the transaction.
 - A response with many keys is encoded in a thread.

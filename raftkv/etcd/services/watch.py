@@ -4,10 +4,7 @@ Requests create and cancel watches. Each watch is a watcher of `service/watches.
 takes events and when it reports progress. All responses pass through one queue, so progress never overtakes
 an event. While that queue is full, the watches take nothing and keep only their positions.
 
-A watch's **position** is the revision up to which all of its events are queued or sent. Its **feed** encodes
-those events, once for all watches with the same keys and options. The history's `floor` is the oldest
-revision at which all keys can still be read. Its `gaps` are the ranges of revisions that restores have
-skipped.
+A watch's position advances when its events are queued, which may be before they are sent.
 
 etcd's clients treat two kinds of failure differently. A watch that is cancelled is over permanently. If the
 whole stream ends with UNAVAILABLE, they open another and resume their watches. So the node cancels a watch on
@@ -92,7 +89,7 @@ async def wait_until_current(service: KVService, *, wants_leader: bool, owner: s
 
     A node that is ready and has caught up since its start does not wait. As in etcd, its watches begin when
     their requests arrive, so they report the write that a client sends right after them. If the node first
-    confirmed with the leader that it is up to date (a *read barrier*), the watch could miss that write.
+    passed a read barrier, the watch could miss that write.
 
     As in etcd, a node without a leader still serves a stream that does not require one. Raises NoLeader, or
     an error after which the client tries another node.

@@ -11,11 +11,6 @@ The file is a bbolt database, followed by its SHA-256. These buckets matter:
 
 A file from raftkv is compacted at its revision: it has the current version of each key, and no history.
 Content types and idempotency keys have no place in it.
-
-The *protocol level* is the highest protocol version that all members support. A *record* is the stored form
-of a key's value and metadata. The record of an offloaded value holds only a *reference* to its location in
-the backup store. A *large value* exceeds `--value-bytes-max`, and is streamed directly to and from the backup
-store.
 """
 
 from __future__ import annotations

@@ -8,10 +8,6 @@ sample sort, in short steps:
 2. `sorted_batches` sorts one partition, and cuts it into **batches**, each of which is encoded in one step.
 
 Keys of the same revision stay in key order. They may span several batches, but are always in one partition.
-
-A *record* is the stored form of a key's value and metadata. The table of items consists of *blocks* of
-adjacent keys. `untracked` hides a container from Python's garbage collector, which would otherwise walk
-through it.
 """
 
 from __future__ import annotations
@@ -77,7 +73,7 @@ def partition_by_revision(items: Table) -> Generator[None, None, deque[Partition
 def sorted_batches(partition: Partition) -> Iterator[SortedItems]:
     keys, records = partition[::2], partition[1::2]
     heads = Heads(records)
-    # `Heads` reads the metadata of many records at once. If they `are_plain`, none is offloaded.
+    # If the records `are_plain`, none is offloaded.
     has_references = not heads.are_plain and any(map(record.is_reference, records))
     revisions = heads.column("mod_revision").tolist()
     order = sorted(range(len(keys)), key=revisions.__getitem__)

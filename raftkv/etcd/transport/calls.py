@@ -1,8 +1,4 @@
-"""Turns one call of a method into a plan for the pipeline, whether it came over gRPC or as JSON.
-
-The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. A *plan*
-tells it what to execute: one write, lookup or lease renewal, or else a coroutine that produces the response.
-"""
+"""Turns one call of a method into a plan for the pipeline, whether it came over gRPC or as JSON."""
 
 from __future__ import annotations
 

@@ -4,9 +4,6 @@
   other call, and its response is converted back. A stream of responses has one JSON object on each line.
 - Protobuf under the method's gRPC path. `grpc.py` sends its calls there, and so does a follower that relays a
   call to the leader over HTTP/1.1.
-
-The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. Expensive
-work first waits for a *time slice*, its turn on the event loop, so that it does not starve other requests.
 """
 
 from __future__ import annotations
@@ -73,8 +70,8 @@ def open_route(name: str, path: str, *parameters: Parameter) -> Route:
 
 def _message_handler(method: Method) -> Handler:
     planned = Planned(request_body, partial(calls.decode, method))
-    # The pipeline tries to serve a `Planned` handler without an asyncio task. That needs `method.plan`, so
-    # any other method gets a plain coroutine function.
+    # The pipeline tries to serve a `Planned` handler on the fast path. That needs `method.plan`, so any other
+    # method gets a plain coroutine function.
     return planned if method.plan is not None else planned.__call__
 
 

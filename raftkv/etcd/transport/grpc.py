@@ -3,11 +3,6 @@
 Each request message becomes a `Request` for the method's endpoint (`gateway.py`) and goes through the
 pipeline. An error response becomes the status that etcd would send. Requests may be compressed with gzip;
 responses never are. The authority is not checked, since no web page can make a browser send gRPC.
-
-The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. The *fast
-path* serves simple requests through callbacks, without the cost of an asyncio task. A *head* holds the parsed
-headers of a request. Expensive work first waits for a *time slice*, its turn on the event loop, so that it
-does not starve other requests.
 """
 
 from __future__ import annotations

@@ -106,8 +106,8 @@ class StreamingCalls:
 
     async def _keep_alive(self, stream: Stream) -> None:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
-        pipeline, which authenticates the caller and measures the call. If that one had to be relayed
-        (proxied) to the leader, the next goes through the pipeline too."""
+        pipeline, which authenticates the caller and measures the call. If that one had to be relayed to the
+        leader, the next goes through the pipeline too."""
         needs_leader = wants_leader(stream.headers.get("hasleader"))
         read = partial(self._read_requiring_leader, stream) if needs_leader else stream.read
         async for batch in _message_batches(stream, read):
