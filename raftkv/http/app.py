@@ -4,11 +4,6 @@ This is where the API is put together: the handlers of `rest/`, access control, 
 of `api/`. No request passes through this module. Connections call the pipeline themselves, and see the server
 only as a `connection.Server`. What is left here concerns all connections at once: the periodic check of their
 timeouts, dropping them after the process was paused, and stopping.
-
-The *pipeline* (`api/pipeline.py`) authenticates, authorizes and executes the requests of both APIs. The *fast
-path* serves simple requests through callbacks, without the cost of an asyncio task. A *budget* is a limit
-that all clients share. When it is full, it makes space by *evicting* a holder, such as a connection, of the
-client that uses the most.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""What HTTP/1.1 and HTTP/2 connections have in common.
-
-A *budget* is a limit that all clients share. When it is full, it makes space by *evicting* a holder, such as
-a connection, of the client that uses the most. The *fast path* serves simple requests through callbacks,
-without the cost of an asyncio task.
-"""
+"""What HTTP/1.1 and HTTP/2 connections have in common."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
 """One HTTP/1.1 connection (RFC 9112): finds its requests, starts them, and writes their responses in order.
 
-**Requests.** A small, complete request starts on the *fast path* (`api/pipeline.py`) if it can, which uses
-callbacks instead of an asyncio task. Any other gets a task, which reads its body as that arrives. Complete
-single-key requests run concurrently if all of them are reads or all are writes (§9.3.2). So writes reach the
-log in their order, and a read sees the writes before it. Any other request runs alone. One that has to wait
-is kept as bytes, and parsed afterwards as if it had just arrived. Nothing more is read meanwhile, which
-bounds those bytes.
+**Requests.** A small, complete request starts on the fast path (`api/pipeline.py`) if it can. Any other gets
+a task, which reads its body as that arrives. Complete single-key requests run concurrently if all of them are
+reads or all are writes (§9.3.2). So writes reach the log in their order, and a read sees the writes before
+it. Any other request runs alone. One that has to wait is kept as bytes, and parsed afterwards as if it had
+just arrived. Nothing more is read meanwhile, which bounds those bytes.
 
 **Responses.** Requests may complete in any order, but only the oldest one may respond. A complete response is
 stored in its request, and `flush` writes it when it is next. A streamed one is written by its task, no faster
@@ -13,9 +12,9 @@ than the client reads, and its request is the oldest throughout. Afterwards the 
 next request, closes, or is handed over to another protocol.
 
 **Limits.** A connection uses a connection slot, and memory for incomplete requests and for responses that the
-client has not read. Both come from budgets that all clients share (`raftkv/budget.py`), so it may be closed
-(*evicted*) to make space for another client's. Requests have no timers of their own. The Raft engine enforces
-their deadlines, and the server checks every connection once a second.
+client has not read. Both come from budgets that all clients share (`raftkv/budget.py`), so it may be evicted
+to make space for another client's. Requests have no timers of their own. The Raft engine enforces their
+deadlines, and the server checks every connection once a second.
 
 A connection that begins with HTTP/2's preface, or that has negotiated HTTP/2 in the TLS handshake, is handed
 over to `http2.py` immediately.
@@ -448,7 +447,7 @@ class Http1Connection:
         if key is None or last.path_argument is None or last.endpoint.effect != endpoint.effect:
             return False
         # A write that this node proposes or forwards itself could overtake an earlier request that it is
-        # proxying to the leader.
+        # relaying to the leader.
         return not (last.queued_for_relay and self._pipeline.service.accepts_writes)
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:

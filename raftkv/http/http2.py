@@ -151,8 +151,8 @@ class _UnfinishedBlock(NamedTuple):
 
 class Http2Connection(StreamConnection):
     """The `asyncio.Protocol` of one connection. The server calls it to check timeouts and to shut down, and
-    its streams call it to send frames. At the connection limit, it may be closed (*evicted*) in favor of
-    another client."""
+    its streams call it to send frames. At the connection limit, it may be evicted in favor of another client.
+    """
 
     __slots__ = (
         "_announced",

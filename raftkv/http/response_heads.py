@@ -27,7 +27,6 @@ class ResponseHeads:
             second, past = divmod(time.time(), 1.0)
             self._leadership, self._valid_until = leadership, now + 1.0 - past
             leader = f"Raftkv-Leader: {leadership.leader_url}\r\n" if leadership.leader_url else ""
-            # The predecessors are the clusters from which this one was restored or recovered.
             ids = " ".join(leadership.predecessors)
             predecessors = f"Raftkv-Predecessors: {ids}\r\n" if ids else ""
             self._common = (
