@@ -2,11 +2,6 @@
 
 Besides its records, a batch says what they do to the log's indexes. From that, the writer knows which
 segments are still needed, without decoding anything.
-
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write. A *position* counts the changes to the journal, and unlike a log index is never reused. The *base* is
-the log's first entry. A `Carry` is the record with which a new segment repeats the term, the vote and the
-log's bounds, so that older segments can be deleted.
 """
 
 from __future__ import annotations

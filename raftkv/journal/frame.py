@@ -17,8 +17,7 @@ But clients may store zeros too. If any sector of a frame would have fewer than 
 therefore *spaced*: the byte 0xff follows every 255 bytes of records, except at the end. Each sector then has
 two nonzero bytes, so that not even the corruption of one byte makes it look unwritten.
 
-A *segment* is one file of the journal. The checksums start from a `seed` that is specific to it, so a frame
-from another file never matches.
+The checksums start from a `seed` that is specific to the segment, so a frame from another file never matches.
 """
 
 from __future__ import annotations

@@ -4,10 +4,6 @@ Startup normally copies the log into a new file, because after a failed sync, wh
 page cache. Here the last file is rewritten in place instead. A node that could not start on a full disk could
 not delete the keys that fill it either. This way needs no space, but holds the whole log in memory until it
 is applied, so it is only the fallback.
-
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write. The *live* segments are those that make up the current log, while `recovered.ours` also lists
-superseded and unfinished files.
 """
 
 from __future__ import annotations

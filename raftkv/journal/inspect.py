@@ -2,10 +2,6 @@
 
 It runs the same code as startup (`recovery.py`). It reports only the sizes of values, so the result is safe
 to share.
-
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write. A journal is *torn* if a crash interrupted its last write. A `Carry` is the record with which a new
-segment repeats the term, the vote and the log's bounds, so that older segments can be deleted.
 """
 
 from __future__ import annotations

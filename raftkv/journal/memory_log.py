@@ -28,9 +28,8 @@ _PLACEHOLDER = b"\x01"  # a no-op, in place of the payload of a base
 
 
 class MemoryLog:
-    """Entries with consecutive indexes, whose terms never decrease. Each has a *position*: the journal's
-    count of changes when the entry was queued for writing (*staged*). That is 0 for those that were
-    `recovered` from the disk."""
+    """Entries with consecutive indexes, whose terms never decrease. Each has the position at which it was
+    staged. That is 0 for those that were `recovered` from the disk."""
 
     def __init__(self, recovered: list[LogEntry]) -> None:
         self.base: LogEntry | None = None  # None only in an empty log

@@ -1,8 +1,5 @@
 """Opens a journal at startup: recovers its log, and makes that durable before anything relies on it. Blocks.
 
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write.
-
 Startup can't trust what it reads: after a failed sync, the page cache may differ from the disk. So startup
 copies the log into a new segment and syncs it. A clean-shutdown marker could avoid the copy, but it would add
 a second recovery path.

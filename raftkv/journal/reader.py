@@ -1,8 +1,7 @@
 """Reads committed entries back from a journal that is still being written.
 
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write. A segment may also hold entries that were truncated later. An index and a term identify an entry (Raft
-§5.3), so the reader takes a record only if it has the term that the log has at that index.
+A segment may hold entries that were truncated later. An index and a term identify an entry (Raft §5.3), so
+the reader takes a record only if it has the term that the log has at that index.
 """
 
 from __future__ import annotations

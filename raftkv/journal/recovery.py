@@ -1,10 +1,7 @@
 """Recovers the log from the segments on disk, at startup. Pure: it is given their names and bytes.
 
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write. A frame is *torn* if a crash interrupted that write. A segment is *live* unless it is unfinished or
-superseded.
-
-1. The segments' headers tell which of them are live. They must form a chain without a gap.
+1. The segments' headers tell which of them are *live*: neither unfinished nor superseded. Those must form a
+   chain without a gap.
 2. `scan.py` reads the frames of each. It leaves out a torn last frame, and refuses any other damage.
 3. `replay.py` applies the records in those frames, which yields the log, the term and the vote.
 

@@ -1,13 +1,10 @@
 """Rebuilds the log, the term and the vote from the journal's records, at startup. Pure.
 
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write.
-
 The journal is a list of changes to the log: entries, truncations, compactions and resets. Each must fit the
 state before it, so replaying them also finds what checksums cannot, such as a segment that is gone.
 
-The log's first entry is its *base*. After a compaction, only its index and term matter, so its payload may be
-a *placeholder*. While the records are read, the log has up to three parts:
+After a compaction, only the index and term of the log's base matter, so its payload may be a *placeholder*.
+While the records are read, the log has up to three parts:
 
     base          _present_from          _held_from          _next_index
       |--- missing ---|------ evicted ------|--- in `entries` ---|

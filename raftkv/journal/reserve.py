@@ -32,7 +32,7 @@ JOURNAL_FILES: Final = 8  # the journal's part
 LAST_FILES: Final = 2
 CREATED_AT_ONCE_MAX: Final = 256  # so that a large reserve does not delay the next measurement of the disk
 RESCUE_DIVISOR: Final = 8  # `rescue_bytes` is this share of a file.
-# A journal file (a *segment*) may use the `rescue_bytes` if it needs at most this share of them.
+# A segment may use the `rescue_bytes` if it needs at most this share of them.
 MINIMAL_SEGMENT_DIVISOR: Final = 16
 _LEAST_SPACE: Final = 0  # as the size for `with_space`: each attempt releases a single file
 _SUFFIX: Final = ".reserve"

@@ -1,9 +1,6 @@
 """Reads the frames of one segment at startup, and tells a torn write from damage. Pure.
 
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write.
-
-A crash may leave a last write that is incomplete. It was never acknowledged, so it can be removed.
+A crash may leave a last write that is incomplete, or *torn*. It was never acknowledged, so it can be removed.
 Any other damage may concern acknowledged writes, so it is an error. Three facts distinguish the two:
 
 - Each frame is synced before the next one is written. So only the last frame of the last segment can be

@@ -1,8 +1,7 @@
-"""The name and the header of a segment, which is one file of the journal. Pure.
+"""The name and the header of a segment. Pure.
 
 Segments are called `NNNNNNNNNNNNNNNN.journal`, and are numbered in decimal without a gap. Each holds a
-header, then consecutive *frames*, one for each synced write (`frame.py`), and then the zeros that it was
-preallocated with.
+header, then consecutive frames (`frame.py`), and then the zeros that it was preallocated with.
 
     segment header, 64 bytes
      0  8  magic               b"raftkvJ\\n"

@@ -1,4 +1,4 @@
-"""Tracks which of the journal's files (*segments*) still hold entries that the log needs. Pure.
+"""Tracks which of the journal's segments still hold entries that the log needs. Pure.
 
 A segment can be deleted once each of its entries is compacted or truncated. To know that, it is enough to
 keep one index for each segment: that of its last entry which has not been truncated.

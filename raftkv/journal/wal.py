@@ -1,9 +1,5 @@
 """The write-ahead log: holds Raft's log, term and vote in memory, and makes them durable.
 
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write. The *base* is the log's first entry. An *evicted* entry has been dropped from memory, but is still on
-disk.
-
 A change takes effect in memory at once (`memory_log.py`), and is *staged* as a record for the disk. Records
 that are staged while a batch is being written form the next batch:
 
@@ -313,9 +309,8 @@ class Wal:
         self.position += staging.record_count
 
     def allow_spaced_frames(self, allowed: bool) -> None:
-        """*Spaced* frames have filler bytes, so that stored zeros can't look like a torn write (`frame.py`).
-        The first release cannot read them, so a node forbids them while any member may still run that
-        release.
+        """The first release cannot read spaced frames (`frame.py`), so a node forbids them while any member
+        may still run that release.
         """
         self._writer.allow_spaced_frames(allowed)
 

@@ -1,9 +1,5 @@
 """Writes the journal's segments. Except for `begin_append`, it blocks, and runs on an executor thread.
 
-A *segment* is one file of the journal. It consists of *frames*, each of which holds the records of one synced
-write. A `Group` is the encoded records for one frame. A frame is *torn* if a crash interrupted its write. A
-*spaced* body has filler bytes, so that stored zeros can't be mistaken for that (`frame.py`).
-
 The order of operations makes it crash-safe:
 - A new segment has an unfinished name at first. It is filled with its first frames, synced and renamed, and
   the directory is synced. Only then does anything in it count.
