@@ -33,7 +33,7 @@ What they are built from:
 **Concepts.**
 
 - Each write that changes a key gets the next **revision**. A transaction's writes share one.
-- **Log time** is the only time here: a monotonic count of milliseconds, carried in each entry.
+- The only time here is the log time that each entry carries (`command.py`).
 - `apply` never raises. "Not a number" or "the condition is false" are results, and the same on every node.
 
 **Threads.** A machine belongs to one thread at a time, so nothing here has a lock. A node's current machine

@@ -2,8 +2,6 @@
 
 A range is read in *slices*, each of which lies within one block, so no step sorts more than a block.
 A table and its views (`table.py`) differ only in where their slices come from.
-
-A *block* is a dict of a few hundred neighboring keys, the unit in which a table stores them.
 """
 
 from __future__ import annotations

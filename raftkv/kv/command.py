@@ -6,7 +6,7 @@ was in flight, with the leader's log time.
     entry   = version u8 (1) | log_time_ms u64 | command*         little endian
     command = length u32 | msgpack of a tagged array (`kv/operations/` has each)
 
-Log time counts milliseconds, advances only with the leader's monotonic clock, and never goes back. It is
+*Log time* counts milliseconds, advances only with the leader's monotonic clock, and never goes back. It is
 the only time that the state machine ever sees.
 """
 

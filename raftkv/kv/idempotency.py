@@ -1,4 +1,4 @@
-"""Stores the outcomes of writes with an idempotency key, so that a retry gets the original result.
+"""Stores the result of each write with an idempotency key, its *outcome*, so that a retry gets it again.
 
 For example, a client increments a counter with the idempotency key `app/7`. The result, 42, is stored, but
 the response is lost. A retry with `app/7` returns 42 without incrementing again. A different request with
@@ -83,7 +83,7 @@ from raftkv.kv.record import Items
 from raftkv.kv.table import Table
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Rejected, Result
 
-# This is in log time, the monotonic clock that leaders write into log entries.
+# How long an entry waits in the expiry queue, in log time.
 KEEP_MS: Final = 120_000
 WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
 STEPS_PER_COMMAND: Final = 4  # Expiry must remove outcomes faster than commands add them.

@@ -4,10 +4,6 @@ Snapshots and `/v1/export` both use it. An image has views of the machine's tabl
 counters. Pages depend only on the data, so two nodes at the same index make the same pages.
 
 `take_image` turns a state into pages, and `load_pages` turns the pages back into a state.
-
-A *record* is a key's value and metadata, encoded as bytes. The history's *floor* is the oldest revision that
-has not been compacted. Each `WITH_*` constant is the first protocol *level* (like etcd's cluster version)
-that has a feature.
 """
 
 from __future__ import annotations

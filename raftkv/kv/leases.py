@@ -18,9 +18,6 @@ releases. A node does not know the noted owners of the leases that it has loaded
 
 A lock is a prefix. Each client that wants it creates a *claim*: a key with that prefix and a lease. The
 oldest claim holds the lock, and its create revision is the *fencing token*.
-
-*Log time* is the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*`
-constant is the first protocol *level* (like etcd's cluster version) that has a feature.
 """
 
 from __future__ import annotations

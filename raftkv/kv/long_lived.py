@@ -12,9 +12,6 @@ contiguous.
 
 They don't expire as a side effect of other commands, because a million may be due at once, and every write
 would pay for that. The leader proposes `ExpireOutcomes` instead. Until then, an outcome is still replayed.
-
-An *outcome* is the stored result of a write, which a retry gets again. Its *owner* is the id of the token
-that sent the write. *Log time* is the monotonic clock, in milliseconds, that leaders write into log entries.
 """
 
 from __future__ import annotations

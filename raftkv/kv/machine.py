@@ -22,13 +22,8 @@ Sealing is lazy: it happens when the next entry begins, or when something needs 
 (`history`, `state_hash`, images and copies). Its result is the same at any moment between two entries. But an
 operation runs within an entry, so it must use `open_history` instead. A test checks this for all operations.
 
-The backup store holds large and offloaded values (`tiered/`). The machine has only references to
-those values, and a table of the objects that hold them (`objects.py`).
-
-A *record* is a key's value and metadata, encoded as bytes. A *block* is a dict of a few hundred neighboring
-keys, the unit in which a table stores them. A *run* is a group of blocks from a deleted range. *Log time* is
-the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*` constant is the first
-protocol *level* (like etcd's cluster version) that has a feature.
+The backup store holds the offloaded values (`tiered/`). The machine has only references to those values, and
+a table of the objects that hold them (`objects.py`).
 """
 
 from __future__ import annotations
@@ -58,8 +53,8 @@ from raftkv.levels import WITH_LOGGED_LEASES
 from raftkv.model import Applied, Cold, Item, Reference, Rejected, Result
 
 _ENCODING_BYTES = 10  # the lengths of a key and its record in a snapshot
-# A record's `extras` is the length of its content type, plus flags for a lease and a reference. The table
-# sums them for each block, so that blocks without either flag need not be scanned.
+# The table sums the records' `extras` for each block, so that blocks without the flag of a lease or a
+# reference need not be scanned.
 _EXTRAS = Weights(record.extras_of, record.total_extras)
 
 

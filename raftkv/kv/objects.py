@@ -1,4 +1,4 @@
-"""The replicated table of objects in the backup store that hold values (`--values-in-store`).
+"""The replicated table of *value objects*, which hold values in the backup store (`--values-in-store`).
 
 Objects never change. The log assigns their numbers, and never reuses one. Each goes through these states:
 
@@ -24,8 +24,6 @@ data at which its memory gets tight.
             "node" member                -> msgpack of `MemoryWatermarks`
             "nominee" member             -> the member's `--snapshots`, if that was ever not the cluster's
             "object" number u64 big endian -> msgpack of `StoredObject`
-
-*Log time* is the monotonic clock, in milliseconds, that leaders write into log entries.
 """
 
 from __future__ import annotations
@@ -66,7 +64,7 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     large: bool = False  # It holds one large value, and not a pack of offloaded ones.
 
     def is_unused(self, floor: int, log_time_ms: int) -> bool:
-        """Whether it can be retired. `floor` is the oldest revision that has not been compacted."""
+        """Whether it can be retired. `floor` is that of the history."""
         if self.state == "reserved":
             return self.time_ms <= log_time_ms
         return self.state == "live" and not self.live and self.revision <= floor

@@ -6,8 +6,7 @@ empty prefix. It covers every limit, including low disk space, so one team can't
 
 The allowance can't be used to store data:
 
-- Only a job's claim (which marks it as taken), its lock and its attempt count are borrowed, and the state
-  machine chooses their values.
+- Only a job's claim, its lock and its attempt count are borrowed, and the state machine chooses their values.
 - A key counts as borrowed for as long as it exists, even if its job or its lease is taken away.
 - Deleting or shrinking a borrowed key makes no space for the other writes of a transaction.
 

@@ -12,6 +12,9 @@ sort oldest first.
     NAME/dead/000000000057           the job, once it has used up its attempts
     NAME/spare/…                     space that clients up to 0.7.0 reserve for claims under a full quota
 
+A job's *claim* is the key that marks it as taken, and a worker *claims* the job by creating that key. A job
+that has used up its attempts becomes a *dead letter*, and is no longer delivered.
+
 A job is *ready* unless it has a claim with a lease. (An import can leave a claim without one, which would
 never expire.) After a failure the claim stays, with the backoff as its TTL.
 

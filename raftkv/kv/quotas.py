@@ -16,10 +16,6 @@ The prefixes cut the keys into *segments*, so one bisection finds all quotas of 
 
     bounds      ""    "a/"    "a/x/"        "a/x0"    "a0"
     accounts    ()    (a/,)   (a/, a/x/)    (a/,)     ()
-
-An *allowance* lets work queues *borrow* a few keys beyond a quota, so that a full queue can still be drained.
-A transaction's changes are *singles*, of one key each, and *runs*, which are groups of keys from a deleted
-range.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Everything that is stored for one key, as one bytes object.
+"""A *record* is everything that is stored for one key, as one bytes object.
 
     record = create_revision u64 | mod_revision u64 | version u64 | content_type_length u32
            | lease u64, if the highest bit of that length is set
@@ -12,8 +12,6 @@ If the second highest bit of that length is set, the value is in the backup stor
 
 Python's garbage collector doesn't track bytes. With an `Item` for each of a million keys, every full
 collection would walk through a million objects. So an `Item` is built only for a response.
-
-A `large` value has an object of its own in the backup store, and lists return only its size and digest.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 A long range is read on a thread, which must not keep the event loop waiting for the interpreter's lock. So no
 single call of a built-in function gets all keys, and long lists are hidden from the garbage collector and
 freed in steps (`kv/collector.py`).
-
-A *block* is a dict of a few hundred neighboring keys, the unit in which a table stores them. A *record* is a
-key's value and metadata, encoded as bytes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """An ordered table from bytes to bytes. A read or write of one key stays short, even among millions.
 
-The table is a list of blocks. Each block is a dict of at most 340 keys. A second list has the lowest possible
-key of each block: block i holds the keys k with `lows[i] <= k < lows[i + 1]`. A lookup finds the block by
-bisection and then searches one dict. Keys within a block are unordered, so range reads sort the block.
+The table is a list of *blocks*. Each block is a dict of at most 340 neighboring keys. A second list has the
+lowest possible key of each block: block i holds the keys k with `lows[i] <= k < lows[i + 1]`. A lookup finds
+the block by bisection and then searches one dict. Keys within a block are unordered, so range reads sort the
+block.
 
     lows     b""        b"fig"       b"pear"
     blocks   {…}        {…}          {…}
@@ -21,7 +22,7 @@ Even taking the length of a key costs a cache miss, and five million of those ta
 A `TableView` shows the table as it was when the view was taken. Before a change the table notifies its open
 views, and they keep the old values that they still need.
 
-Range reads go block by block. A *slice* is the part of a range that lies in one block (`block_slices.py`).
+Range reads go block by block (`block_slices.py`).
 
 A copy shares its blocks with the original, and each side copies a shared block before it changes it. So a
 copy costs a pointer for each block, and another thread may use it while the original goes on changing.

@@ -12,6 +12,10 @@ append fields; missing ones get their defaults.
 A token permits what any of its grants permits. `read` and `write` are separate. `admin` includes both for its
 prefix, and more if the prefix is empty; see `access/caller.py`. Any other role has no prefix: it is
 `operator`, or one that an administrator has defined. A role that doesn't exist permits nothing.
+
+A *permanent administrator* (`is_root`) administers all keys, never expires, and depends on no other token. A
+token that any other administrator creates *ends with* its creator: revoking the creator revokes it too. An
+*identity* is an OpenID Connect subject, or a name in a client certificate.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ A key's size is its own length plus that of its value, wherever the value is. So
 value moves to the backup store or back, and a client can work it out. Quotas count the same size.
 
 A *folder* is a prefix that ends with a slash.
-
-A *block* is a dict of a few hundred neighboring keys, the unit in which a table stores them. A *record* is a
-key's value and metadata, encoded as bytes.
 """
 
 from __future__ import annotations

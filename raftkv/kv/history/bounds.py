@@ -9,7 +9,7 @@ All of it is replicated, and is stored in one small table. The first three rows 
     "gaps"       -> msgpack of a `Gap` for each restore, oldest first
     "compacted"  -> present if a client has compacted the history up to its first revision
 
-From protocol level 5 on (a level is like etcd's cluster version), there are three more:
+From protocol level 5 on, there are three more:
 
     "level"      -> msgpack [protocol level, log time at which all leases last restarted]
     "compaction" -> msgpack of the `_Compaction` that clients have requested
@@ -19,12 +19,12 @@ From level 8 on, there is one more:
 
     "ranges"     -> the id of the cluster that hashes a deleted range as a whole, instead of key by key
 
-From level 9 on, there are also *summaries*, which list the keys of compacted changes (`summaries.py`), and:
+From level 9 on, there are also summaries (`summaries.py`), and:
 
     "isolates"   -> the id of the cluster that keeps summaries, and has a reserve beyond the lease limit
 
-Replicas compare a *state hash* to detect divergence. Of these rows, it covers only increases of the floor, so
-that a restored cluster has the same hash as the original despite its different id and leaders.
+Of these rows, the state hash covers only increases of the floor, so that a restored cluster has the same hash
+as the original despite its different id and leaders.
 
 A restore creates a new cluster, which *adopts* a state that may be older than what clients have seen. Its
 revisions therefore jump to a number that grows with the clock, faster than a cluster writes. No revision or
@@ -66,7 +66,7 @@ _SKIPPED_POINTS: Final = 1 << 26  # as many revisions as a month at 25,000 write
 
 
 class Window(NamedTuple):
-    """The limits of the history. `age_ms` is in log time, the clock that leaders write into log entries."""
+    """The limits of the history. `age_ms` is in log time."""
 
     changes: int
     bytes: int
@@ -262,8 +262,8 @@ class Bounds:
 
     def complete_after(self, start: Key, end: Key | None) -> int:
         """Returns the oldest revision after which every change in [start, end) is known to be here. That is
-        the floor, unless the summaries, which list the keys of compacted changes, show that the range was not
-        affected. The result is never below a compaction that a client requested."""
+        the floor, unless the summaries show that the range was not affected. The result is never below a
+        compaction that a client requested."""
         last = self._summaries.last_within(start, end) if self.isolates else None
         return self.floor if last is None else min(max(last, self.compacted_to), self.floor)
 

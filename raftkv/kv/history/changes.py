@@ -3,10 +3,6 @@
 They come in two forms. A *single* is the change of one key. A *run* is a part of a deleted range, held as
 the blocks that the table has detached. Its keys are sorted only once somebody reads them, so that the cost of
 deleting a range depends on the number of its blocks.
-
-A *block* is a dict of a few hundred neighboring keys, the unit in which a table stores them. A *record* is a
-key's value and metadata, encoded as bytes. A *reference* is the location of a value in the backup store,
-which is kept in place of that value.
 """
 
 from __future__ import annotations

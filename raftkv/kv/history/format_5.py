@@ -7,9 +7,6 @@ Every item has its record, even if the history has it too. Each change is one pa
              -> time u64 | key length u32 | old length u32 + 1, or 0 | key | old | new         little endian
 
 An old length of 0 stands for the `new` of the key's previous change, or for none.
-
-The *items* are the current keys. A *record* is a key's value and metadata, encoded as bytes. A change has the
-key's `old` and `new` record. The history's *floor* is the oldest revision that has not been compacted.
 """
 
 from __future__ import annotations

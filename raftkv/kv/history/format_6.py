@@ -14,10 +14,6 @@ Each change is one pair in a page. The numbers are big endian, so the pairs asce
                  other   the old record is from the floor or before it, and has this length
 
 Most pairs thus end in a record that loading can use as it is. `format_5.py` has the layout of older releases.
-
-The *items* are the current keys. A *record* is a key's value and metadata, encoded as bytes. A change has the
-key's `old` and `new` record. The history's *floor* is the oldest revision that has not been compacted. An
-*image* is the point-in-time view from which a snapshot is written, in batches called *pages*.
 """
 
 from __future__ import annotations

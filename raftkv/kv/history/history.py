@@ -1,15 +1,15 @@
 """Holds the recent changes, and decides which of them are compacted.
 
 A change is `(revision, key, old record, new record)`. It shares its records with the table of items, and
-keeps alive what was replaced or deleted. Changes are stored by column, in segments.
+keeps alive what was replaced or deleted. Changes are stored by column, in *segments* of consecutive changes.
 
-`floor` is the oldest revision that can be read: the state at it, and every change after it, are here. The
+The *floor* is the oldest revision that can be read: the state at it, and every change after it, are here. The
 `Window` is bounded by count, bytes and log time, which are the same on every replica. When it is full, its
 oldest 64th is compacted ("dropped") in one step, in whole revisions. So the history depends only on the log,
 and not on whether a node replayed it or loaded a snapshot.
 
 etcd clients expect the history to last until they compact it. Once one of them has written or watched, a
-second, much larger window takes the place of the first (`lasts`).
+second, much larger window, the *lasting* one, takes the place of the first (`lasts`).
 
 A single large write can overflow the whole window. Its changes are then compacted immediately, but this node
 retains them briefly (`overflow`), so that watchers that were up to date still receive them.
@@ -19,10 +19,6 @@ floor.
 
 No history is kept until a log entry enables it (`begin`), because all replicas must start at the same entry,
 and older releases keep none.
-
-A *record* is a key's value and metadata, encoded as bytes. *Log time* is the monotonic clock, in
-milliseconds, that leaders write into log entries. A *run* is a group of consecutive keys from a deleted
-range. A *clock mark* pairs a log time with the leader's wall clock.
 """
 
 from __future__ import annotations

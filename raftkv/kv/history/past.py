@@ -3,9 +3,6 @@
 Each such item is either unchanged, as its `mod_revision` shows, or is in the history as the old record of the
 change that replaced it. The work is done in steps, and writes may happen between them. A write only moves a
 record from the table to the history, and the history is read last, so nothing is missed.
-
-A *record* is a key's value and metadata, encoded as bytes. A *segment* is a batch of consecutive changes in
-the history.
 """
 
 from __future__ import annotations
@@ -138,7 +135,8 @@ class Past:
             self._retained_revision = segment.revisions[-1]
 
     def _drop_excess_rows(self) -> None:
-        """Drops the rows beyond the requested number."""
+        """Drops the rows beyond the requested number. Once there are enough, it also narrows the range to
+        them, so that the rest of the scan skips keys that could not be in the result."""
         excess = self.items.count - self._rows
         if excess < 0:
             return

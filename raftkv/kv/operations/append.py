@@ -1,10 +1,4 @@
-"""`append`: appends bytes to a value, and creates the key if it is absent.
-
-`needs` lists the offloaded values that must be fetched before the command can be applied. `growth` estimates
-the bytes that a command adds, so that a full node can reject it. `as_requested` clears the fields that the
-node filled in, so that a retry matches its idempotency key on any node. An operation's `since` is the lowest
-protocol *level* (like etcd's cluster version) at which it may be logged.
-"""
+"""`append`: appends bytes to a value, and creates the key if it is absent."""
 
 from __future__ import annotations
 

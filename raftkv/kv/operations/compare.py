@@ -5,9 +5,6 @@ numbers. It has no value, so every comparison of its value is false, except `!=`
 
 A range may have millions of keys. Its comparison therefore works on the blocks of the table (`kv/table.py`),
 and tests only those records of a block that can decide the result.
-
-A *block* is a dict of a few hundred neighboring keys, the unit in which a table stores them. A *record* is a
-key's value and metadata, encoded as bytes. `Heads` reads one metadata field of many records at once.
 """
 
 from __future__ import annotations

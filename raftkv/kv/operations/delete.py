@@ -1,10 +1,4 @@
-"""`delete`: deletes one key, or the first keys of a range, in one revision.
-
-`range_keys` estimates a command's cost as the number of keys that it visits. `as_requested` clears the fields
-that the node filled in, so that a retry matches its idempotency key on any node. Each `WITH_*` constant is
-the first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol
-level whose rules the state machine follows, so that old entries replay unchanged.
-"""
+"""`delete`: deletes one key, or the first keys of a range, in one revision."""
 
 from __future__ import annotations
 

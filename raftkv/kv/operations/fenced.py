@@ -1,12 +1,10 @@
-"""A command that is applied only while the caller holds a lock.
+"""A *fenced* command is applied only while the caller holds a lock.
 
-A client can lose its lock without noticing, for example while it is paused. So it sends its fencing token,
-which is the create revision of its key under the lock's prefix. The token is checked when the command is
-applied, so the lock can't change hands between the check and the write.
+A client can lose its lock without noticing, for example while it is paused. So it sends its fencing token.
+The token is checked when the command is applied, so the lock can't change hands between the check and the
+write.
 
-`Fenced` passes most checks and cost estimates on to the command that it wraps. `needs` lists the offloaded
-values that must be fetched before the command can be applied. An operation's `since` is the lowest protocol
-*level* (like etcd's cluster version) at which it may be logged.
+`Fenced` passes most checks and cost estimates on to the command that it wraps.
 """
 
 from __future__ import annotations

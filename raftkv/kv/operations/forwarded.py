@@ -1,8 +1,7 @@
 """The marker that precedes forwarded commands in a log entry. See `raft/requests/forwarding.py`.
 
 The leader sends no results back to a follower. The follower finds them by this marker when it applies the
-entry itself. `session` is a random ID under which one follower numbers its writes within one term. An
-operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
+entry itself.
 """
 
 from __future__ import annotations

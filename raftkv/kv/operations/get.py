@@ -2,13 +2,6 @@
 
 A range is read in three stages: filter by revision, sort (`kv/sorting.py`), and cut at the limits.
 `service/reads/scans.py` uses the first two for ranges outside of transactions too.
-
-A *block* is a dict of a few hundred neighboring keys, the unit in which a table stores them. A *record* is a
-key's value and metadata, encoded as bytes. `Heads` reads one metadata field of many records at once. `needs`
-lists the offloaded values that must be fetched before the command can be applied. `range_keys` estimates a
-command's cost as the number of keys that it visits. `as_requested` clears the fields that the node filled in,
-so that a retry matches its idempotency key on any node. An operation's `since` is the lowest protocol *level*
-(like etcd's cluster version) at which it may be logged.
 """
 
 from __future__ import annotations

@@ -1,12 +1,7 @@
 """The commands that configure and compact the history (`kv/history/`).
 
-Every replica must keep the same history, whatever its own flags say. So the history's limits, its **window**,
-are those of the leader, and reach the state machine through the log.
-
-The history's *floor* is the oldest revision that has not been compacted. `open_history` is the revision
-history, accessed without first adding the latest log entry's changes to it. Each `WITH_*` constant is the
-first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol level
-whose rules the state machine follows, so that old entries replay unchanged.
+Every replica must keep the same history, whatever its own flags say. So the history's window is that of the
+leader, and reaches the state machine through the log.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""`incr`: adds to a value that is a 64-bit decimal integer. An absent key counts as 0.
-
-`needs` lists the offloaded values that must be fetched before the command can be applied. An operation's
-`since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
-"""
+"""`incr`: adds to a value that is a 64-bit decimal integer. An absent key counts as 0."""
 
 from __future__ import annotations
 

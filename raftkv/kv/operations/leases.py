@@ -1,12 +1,4 @@
-"""Granting, renewing and ending leases. `kv/leases.py` describes how they are stored.
-
-An *own* lease was created for one key's TTL, and is deleted together with that key. A *charged* lease counts
-towards its token's quota. *Log time* is the monotonic clock, in milliseconds, that leaders write into log
-entries. Each `WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a
-feature. `rules_level` is the protocol level whose rules the state machine follows, so that old entries replay
-unchanged. `open_history` is the revision history, accessed without first adding the latest log entry's
-changes to it.
-"""
+"""Granting, renewing and ending leases. `kv/leases.py` describes how they are stored."""
 
 from __future__ import annotations
 

@@ -1,12 +1,8 @@
-"""Joining and leaving the queue of a lock. `service/locks.py` describes the layout and does the waiting.
+"""Joining and leaving the queue of a lock. `service/locks.py` does the waiting.
 
-A **claim** is a leased key under the lock's prefix. The oldest claim holds the lock, and the others wait.
-
-When a request stops waiting, its node removes the claim, and keeps trying if it cannot reach the leader. By
-then the client may have retried through another node, with the same lease and so the same key. A claim
-therefore names the request that waits for it, and only that request can abandon it.
-
-An operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
+When a request stops waiting, its node removes its claim on the lock, and keeps trying if it cannot reach the
+leader. By then the client may have retried through another node, with the same lease and so the same key. A
+claim therefore names the request that waits for it, and only that request can abandon it.
 """
 
 from __future__ import annotations

@@ -10,10 +10,6 @@ different times:
 
 The estimates for a transaction must account for its earlier steps without applying them. `Sizes` and
 `PendingWrites` carry those effects from one step's estimate to the next.
-
-A *record* is a key's value and metadata, encoded as bytes. Each `WITH_*` constant is the first protocol
-*level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol level whose rules the
-state machine follows, so that old entries replay unchanged.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""The command that expires the outcomes of long-lived idempotency keys (`kv/long_lived.py`).
-
-An *outcome* is the stored result of a write, which a retry gets again. A key is *long-lived* if its request
-said how long to keep the outcome. *Log time* is the monotonic clock, in milliseconds, that leaders write into
-log entries. An operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it
-may be logged.
-"""
+"""The command that expires the outcomes of long-lived idempotency keys (`kv/long_lived.py`)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""`put`: writes a key, optionally with a lease or a time to live.
-
-A *record* is a key's value and metadata, encoded as bytes. `write` gets the key's `old` record and the
-`block` of the table that holds it, which saves a second lookup. An operation's `since` is the lowest protocol
-*level* (like etcd's cluster version) at which it may be logged.
-"""
+"""`put`: writes a key, optionally with a lease or a time to live."""
 
 from __future__ import annotations
 

@@ -15,10 +15,6 @@ a dead letter: the next claim finds that it has no attempts left (`api/queues.py
 Jobs can be claimed and finished even if a quota or the disk is full. Each command first tries to write all
 its keys. If they fit neither the limits nor the allowance (`kv/queue_allowance.py`), it omits optional ones,
 such as the error message and then the attempt count.
-
-The *allowance* is a small number of keys that queues may create beyond a quota or a space limit. Such keys
-are *borrowed*. A *claim* is the leased key that marks a job as taken. Its *fence* is a lock key on the same
-lease, whose create revision is the worker's fencing token.
 """
 
 from __future__ import annotations
@@ -183,7 +179,8 @@ class WorkerOperation(QueueOperation, frozen=True, kw_only=True):
         self, machine: Machine, revision: int, records: _Records, small: _Records, share: int
     ) -> Rejected | None:
         """Writes all the records, or none. The `small` ones may be borrowed, as long as at most `share` keys
-        of the allowance are in use afterwards."""
+        of the allowance are in use afterwards. Those in `records` must fit the limits. Returns None if it has
+        written, and otherwise the rejection, after which the caller may try again with fewer records."""
         quotas = machine.quotas
         changes = _changes(machine, revision, records | small)
         rejected = self._shortage(machine, changes)

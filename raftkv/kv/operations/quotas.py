@@ -3,10 +3,6 @@
 Each one that succeeds advances the store's revision, as a change of a role does. They are accepted even when
 the cluster is out of space, because a quota is how an administrator stops the client that is filling the
 disk.
-
-`range_keys` estimates a command's cost as the number of keys that it visits. `as_requested` clears the fields
-that the node filled in, so that a retry matches its idempotency key on any node. An operation's `since` is
-the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
 """
 
 from __future__ import annotations

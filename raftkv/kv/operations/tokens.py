@@ -2,12 +2,6 @@
 
 Each one that succeeds advances the store's revision, although it changes no key. The commands for etcd's
 users, in `users.py`, change the same table but don't advance the revision.
-
-A token *ends with* its creator if revoking the creator also revokes it. A *handover* gives such tokens a new
-creator, the *successor*. A *permanent administrator* (`is_root`) administers all keys, never expires and ends
-with no other token; `lasts` checks only the first two. An *identity* is an OIDC subject or a client
-certificate's name. `growth` estimates the bytes that a command adds, so that a full node can reject it. An
-operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""`touch`: changes a key's time to live without changing its value.
-
-A *reference* is the location of a value in the backup store, which is kept in place of that value. An
-operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
-"""
+"""`touch`: changes a key's time to live without changing its value."""
 
 from __future__ import annotations
 

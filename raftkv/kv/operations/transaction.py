@@ -7,13 +7,6 @@ of those before it. If a step is rejected, all of them are undone.
 
 Permissions and costs are checked before the transaction enters the log, when its branch is not known yet. So
 permissions cover both branches, and a cost is that of the more expensive one.
-
-`needs` lists the offloaded values that must be fetched before the command can be applied. `growth` estimates
-the bytes that a command adds, so that a full node can reject it. `range_keys` estimates a command's cost as
-the number of keys that it visits. `as_requested` clears the fields that the node filled in, so that a retry
-matches its idempotency key on any node. Each `WITH_*` constant is the first protocol *level* (like etcd's
-cluster version) that has a feature. `rules_level` is the protocol level whose rules the state machine
-follows, so that old entries replay unchanged.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 They change the table of tokens and roles (`kv/tokens.py`). As in etcd, they advance the auth revision and not
 the store's, and check their conditions in etcd's order.
 
-A user is stored as a kind of token. A *grant* gives access to a prefix, and a *permission* to an etcd key
-range. `growth` estimates the bytes that a command adds, so that a full node can reject it. An operation's
-`since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
+A user is stored as a kind of token. A *permission* is etcd's form of a grant, and covers a key range instead
+of a prefix.
 """
 
 from __future__ import annotations

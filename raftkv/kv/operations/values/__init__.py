@@ -1,7 +1,6 @@
 """The commands that keep values in the backup store (`--values-in-store`).
 
-The backup store holds objects. An object is either one **large** value, or a **pack** of smaller values that
-were moved out of memory, which are then called **offloaded**. `kv/objects.py` describes the life of an
+An object there holds either one large value, or a pack of cold ones. `kv/objects.py` describes the life of an
 object.
 
 No command reads or writes the backup store: whoever proposes one has done the I/O before.

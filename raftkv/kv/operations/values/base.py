@@ -1,10 +1,4 @@
-"""What the commands of this package share: their base class, and the results that several of them have.
-
-An *object* in the backup store holds one or more values. A writer *reserves* it in the log for a limited time
-before uploading it. A result that is not `final` is not stored under an idempotency key, so a retry runs
-again. An operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it may be
-logged.
-"""
+"""What the commands of this package share: their base class, and the results that several of them have."""
 
 from __future__ import annotations
 

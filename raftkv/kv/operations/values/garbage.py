@@ -2,12 +2,6 @@
 
 The proposer chooses the objects, but the state may change before its command is applied. So each command
 checks every object again, and skips those that no longer qualify.
-
-An *object* in the backup store holds offloaded values. It is *retired* once nothing refers to it, *condemned*
-once it may be deleted, and *forgotten* after its deletion. A *reservation* is an object that is still being
-uploaded. The history's *floor* is the oldest revision that has not been compacted. `open_history` is the
-revision history, accessed without first adding the latest log entry's changes to it. *Log time* is the
-monotonic clock, in milliseconds, that leaders write into log entries.
 """
 
 from __future__ import annotations

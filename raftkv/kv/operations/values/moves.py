@@ -2,12 +2,6 @@
 
 Only records at or below the history's floor may move. A newer record is also in the history, and a snapshot
 stores it once for both. If the two differed, a node that loads the snapshot would diverge from the others.
-
-A *pack* is an object in the backup store that holds many values. It is *reserved* in the log before it is
-uploaded, and its *live* bytes are those that keys refer to. A *record* is a key's value and metadata, encoded
-as bytes. A *reference* is the location of a value in the backup store, which is kept in place of that value.
-The history's *floor* is the oldest revision that has not been compacted. `open_history` is the revision
-history, accessed without first adding the latest log entry's changes to it.
 """
 
 from __future__ import annotations

@@ -2,11 +2,6 @@
 
 Each member is started with its own flags, but some decisions must respect the flags of all members. So each
 member writes those settings to the log, and the table of objects keeps them under its name.
-
-In the mode "draining", offloaded values move back into memory. The *mirror* is a second backup store that
-holds a copy of the first. An operation's `since` is the lowest protocol *level* (like etcd's cluster version)
-at which it may be logged. `rules_level` is the protocol level whose rules the state machine follows, so that
-old entries replay unchanged.
 """
 
 from __future__ import annotations

@@ -3,11 +3,6 @@
 A writer first reserves the object, so that the cluster knows of it even if the writer crashes. It extends the
 reservation while it uploads. At the end it puts the object to use, with `PutReference` for a large value or
 `MoveValues` for a pack, or else abandons it.
-
-An *object* in the backup store holds either one large value, or a *pack* of smaller ones. A *retired* object
-is unused, and will be deleted. A *reference* is the location of a value in the backup store, which is kept in
-place of that value. *Log time* is the monotonic clock, in milliseconds, that leaders write into log entries.
-An operation's `since` is the lowest protocol *level* (like etcd's cluster version) at which it may be logged.
 """
 
 from __future__ import annotations
