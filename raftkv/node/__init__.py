@@ -27,7 +27,7 @@ its result to the loop as a callback. No code here needs a lock.
 
 - Each named **executor thread** runs its jobs in order. "journal" writes the log, and "snapshot" and
   "snapshot-read" keep slow work from delaying it.
-- A node is **formed** once its disk belongs to a cluster. Until then it rejects requests, and reports which
-  members it is waiting for.
+- Until a node has **formed** (`peers/forming.py`), it rejects requests, and reports which members it is
+  waiting for.
 - A node that can't trust its disk stops. It never guesses.
 """

@@ -9,10 +9,6 @@
 
 A node that has lost entries or votes could break Raft's guarantees. So it does not start if the parts
 contradict each other, and it stops if its journal or its identity disappears while it runs.
-
-A *watermark* is a committed index that a member's log is known to have reached. A log that ends before its
-own watermark comes from an outdated copy of the directory. An *instance* is the random ID of a member's data
-directory, which is also called its *disk*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs one drill (a test restore of the backup) in a separate process, which `drill_schedule.py` starts.
+"""Runs one drill in a separate process, which `drill_schedule.py` starts.
 
 It reads a request from stdin, restores that state from the backup store into memory, and compares the SHA-256
 of its records with that of the node's own snapshot. It also reads every offloaded value that the state refers

@@ -6,10 +6,8 @@ connections. `Links` keeps the three in sync, and passes their events to the eng
 The links exist before the engine does, because a cluster forms over them. Until `attach`, they drop Raft's
 messages, which is safe because any message may be lost.
 
-A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster. The
-*tunnel* carries relayed client requests over these connections. `Succession` stops this node if a restored
-cluster has replaced its own, and the node `abstains` from elections while that is undecided. The protocol
-*level* says which features all members support, like etcd's cluster version.
+`Succession` stops this node if a restored cluster has replaced its own, and the node `abstains` from
+elections while that is undecided.
 """
 
 from __future__ import annotations

@@ -12,10 +12,6 @@ A node stops in steps, of which only the last is required:
     leave   finishes the accepted ones, and hands over leadership
     halt    stops taking part in consensus
     stop    ends the background jobs, and closes the sockets and files
-
-*Log time* is the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*`
-constant is the first protocol *level* (like etcd's cluster version) that has a feature. A *drill* is a test
-restore of the backup.
 """
 
 from __future__ import annotations
@@ -228,8 +224,7 @@ class RaftNode:
         finally:
             if kernel_sync is not None:  # It is closed before the journal, which it may still be syncing.
                 self._files.callback(kernel_sync.close)
-        # Spaced frames are the journal's newer format. They stay off until the engine knows the cluster's
-        # protocol level.
+        # Spaced frames stay off until the engine knows the cluster's protocol level.
         disk.opened.wal.allow_spaced_frames(False)
         return disk
 

@@ -5,21 +5,18 @@
                                                            journal/    reset to the snapshot's (index, term)
                                                            identity.json
 
-The cluster id and every member's instance id (the id of its data directory) are new, so a returning member of
-the old cluster is rejected, and stops (`succession.py`), unless the new cluster is only a copy for testing
-(`copies.py`). The members need no bootstrap: their directories look like those of a cluster that has
-compacted its log at the snapshot's index. Instance ids derive from the cluster id and the member's name, so
-each machine can write its own directory. `backup/restore/restore_plan.py` coordinates such restores.
+The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected,
+and stops (`succession.py`), unless the new cluster is only a copy for testing (`copies.py`). The new
+membership lists the clusters that the data came from as its predecessors.
+
+The members need no bootstrap: their directories look like those of a cluster that has compacted its log at
+the snapshot's index. Instance ids derive from the cluster id and the member's name, so each machine can write
+its own directory. `backup/restore/restore_plan.py` coordinates such restores.
 
 - A directory that is not empty is rejected.
 - While a restore is under way each directory has a file `restore-unfinished`, and a node refuses to start on
   it. The markers are removed once all directories are durable. Removing the first is the commit point: a node
   that finds a sibling's marker gone knows that its own directory is complete as well.
-
-The new membership lists the clusters that the data came from as its *predecessors*. Each `WITH_*` constant is
-the first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol
-level whose rules the state machine follows, so that old entries replay unchanged. `open_history` is the
-revision history, accessed without first adding the latest log entry's changes to it.
 """
 
 from __future__ import annotations

@@ -19,8 +19,6 @@ is ignored if it is damaged. It is overwritten in place, which also works on a f
 counts:
 
     <CRC-32 of the rest of the line, 8 hex digits> {"cluster": <ID>, "marks": {<instance>: <index>}}
-
-An *instance* is the random ID of a member's data directory, which is also called its *disk*.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ class NodeSettings:
     archive_interval_s: float = 1.0  # 0: the log is not archived
     history: Window = HISTORY
     lasting_history: Window | None = None  # larger history limits that apply once an etcd client appears
-    # The schedule of test restores of the backup, or None if they are turned off.
+    # The schedule of drills, or None if they are turned off.
     drill: DrillSettings | None = None
     disk_keys: DiskKeys = NOT_ENCRYPTED
     joining: bool = False  # wait to be added to a cluster instead of bootstrapping one

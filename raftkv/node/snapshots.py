@@ -2,8 +2,6 @@
 
 They use the backup store if there is one, or else the node's own disk. A client that is too old for a
 snapshot's format downloads a *conversion* to an older format, which the node makes on demand.
-
-A *manifest* describes a snapshot and lists the *chunks* into which its data is split.
 """
 
 from __future__ import annotations
@@ -209,8 +207,8 @@ class Snapshots:
         return self._verifying.get(name, 0.0)
 
     async def delete(self, name: str) -> None:
-        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned (protected from
-        deletion) or the journal depends on it.
+        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned or the journal
+        depends on it.
         """
         published, local = self.published(), self._local
         if published is not None:

@@ -2,10 +2,6 @@
 
 `node_status` describes a node as if its cluster had yet to form: nothing is committed, and a member is
 reachable if there is a connection to it. `with_engine` refines that for a node whose engine runs.
-
-A *drill* is a test restore of the backup. A *predecessor* is a cluster that this one was restored from. A
-*placeholder* is a member that was added by its address alone. `unfit` lists the problems that make a member a
-poor leader, and `agreement` has the results of comparing state hashes with the leader.
 """
 
 from __future__ import annotations

@@ -3,11 +3,6 @@
 Every node probes the store and its mirror, and tracks the backup's progress. The leader also writes
 the backup, and maintains the offloaded values. `backup/` and `tiered/` do that work. This module connects
 them to the engine and the threads.
-
-The *mirror* is a second backup store that holds a copy of the first. The *scrub* checks the store for damage,
-and a *migration* moves the cluster to another store. The *supervisor* runs background jobs: each returns the
-seconds until its next run, or None when it is done. *Log time* is the monotonic clock, in milliseconds, that
-leaders write into log entries.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Keeps a cluster from serving beside the one that has replaced it.
 
-A recovered or restored cluster has a new id, and its membership names its *predecessors*. If machines of a
+A recovered or restored cluster has a new id, and its membership names its predecessors. If machines of a
 predecessor come back, they may still be a majority of their own, and would serve data that was given up.
 
 A cluster that was explicitly restored as a copy, for a test or for staging, names no predecessor
@@ -81,8 +81,7 @@ class _LeaderSearch:
 
 class Succession:
     """Decides whether another cluster that this node meets has replaced its own. `verdict` is the stored
-    result of an earlier decision. A `Hello` is the handshake message in which a node states its name and
-    cluster.
+    result of an earlier decision.
     """
 
     def __init__(
@@ -131,8 +130,7 @@ class Succession:
         serving = found.membership if found.has_leader else None
         if expected and serving and not self.is_replaced and _is_superseded(own, serving):
             self._record(Verdict(found.cluster, expected.peer, is_replaced=True))
-        # A member whose data directory id (instance) is not recorded has never run, so nobody can have taken
-        # its place.
+        # A member whose instance is not recorded has never run, so nobody can have taken its place.
         if predecessor is None or member is None or not own.instance(name):
             return
         copies = () if self._verdict is None else (self._verdict.cluster, *self._verdict.earlier_copies)

@@ -12,9 +12,6 @@ loop as callbacks.
 
 A call to the backup store can block for as long as the store is unreachable. Unlike those of
 ThreadPoolExecutor, these are daemon threads, so such a call can't keep the process from exiting.
-
-A *long entry* is a log entry that touches very many keys. *Watermarks* record how far each member's log has
-reached. The *mirror* is a second backup store that holds a copy of the first.
 """
 
 from __future__ import annotations
