@@ -1,15 +1,13 @@
 """Runs the calls of the log on this process's objects. No I/O.
 
-A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
 A *code version* is the N of `@replicated(ver=N)`. An entry's *writer* is the process that appended it.
 
 An exception in a method is an outcome like any other, because every replica gets the same one. But some
 exceptions show that this process is not like the others: its code has changed, or it is out of memory.
 Continuing would make it diverge, so these become a ReplicaError, which stops it.
 
-A method may call other replicated methods. Such a *nested* call runs at once, in every replica. But a call
-that comes from a *hook*, which is a callback that only some processes may have, goes through the log.
-`hooks.py` gives those calls deduplication keys, called *origins*, so that each takes effect once.
+A method may call other replicated methods. Such a nested call runs at once, in every replica. But a call that
+comes from a hook goes through the log. `hooks.py` gives those calls origins, so that each takes effect once.
 """
 
 from __future__ import annotations

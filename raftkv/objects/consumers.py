@@ -1,12 +1,10 @@
-"""The objects of one replica, which PySyncObj calls *consumers*.
-
-A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
-A *hook* is a callback that a replicated method runs, and that only some processes may have. For a program
-that declares no hooks, `HookGuesser` detects them, under the compatibility rule in `HookRule`.
+"""The objects of one replica, which PySyncObj calls consumers.
 
 Creating `Consumers` checks the objects and records their initial state. Their replicated methods then raise,
 until `attach` routes the calls to the replica (`interceptor.py`). Each call comes back from the log through
 `apply` (`applier.py`). An object stays attached after its replica has stopped, so no other one can take it.
+
+For a program that declares no hooks, `HookGuesser` detects them, under the compatibility rule in `HookRule`.
 """
 
 from __future__ import annotations

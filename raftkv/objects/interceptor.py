@@ -1,10 +1,5 @@
 """Intercepts the calls to `@replicated` methods, and decides where each one goes.
 
-A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
-PySyncObj calls these objects *consumers*, and the `SyncObj` that replicates them their *owner*. A *hook* is a
-callback that a replicated method runs, and that only some processes may have. Each log entry's `Rule` says
-whether hooks are declared with `@hook`, are guessed from the call stack, or don't exist (NESTED).
-
 PySyncObj's decorator pickles the arguments before it hands a call to its owner, and returns nothing that
 could be awaited. So calls are intercepted before they reach it: an attached object gets a subclass that
 overrides each replicated method. The original classes are not modified, and still work with a `SyncObj`.
@@ -12,7 +7,7 @@ overrides each replicated method. The original classes are not modified, and sti
     who calls                            what happens
     the application                      the call goes to the log
     a replicated method's own code       it runs inline, as a nested call (`hooks.py`)
-    a hook                               it goes to the log, with a deduplication key, its *origin*
+    a hook                               it goes to the log, with its origin
     a hook, for an entry from before     it is dropped, or every restart would repeat it
       the replica started
     anyone, with `_doApply=True`         it runs inline

@@ -30,11 +30,10 @@ don't compete for positions: the cluster orders their appends.
 that the writer saw. Entries are deleted only from closed segments. So an append can be repeated for any
 length of time, and a writer that sees the segment close without its entry knows that it will never appear.
 
-**Hooks.** A hook is a callback that a replicated method runs (`hooks.py`). If A and B have the same hook,
-both try to append the calls that it makes. Such a call has a deduplication key, its *origin*, which is the
-same in both. The entry is written together with `shop/log/2+ORIGIN`, whose value "a3 0" means call 0 of entry
-a3. The append requires that this key doesn't exist. Only the open segment needs that check, because each
-writer has already read the closed ones.
+**Hooks.** If A and B have the same hook (`hooks.py`), both try to append the calls that it makes. Such a call
+has the same origin in both. The entry is written together with `shop/log/2+ORIGIN`, whose value "a3 0" means
+call 0 of entry a3. The append requires that this key doesn't exist. Only the open segment needs that check,
+because each writer has already read the closed ones.
 """
 
 from __future__ import annotations

@@ -3,10 +3,6 @@
 Creating a replica checks the objects and records their initial state. Entering its block starts a
 `Replicator` on the client's event loop, which does the work, and leaving the block stops it. A replica runs
 only once, because its objects are no longer in their initial state afterwards.
-
-Calls are appended to a log under a key prefix. The log is divided into numbered *segments*, of which only the
-newest is open for appends. A *checkpoint* is a saved state of the replicated objects, which replaces the log
-of calls before it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Guesses from stack frames and bytecode which calls come from hooks, for programs that don't say so.
 
-A *hook* is a callback that a replicated method runs, and that only some processes may have. Its replicated
-calls go through the log. The method's own calls are *nested*: they run inline in every process.
-
 The guesses are part of the log's format since release 0.3.0, whose entries record the calls of hooks but not
 the nested ones. With a wider rule, a replay would apply a call twice, and with a narrower one not at all. So
 their results must never change, even where they are wrong. Declaring a hook changes no guess either, so a

@@ -1,7 +1,7 @@
 """Identifies a hook by its code, in the same way in every process that has it.
 
-A *hook* is a callback that a replicated method runs, and that only some processes may have. If several have
-the same hook, its replicated calls must take effect only once, unless `each_process` is set.
+If several processes have the same hook, its replicated calls must take effect only once, unless
+`each_process` is set.
 
 Two hooks are the same if they have the same `_Definition`, and so has each function between them and their
 calls. What a hook has captured, such as its `self`, doesn't count. It usually includes something of its own

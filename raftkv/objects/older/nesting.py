@@ -1,9 +1,7 @@
 """Tells a replicated method's own code from a hook. No I/O.
 
-A *hook* is a callback that a replicated method runs, and that only some processes may have. Its replicated
-calls go through the log, while those of the method's own code are *nested*, and run inline. An *override* is
-the wrapper that intercepts calls to a replicated method. The *registered* classes are those in
-`Replica(types=...)`.
+An *override* is the wrapper that intercepts calls to a replicated method. The *registered* classes are those
+in `Replica(types=...)`.
 
 A method's own code is that of the replicated and registered classes, and whatever such code names in its
 source. Only the stack shows which code makes a call.

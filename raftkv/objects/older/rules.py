@@ -5,10 +5,6 @@
     0.3.0      no flag        appends it in each process              Rule.GUESSED_EACH
     0.4.0      no flag        appends it once for all processes       Rule.GUESSED_ONCE
 
-A *hook* is a callback that a replicated method runs, and that only some processes may have. A `Rule` says how
-the replicated calls of hooks are treated, and is stored as a flag in the ID of each log entry. If a program
-does not declare its hooks, they are guessed from the call stack.
-
 The entries of 0.3.0 and 0.4.0 look alike, so `Release` tells them apart by their traces in the log.
 """
 
@@ -179,11 +175,10 @@ class Release:
     a checkpoint without that flag, of objects that need it       0.3.0
     a hook's calls from several processes, without origins        0.3.0; see `_shows_hook_of_0_3_0`
 
-    An origin is a hook call's deduplication key, and a checkpoint is a saved state of the objects. A *quiet*
-    one has `QUIET_CHECKPOINT` in its entry's ID, which keeps 0.3.0 from comparing it. Objects need that flag
-    if they have attributes that PySyncObj would not save (`has_candidates`). Otherwise both releases store
-    the same bytes. Hooks then count once, as in the newer one, and a warning says so. Until there is a trace,
-    `rule` is GUESSED, so this process writes what 0.4.0 would.
+    A *quiet* checkpoint has `QUIET_CHECKPOINT` in its entry's ID, which keeps 0.3.0 from comparing it.
+    Objects need that flag if they have attributes that PySyncObj would not save (`has_candidates`). Otherwise
+    both releases store the same bytes. Hooks then count once, as in the newer one, and a warning says so.
+    Until there is a trace, `rule` is GUESSED, so this process writes what 0.4.0 would.
     """
 
     def __init__(self, rule: Rule) -> None:

@@ -3,8 +3,7 @@
     a call -> Outbox -> Replicator -> the log in the cluster -> a watch -> Player -> the objects
 
 A call completes when it has come back from the log, and the player has applied it. At an entry that announces
-a checkpoint, which is a saved state that replaces the log before it, the player calls the `Checkpointer`,
-which also finds out whether processes have diverged.
+a checkpoint, the player calls the `Checkpointer`, which also finds out whether processes have diverged.
 
     replicator.py      starts and stops the tasks that append to the log and watch it
     outbox.py          this process's calls, until they have their results

@@ -1,15 +1,11 @@
 """Writes this process's checkpoints, and checks those of other processes.
 
-A *checkpoint* is a saved state of the replicated objects, which replaces the log of calls before it. It is
-stored in one or more *chunks*. The log is divided into numbered *segments*, of which only the newest is open
-for appends.
-
 An entry announces each checkpoint. Just before it applies that entry, every process captures its own state.
 The entry's writer saves its state as the checkpoint. The others compare theirs with it when it arrives.
 
-A process that finds a difference *disputes* the checkpoint in the log, and stops. Nobody knows which of the
-two is right, so the writer stops too. The log stays, and both replay it when they start again. Without a
-dispute, the writer deletes the log before the checkpoint.
+A process that finds a difference disputes the checkpoint in the log, and stops. Nobody knows which of the two
+is right, so the writer stops too. The log stays, and both replay it when they start again. Without a dispute,
+the writer deletes the log before the checkpoint.
 
 A checkpoint is identified by the segment that follows it.
 """

@@ -1,12 +1,8 @@
 """The calls of one process, from the moment they are made until they have their results. No I/O.
 
-These are calls to replicated methods, and each batch of them becomes one entry of a shared log. The log is
-divided into numbered *segments*, of which only the newest is open for appends. A *hook* is a callback that a
-replicated method runs, and that only some processes may have.
-
-A call waits in the queue, then in the batch that is being appended, and is then applied. The call of a hook
-can leave earlier: if another process appends a call with the same deduplication key, or *origin*, that one
-counts for both.
+A call waits in the queue, then in the batch that is being appended to the log as one entry, and is then
+applied. The call of a hook can leave earlier: if another process appends a call with the same origin, that
+one counts for both.
 
 A call gets its result once the calls of the hooks that it ran here have been applied too, so that its caller
 sees their effects. Results stay in the order of the log.
@@ -157,8 +153,7 @@ class Outbox:
 
     def skip_to(self, segment: int) -> None:
         """Fails the calls that may be in the log before `segment`, which this process will never see, because
-        a saved state (a checkpoint) has replaced it. Any process may have appended the call of a hook
-        there."""
+        a checkpoint has replaced it. Any process may have appended the call of a hook there."""
         detail = "this process fell behind a checkpoint, which may include the call"
         if NO_SEGMENT < self._batch.segment < segment:
             self.fail_batch(UNKNOWN_OUTCOME, detail)

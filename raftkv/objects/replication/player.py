@@ -1,19 +1,10 @@
 """Applies the log to this process's objects, and keeps the position that they have reached.
 
-Each entry of the log holds calls to replicated methods. The log is divided into numbered *segments*, of which
-only the newest is open for appends. A *checkpoint* is a saved state of the replicated objects, which replaces
-the log of calls before it. An entry announces it, and its *chunks* follow. The `Outbox` has this process's
-calls that await their results.
-
 The log arrives in two forms. A *listing* has all keys under the prefix: it comes first, and again whenever
 the watch has missed revisions. Every other update has the changes of one revision, and at most one entry.
-
-A *dispute* is another process's report that its state differs from a checkpoint.
+`HookRule` examines the entries to learn how their writers treat hooks.
 
 Nothing here awaits, so other tasks always see objects that agree with the position.
-
-A *hook* is a callback that a replicated method runs, and that only some processes may have. Its calls have
-deduplication keys, called *origins*. `HookRule` examines the entries to learn how their writers treat hooks.
 """
 
 from __future__ import annotations

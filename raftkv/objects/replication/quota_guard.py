@@ -1,8 +1,5 @@
 """Keeps space for the next checkpoint, under a prefix's quota or the cluster's.
 
-Replicated objects store a log of their method calls under a key prefix. A *checkpoint* is a saved state of
-the objects, which replaces the log before it.
-
 A checkpoint needs space for the whole state before it frees any. What is left beyond that is the *headroom*.
 A checkpoint is due once the log has taken half of the headroom, because the state may have grown by as much
 as the log. So objects of a constant size work for ever in a little more than twice that size.

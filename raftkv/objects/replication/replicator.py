@@ -1,10 +1,6 @@
 """Keeps a replica's objects in sync with the log: appends this process's calls, and watches for all calls.
 
-A *replica* is one process's copy of the replicated Python objects, which follows a log of their method calls.
-The `Outbox` queues this process's calls, and the `Player` applies the log's entries to the objects. The log
-is divided into numbered *segments*, of which only the newest is open for appends. A *checkpoint* is a saved
-state of the replicated objects, which replaces the log of calls before it. A process whose own state differs
-from a checkpoint writes a *dispute*, and stops.
+The `Outbox` queues this process's calls, and the `Player` applies the log's entries to the objects.
 
 One entry is in flight at a time, which keeps the calls in order. Calls that arrive meanwhile share the next
 entry. The response to an append settles nothing, unless it is a rejection: the append is repeated until the
@@ -140,8 +136,7 @@ class Replicator:
             await self._abort()
 
     def submit(self, encoded: bytes, call: Call, origin: str | None) -> None:
-        """Queues a call for the log. `origin` is the deduplication key of a call from a callback (a hook)
-        that several processes may run."""
+        """Queues a call for the log. Only the call of a hook has an `origin`."""
         self.home.check_not_forked()
         self._outbox.add(Outgoing(encoded, call, origin))
 
@@ -236,7 +231,7 @@ class Replicator:
 
     async def _swap(self, batch: CallBatch) -> bool:
         """Appends the batch and replaces the log with a checkpoint, in one transaction. Returns False if even
-        that does not fit. Such a *swap* can't delete the open segment, so if it is rejected, the segment is
+        that does not fit. Such a swap can't delete the open segment, so if it is rejected, the segment is
         closed and the swap is tried once more.
         """
         for may_close in (True, False):
@@ -307,7 +302,7 @@ class Replicator:
 
     def _entry_for(self, batch: CallBatch, *, starts_checkpoint: bool) -> Entry:
         # Release 0.3.0 treats some local attributes as state, and would dispute a checkpoint without them. If
-        # the objects have such attributes (`has_candidates`), the checkpoint is announced in a *quiet* form,
+        # the objects have such attributes (`has_candidates`), the checkpoint is announced in a quiet form,
         # which that release ignores.
         is_quiet = starts_checkpoint and self._consumers.has_candidates
         return Entry(

@@ -1,8 +1,8 @@
 """What the state of a replicated object is, and how it is saved, loaded and compared. No I/O.
 
 The objects are the application's, so nothing declares their state. This package finds it among their
-attributes, and checks that it survives being saved, because a saved state (a *checkpoint*) permanently
-replaces the log of calls before it.
+attributes, and checks that it survives being saved, because a checkpoint permanently replaces the log of
+calls before it.
 
     attributes.py           reads and replaces the state of one object
     candidates.py           decides whether an attribute that PySyncObj would not save is state after all

@@ -1,9 +1,5 @@
 """Reads and replaces the state of one replicated object. No I/O.
 
-A *checkpoint* is a saved state of the replicated objects, which replaces the log of calls before it. A
-*fingerprint* is a hash that is the same for equal values in every process. PySyncObj calls a replicated
-object a *consumer*.
-
 An object that overrides PySyncObj's `_serialize` defines its state itself. In any other object, each
 attribute is of one of three kinds:
 
@@ -68,8 +64,7 @@ class Attributes(ABC):
 
     @abstractmethod
     def state(self) -> Any:
-        """Returns the state without copying it. It includes the candidates that have become state (were
-        *adopted*) so far."""
+        """Returns the state without copying it. It includes the candidates that were adopted so far."""
 
     @abstractmethod
     def by_name(self, state: Any) -> Mapping[str, Any]:

@@ -1,8 +1,8 @@
 """Decides which of the attributes that PySyncObj would not save are state after all. No I/O.
 
-PySyncObj saves what is added to `__dict__` after `super().__init__()`. Programs keep callbacks (*hooks*),
-locks and the name of their process out of the state by setting them before that call. But the fields of a
-dataclass are set before it too, and slots and class attributes are not in `__dict__` at all.
+PySyncObj saves what is added to `__dict__` after `super().__init__()`. Programs keep hooks, locks and the
+name of their process out of the state by setting them before that call. But the fields of a dataclass are set
+before it too, and slots and class attributes are not in `__dict__` at all.
 
 So each of those attributes is a *candidate*. It stays local until a replicated method has changed the data in
 it. It is then *adopted*, and is state from there on. Comparing it after every call would cost too much, so a
@@ -16,9 +16,6 @@ between processes.
 The descriptors are in the subclass that an attached object gets (`objects/interceptor.py`). In this module,
 `kind` is the object's original class, which has none, so functions that take it bypass them. The
 values stay where that class keeps them: in a slot, in the object's `__dict__`, or in the class itself.
-
-A *checkpoint* is a saved state of the replicated objects, which replaces the log of calls before it. A
-*fingerprint* is a hash that is the same for equal values in every process.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """The bytes of a checkpoint. No I/O.
 
-A *checkpoint* is a saved state of the replicated objects, which replaces the log of calls before it. A
-*fingerprint* is a hash that is the same for equal values in every process.
-
 A checkpoint has a header line, and then one line for each object that the header names, all in the JSON
 format of `codec.py`. Objects in their initial state are left out, so that a new object can be deployed before
 older processes know it. The header maps each name to:

@@ -1,21 +1,17 @@
 """Turns the state of all objects into a checkpoint and back, and compares it with another process's. No I/O.
 
-A *checkpoint* is a saved state of the replicated objects. It replaces the log of calls before it, so whatever
-it misses is lost for good. It is therefore decoded again and compared with the objects before it is written.
-`checkpoint_format.py` has its layout.
+A checkpoint replaces the log of calls before it, so whatever it misses is lost for good. It is therefore
+decoded again and compared with the objects before it is written. `checkpoint_format.py` has its layout.
 
 Each object is encoded separately, but two objects may hold the same list, and must do so again after a
 restore. The first object that has a value is its *owner*, and the later ones refer to it.
 
-Not every attribute is state. One that PySyncObj would not save, for example because it is set before
-`super().__init__()`, is a *candidate*: it stays out of checkpoints until a replicated method changes it, and
-is then *adopted* (`candidates.py`). It is *per-process* if processes start with different values in it, such
-as their own names.
+Not every attribute is state. A candidate stays out of checkpoints until it is adopted (`candidates.py`). It
+is *per-process* if processes start with different values in it, such as their own names.
 
 Equal digests settle the comparison of an object. Equal states can still have different digests, so those are
-decoded, and compared attribute by attribute through their *fingerprints*, hashes that are the same for equal
-values in every process. Two kinds of attribute may belong to one process, and cause only a warning if they
-differ: candidates, and those that can't be encoded here.
+decoded, and compared attribute by attribute through their fingerprints. Two kinds of attribute may belong to
+one process, and cause only a warning if they differ: candidates, and those that can't be encoded here.
 """
 
 from __future__ import annotations
