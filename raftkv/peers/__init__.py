@@ -28,8 +28,7 @@ do.
 
 - Each member dials every other. A connection carries messages **one way**, from the dialer. They arrive
   complete and in order until it breaks.
-- The **instance** is a random ID that a disk gets while it is empty. It distinguishes a member's own disk
-  from a replacement.
+- The **instance** in `identity.json` distinguishes a member's own disk from a replacement.
 - A member is dialed at its recorded address first, and else where it may have **moved**. While one process
   responds for a member, a second one is rejected as a **clone**.
 - A new cluster **forms** when every initial member is present with an empty disk. A majority is not enough,

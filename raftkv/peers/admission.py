@@ -4,9 +4,6 @@ The secret does not show that a peer is the member that it claims to be. A node 
 knows the secret too, but lacks the votes and entries that the real member has acknowledged. So each end
 introduces itself with a `Hello`, which the other compares with the membership. A `Rejection` tells the
 operator what to do.
-
-An *instance* is the random ID of a node's disk. A node has *formed* once it belongs to a bootstrapped
-cluster.
 """
 
 from __future__ import annotations

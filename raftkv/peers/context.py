@@ -1,7 +1,4 @@
-"""What all of a node's peer connections share: limits, secrets, callbacks, checks and TCP options.
-
-A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster.
-"""
+"""What all of a node's peer connections share: limits, secrets, callbacks, checks and TCP options."""
 
 from __future__ import annotations
 

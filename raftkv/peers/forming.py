@@ -1,7 +1,6 @@
 """Cluster bootstrap: how the initial members agree on a new cluster, exactly once. No I/O.
 
-A node has *formed* once the cluster's first, or *founding*, membership is on its disk. Its *instance* is the
-random ID of that disk.
+A node has *formed* once the cluster's first, or *founding*, membership is on its disk.
 
 Every initial member must be present and empty. A majority would not do, because a node with a wiped disk and
 a late starter could then bootstrap a second cluster beside the first. The member with the smallest name

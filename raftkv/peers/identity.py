@@ -3,8 +3,9 @@
     {"format": 1, "name": "n1", "instance": <32 hex digits>, "founding": null | {cluster, members, instances},
      "sha256": <of the JSON of all other fields, as `_digest` writes them>, "joined": <a membership>}
 
-The *instance* is a random ID of this disk, and `founding` is the cluster's first membership.
-`joined` is present on a node that was added to an existing cluster. It is the membership that added it.
+The *instance* is a random ID of this data directory, which is also called the member's *disk*. `founding` is
+the cluster's first membership. `joined` is present on a node that was added to an existing cluster. It is the
+membership that added it.
 
 Invariants:
 - The instance ID is generated once, for a data directory without a journal or a snapshot. Data without an

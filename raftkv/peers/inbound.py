@@ -14,10 +14,6 @@ Invariants:
 - If two processes claim to be one member, the one that this node has dialed is admitted, or else the one that
   connected first.
 - Unauthenticated connections are limited in number and in time.
-
-A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster. A
-*pong* answers a ping. A *receipt* tells the dialer that its bytes are arriving, while its pings are queued
-behind a large message.
 """
 
 from __future__ import annotations

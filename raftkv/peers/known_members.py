@@ -17,9 +17,6 @@ Votes and acknowledgements are always counted by the membership in the log (`raf
 
 The handshakes also show each member's name, disk and addresses. Where the membership lacks those, `reconcile`
 gives the leader a change to propose.
-
-An *instance* is the random ID of a member's data directory, which is also called its *disk*. A `Hello` is the
-handshake message in which a node states its name, its addresses (`me`) and its cluster.
 """
 
 from __future__ import annotations
@@ -244,8 +241,8 @@ class KnownMembers:
         return self._moves.due(name, membership)
 
     def _introduction_due(self, placeholder: Member) -> Introduce | None:
-        """A placeholder is a member that was added by its address alone. The node there rejects a connection
-        meant for the placeholder's name, but its rejection carries its real name and client URL."""
+        """The node at a placeholder's address rejects a connection meant for the placeholder's name, but its
+        rejection carries its real name and client URL."""
         rejected = self.rejections.get(placeholder.name)
         found = rejected.peer.me if rejected is not None and rejected.peer.joining else None
         if found is None:

@@ -15,8 +15,6 @@ newest secret has replaced it.
 
 With `credentials`, both ends use mutual TLS and run the handshake inside it. A peer's certificate must then
 name the member that the peer claims to be (`net/tls/members.py`).
-
-A `Hello` is the handshake message in which a node states its name, its addresses (`me`) and its cluster.
 """
 
 from __future__ import annotations
