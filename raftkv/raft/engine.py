@@ -25,12 +25,6 @@ through `Hooks`, and may query a public part directly.
     first_commands          logs a new leader's settings and clock
     changes                 changes the membership
     health, transfer        keeps a record of each member, judges who should lead, and hands over
-
-An *instance* is the random ID of a member's data directory, which is also called its *disk*. The *log's time*
-is the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*` constant is the
-first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the protocol level
-whose rules the state machine follows, so that old entries replay unchanged. `open_history` is the revision
-history, accessed without first adding the latest log entry's changes to it.
 """
 
 from __future__ import annotations
@@ -335,8 +329,7 @@ class Engine:
         """
         if self._stopped:
             raise Draining(f"{self.name} is stopping")
-        # Restored data must not be read until the first leader has *adopted* it, by logging a command that
-        # moves the revision past any that the old cluster issued.
+        # Restored data must not be read until the first leader has adopted it (`requests/first_commands.py`).
         if self._first_commands.awaits_adoption and self.core.leader is not None:
             raise NotReady("the cluster was restored, and its first leader has not taken over the data yet")
         self.reads.add(done, timeout_s)

@@ -6,8 +6,6 @@ disk is, the more writes share a sync (group commit).
 A vote or an acknowledgement waits in the *gate* until what it claims is on disk. All other messages leave at
 once. In particular, a leader sends new entries while its own disk is still writing them, so a commit waits
 for one disk write instead of two.
-
-A *position* numbers the changes to the journal, which include votes and truncations as well as entries.
 """
 
 from __future__ import annotations

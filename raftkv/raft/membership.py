@@ -4,19 +4,15 @@ One member at a time joins or leaves the voters (thesis §4.1), so any majority 
 majority after it. A new member starts as a learner, which receives the log but counts towards no quorum. It
 is promoted once it has caught up (thesis §4.2.1).
 
-A member is identified by its name and its *disk*, or *instance*: the random ID of its data directory. `Add`
-leaves the disk unknown, and `Bind` records it once a node of that name has connected. The disk is either
-empty or the one that the member had before it was removed. A node with any other disk is rejected in the
-handshake (`admission.admit`); to reuse the name, remove the member and add it again.
+A member is identified by its name and its disk. `Add` leaves the disk unknown, and `Bind` records it once a
+node of that name has connected. The disk is either empty or the one that the member had before it was
+removed. A node with any other disk is rejected in the handshake (`admission.admit`); to reuse the name,
+remove the member and add it again.
 
-The etcd API adds a member by its address alone. `Reserve` adds a placeholder for it, and `Introduce` replaces
-that with the node that responds there.
+The etcd API adds a member by its address alone. `Reserve` adds a *placeholder* for it, and `Introduce`
+replaces that with the node that responds there.
 
 `membership_changes.py` decides when a change may begin.
-
-A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
-and is not stopping. Each `WITH_*` constant is the first protocol *level* (like etcd's cluster version) that
-has a feature.
 """
 
 from __future__ import annotations

@@ -2,12 +2,7 @@
 
 A change may begin only when the previous one is committed, and only after the leader has committed an entry
 of its own term (the 2015 correction to thesis §4.1). This module also starts the automatic changes, such as
-*binding* a learner (recording the ID of its data directory) and promoting it. `membership.py` computes the
-result of each change.
-
-A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
-and is not stopping. The protocol *level* says which features all members support, like etcd's cluster
-version.
+binding a learner to its disk and promoting it. `membership.py` computes the result of each change.
 """
 
 from __future__ import annotations

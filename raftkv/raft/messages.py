@@ -8,8 +8,7 @@ pre-vote and its reply, it is the term of the proposed election instead. `sequen
 messages. Followers echo it, which is what ReadIndex and liveness rely on (thesis §6.4). Older releases ignore
 the trailing fields that they do not know.
 
-"Level N" marks what was added at that protocol level. The protocol *level* says which features all members
-support, like etcd's cluster version.
+"Level N" marks what was added at that protocol level.
 """
 
 from __future__ import annotations
@@ -231,7 +230,7 @@ class HealthReport(_Message, frozen=True, tag="ft"):
     lags: dict[str, Number] = {}  # from a leader: how many entries each member lacks
     backup_lag_s: float | None = None
     mirror_lag_s: float | None = None
-    drilled_at: float | None = None  # the Unix time of its last successful test restore of the backup
+    drilled_at: float | None = None  # the Unix time of its last successful drill
 
 
 class LogWatermarks(_Message, frozen=True, tag="mk"):

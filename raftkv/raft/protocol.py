@@ -1,8 +1,8 @@
 """Protocol levels, which let two adjacent releases run in one cluster.
 
 A release supports every protocol from `PROTOCOL_MIN` to `PROTOCOL`, and announces that in the handshake. The
-replicated membership holds the cluster's **level**. The leader raises it with an ordinary membership change
-once it is connected to every member and all of them support a higher one.
+replicated membership holds the cluster's level. The leader raises it with an ordinary membership change once
+it is connected to every member and all of them support a higher one.
 
 Whatever a release adds to the log, to snapshots or to the messages between members waits for its level. So a
 mixed cluster writes and sends nothing that its older members cannot read, and until the level is raised, a

@@ -2,10 +2,6 @@
 
 `Leadership` goes into the headers of every response, so the node caches it. `NodeStatus` is the full picture,
 built on request. Both are one node's view at one moment; other members may know better.
-
-The protocol *level* says which features all members support, like etcd's cluster version. A *drill* is a test
-restore of the backup. The *scrub* checks the backup store for damage. The *mirror* is a second backup store
-that holds a copy of the first.
 """
 
 from __future__ import annotations

@@ -12,9 +12,6 @@ The parts make three kinds of call:
 
 A response counts once, in its own term, and only if it comes from the disk that the membership records for
 its sender.
-
-An *instance* is the random ID of a member's data directory, which is also called its *disk*. An *echo* is a
-follower's immediate confirmation that a message has arrived, sent without waiting for its disk.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ PySyncObj grants and counts the votes. `election_timer.py` decides when a member
 
 A vote and a vote request leave only once the term and the vote are durable. A pre-vote changes neither, so it
 waits for no disk.
-
-A voter's *rank* says how desirable it is as the leader, by its health, its configured priority and its
-latency. With read leases, a follower *promises* its leader not to vote for anyone else for a short time.
 """
 
 from __future__ import annotations

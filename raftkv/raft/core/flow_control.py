@@ -8,9 +8,6 @@ A message with entries is first *in transit*. Once the peer echoes a later messa
 waits for the peer's disk. An acknowledgement ends either stage. The link's capacity limits the bytes in
 transit, whereas only memory limits the received ones. A follower applies committed entries without waiting
 for its disk, so even with a slow one it serves its clients promptly, as long as it is sent the entries.
-
-An *echo* is a follower's immediate confirmation that a message has arrived, sent without waiting for its
-disk. It repeats that message's sequence number.
 """
 
 from __future__ import annotations

@@ -5,10 +5,6 @@ Invariants:
 - It truncates only from the first conflicting entry, and never at or below its commit index.
 - An acknowledgement leaves only once the entries are durable. An echo claims nothing about the log, so it
   leaves at once.
-
-An *echo* is a follower's immediate confirmation that a message has arrived, sent without waiting for its
-disk. The `guards` work around bugs of PySyncObj, the Raft library. `promise_ms` tells the leader for how long
-this member will vote for nobody else, which read leases rely on.
 """
 
 from __future__ import annotations

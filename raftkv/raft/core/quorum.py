@@ -2,8 +2,6 @@
 
 A membership takes effect as soon as its entry is appended, whether committed or not, and loses effect if the
 entry is truncated. PySyncObj's own membership changes are not used; it is only told who the members are.
-
-An *instance* is the random ID of a member's data directory, which is also called its *disk*.
 """
 
 from __future__ import annotations

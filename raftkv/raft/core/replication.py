@@ -1,13 +1,11 @@
 """How a leader sends its log, commits it, and learns that it still leads (Raft §5.3, thesis §6.4). No I/O.
 
-Each message carries a sequence number, which followers echo without waiting for their disks. Echoes confirm
-reads, and drive flow control (`flow_control.py`). Acknowledgements follow after a sync, and commit entries.
+Each message carries a sequence number, which followers *echo*: they send it back without waiting for their
+disks. Echoes confirm reads, and drive flow control (`flow_control.py`). Acknowledgements follow after a sync,
+and commit entries.
 
 A leader commits only entries that its own disk holds. It is always a voter, because it hands over before it
 is removed or demoted.
-
-The `guards` work around bugs of PySyncObj, the Raft library. A peer's *window* limits the bytes in transit to
-it. Each `WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a feature.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What the core's parts share: the member's role and leader, and which of its peers are silent. No I/O.
 
-PySyncObj, the Raft library, changes the role, the leader and the term one after the other (Raft §5.1). So
-whoever calls it calls `report_role` afterwards, when the three agree again.
+PySyncObj changes the role, the leader and the term one after the other (Raft §5.1). So whoever calls it calls
+`report_role` afterwards, when the three agree again.
 """
 
 from __future__ import annotations

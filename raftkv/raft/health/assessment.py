@@ -7,9 +7,6 @@ full, and then one machine's problem stops the whole cluster. So each node judge
 An unhealthy node usually still serves clients, because a follower needs neither its disk nor the backup store
 to respond to a write. It is not ready only if clients could not use it. Otherwise a fault that all nodes
 share would take all of them out of the load balancer.
-
-The *mirror* is a second backup store that holds a copy of the first. A *probe* is a periodic request that
-checks whether a store responds. A *drill* is a test restore of the backup.
 """
 
 from __future__ import annotations

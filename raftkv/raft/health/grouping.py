@@ -2,9 +2,6 @@
 
 Members often raise the same alarm, and one failed backup store makes every job that uses it raise its own.
 That includes the mirror's job, which copies from the backup store, although the mirror itself is intact.
-
-The *mirror* is a second backup store that holds a copy of the first. The *scrub* checks the backup store for
-damage. A *drill* is a test restore of the backup. A member's `unfit` lists its health problems.
 """
 
 from __future__ import annotations

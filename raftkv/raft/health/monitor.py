@@ -16,14 +16,10 @@ has had no problem. Only n3 counts as healthier, so n1 transfers leadership to i
 
 A record lists a member's defects as `unfit`, which is the name of that field in the status API.
 
-Among members that are equally healthy, `preference.py` decides.
+Among members that are equally healthy, `preference.py` decides. So a report also has the member's
+*placement*: its zone, its leader priority, and whether it is distant.
 
 Health never affects safety: it only chooses the successor in a transfer, and delays a campaign.
-
-A *defect* is a problem that makes a member a poor leader, such as a slow disk. A member's *placement* is its
-zone, its leader priority, and whether it is *distant*: much slower to reach a majority than another voter.
-The last two make up its *rank*. *Headroom* is the disk space that would be left after the next snapshot. Each
-`WITH_*` constant is the first protocol *level* (like etcd's cluster version) that has a feature.
 """
 
 from __future__ import annotations

@@ -1,15 +1,12 @@
 """Which of the healthy voters should lead, and when a leader transfers leadership to it. Pure.
 
-A voter's `Rank` is its `--leader-priority` and, among equals, whether it is near a majority. The rank changes
-no vote. It orders the campaigns after a failure (`core/election.py`) and the successors in a transfer, so the
-lowest rank still leads if nobody else can.
+A voter's `Rank` is its `--leader-priority` and, among equals, whether it is near a majority. A voter that
+outranks the leader is *preferred*. The rank changes no vote. It orders the campaigns after a failure
+(`core/election.py`) and the successors in a transfer, so the lowest rank still leads if nobody else can.
 
 A stable leader matters more than a well placed one. So the leader steps down only for a voter that has been
 able to lead for `STEADY_S` without a break, and it waits twice as long for each recent attempt. That covers a
 preferred voter that fails to take over, and one that fails whenever it leads.
-
-A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
-and is not stopping.
 """
 
 from __future__ import annotations

@@ -14,8 +14,7 @@ the log, and while its memory runs out. So whatever depends on another member re
 `monitor.py` keeps the records, from the leader's measurements and each member's own reports. No rule
 of Raft reads them, so a wrong record can't lose a write.
 
-The *mirror* is a second backup store that holds a copy of the first. A *drill* is a test restore of the
-backup.
+A member is *dependable* if it persists entries, has caught up and is not stopping.
 """
 
 from __future__ import annotations

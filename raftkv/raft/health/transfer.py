@@ -6,10 +6,6 @@ timeout, or after `Timing.lag_s_max` if the successor keeps up and may only be w
 
 `_SuccessorRank` chooses the successor for every kind of transfer. Only an operator who names a target
 overrides it.
-
-A `MemberRecord` describes a member's health. The member is *dependable* if it persists entries, has caught up
-and is not stopping. Its *defects* (`unfit`) are problems such as a slow disk. A *preferred* voter has a
-higher `Rank` than the leader: a higher leader priority, or else a much shorter round trip to a majority.
 """
 
 from __future__ import annotations

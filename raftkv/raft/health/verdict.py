@@ -6,9 +6,6 @@
 
 Every node serves the result of `judge` in its status and its metrics, which the console and the alert rules
 present. The command line calls it with the same records, after adding what each node has told it directly.
-
-A record holds what a member has reported about itself, and what the leader has measured. A `Phrase` is a
-string that also carries a second wording for terminals.
 """
 
 from __future__ import annotations

@@ -1,14 +1,10 @@
 """The commands that a new leader logs ahead of every client's write. No I/O.
 
-The first one records the limits of the revision history (its *window*), the leader's wall clock and the
-protocol level. If the state was restored from another cluster, the leader then **adopts** it: revisions jump
-past any that the old cluster issued (`kv/history/bounds.py`), and every lease that holds a lock or waits for
-one is revoked. The restore may have rolled back the release of that lock, and a former holder must not get it
-back. No linearizable read is served until the adoption is applied.
-
-The *lasting* window is a larger one that applies once an etcd client appears. Each `WITH_*` constant is the
-first protocol *level* (like etcd's cluster version) that has a feature. `open_history` is the revision
-history, accessed without first adding the latest log entry's changes to it.
+The first one records the history's window, the leader's wall clock and the protocol level. If the state was
+restored from another cluster, the leader then adopts it: revisions jump past any that the old cluster issued
+(`kv/history/bounds.py`), and every lease that holds a lock or waits for one is revoked. The restore may have
+rolled back the release of that lock, and a former holder must not get it back. No linearizable read is served
+until the adoption is applied.
 """
 
 from __future__ import annotations

@@ -17,11 +17,6 @@ empty entries, called *checkpoints*, because only entries advance the log time.
 
 Below level 5 a renewal only restarts the leader's timer (`keep`), and a new leader gives every lease its full
 time again.
-
-*Log time* is the monotonic clock, in milliseconds, that leaders write into log entries. Each `WITH_*`
-constant is the first protocol *level* (like etcd's cluster version) that has a feature. `rules_level` is the
-protocol level whose rules the state machine follows, so that old entries replay unchanged. `open_history` is
-the revision history, accessed without first adding the latest log entry's changes to it.
 """
 
 from __future__ import annotations

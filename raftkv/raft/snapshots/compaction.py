@@ -8,12 +8,6 @@ A snapshot is taken before it is due if the disk is nearly full (`save_space`), 
 (`prepare_offer`), if the latest one is damaged (`replace`), or on `request`.
 
 At most one is written at a time. After a failure there is a pause, which only a request cuts short.
-
-*Headroom* is the disk space that would be left after the next snapshot. A *manifest* describes a snapshot and
-lists the *chunks* into which its data is split. `open_history` is the revision history, accessed without
-first adding the latest log entry's changes to it. Its `unsaved_writes` counts the writes since the last
-snapshot. A `Layout` says whether a snapshot stores a recent value once, or both with its key and in the
-history.
 """
 
 from __future__ import annotations

@@ -1,12 +1,9 @@
 """Fetches the chunks of a snapshot from another member, with enough parts requested to fill the link. No I/O.
 
-The member responds to requests in their order, and a connection loses nothing while it lasts. So a part is
-lost only if a later one arrives first, and only then is it requested again. If nothing arrives at all, the
-newest request is repeated as a probe, like TCP's tail loss probe. Its response shows which parts are missing.
-If the member was merely slow, that has cost one part.
-
-A *manifest* describes a snapshot and lists the *chunks* into which its data is split. Each chunk is
-transferred in smaller *parts*.
+Each chunk is transferred in smaller *parts*. The member responds to requests in their order, and a connection
+loses nothing while it lasts. So a part is lost only if a later one arrives first, and only then is it
+requested again. If nothing arrives at all, the newest request is repeated as a probe, like TCP's tail loss
+probe. Its response shows which parts are missing. If the member was merely slow, that has cost one part.
 """
 
 from __future__ import annotations

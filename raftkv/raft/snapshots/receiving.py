@@ -14,8 +14,6 @@ again.
                               <- SnapshotFetch(id, chunk, offset), several at a time
       SnapshotPart(bytes)     ->   … until every chunk is verified and durable
                               <- SnapshotInstalled(index), once the journal durably continues from that index
-
-A *manifest* describes a snapshot and lists the *chunks* into which its data is split.
 """
 
 from __future__ import annotations

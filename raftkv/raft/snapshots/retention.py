@@ -85,8 +85,7 @@ class LogSize(NamedTuple):
 class LogTrimmer:
     """Takes entries through the three steps.
 
-    `headroom_bytes` is the disk space that would be left after the next snapshot. The entries that are kept
-    only for followers and the backup may take half of it.
+    The entries that are kept only for followers and the backup may take half of `headroom_bytes`.
     """
 
     def __init__(

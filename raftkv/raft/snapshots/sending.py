@@ -8,9 +8,6 @@ writing during the transfer.
 Otherwise it offers a snapshot (`SnapshotSender`); `receiving.py` shows the messages. The follower drives that
 transfer, so the leader keeps no position in it. It only repeats its offer until the follower reacts, responds
 to each request for a part, and tells `LocalSnapshots` not to delete the snapshot meanwhile.
-
-A *manifest* describes a snapshot and lists the *chunks* into which its data is split. An *echo* is a
-follower's immediate confirmation that a message has arrived, sent without waiting for its disk.
 """
 
 from __future__ import annotations
