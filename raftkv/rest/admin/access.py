@@ -4,12 +4,7 @@ A token appears only in the response that creates it. This node hashes it before
 the other nodes get only the hash. The request therefore takes no idempotency key, since no stored outcome
 could return the token again. If the outcome is unknown, list the tokens and revoke any that nobody received.
 
-A *grant* is a built-in role on a prefix, such as write on `builds/`, or a role without one, such as operator.
 A custom role is a named list of grants. It can contain only built-in roles, so roles never nest.
-
-A *root token* administers all keys, never expires, and depends on no other token. Tokens that any other
-administrator creates are revoked together with it, unless a *handover* first transfers them to another
-administrator.
 """
 
 from __future__ import annotations
@@ -207,8 +202,8 @@ def _check_token_count(request: Request, count: int) -> None:
     """Raises TooManyTokens if only the last `TOKENS_RESERVED` slots for tokens are free, and the caller may
     not use one.
 
-    Half of them are reserved for cluster-wide administrators. The administrator of a prefix (a *team*) gets a
-    slot from the other half only if it administers fewer tokens than that half has left.
+    Half of them are reserved for cluster-wide administrators. A team gets a slot from the other half only if
+    it administers fewer tokens than that half has left.
     """
     administers_every_key = b"" in request.caller.admins
     if count < TOKENS_MAX - TOKENS_RESERVED or administers_every_key:

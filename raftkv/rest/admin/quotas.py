@@ -1,10 +1,6 @@
 """`/v1/usage`, which shows who uses what, and `/v1/quotas`, which limits it. See `kv/quotas.py`.
 
 Only a cluster-wide administrator changes quotas, so that no team can lift its own.
-
-A lease is *charged* to its token, in the replicated state, if the token has a lease quota. Otherwise its
-owner is only *noted* in this node's memory. Expensive work first waits for a *time slice*, its turn on the
-event loop, so that it does not starve other requests.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Taking or verifying a snapshot may take longer than a request should, so they respond with 202 and a URL to
 poll. An operation exists only in the memory of the node that runs it.
-
-A snapshot consists of *chunks* of data, and a *manifest* that lists them.
 """
 
 from __future__ import annotations
@@ -112,7 +110,7 @@ class Operations:
 
         async def create() -> schemas.Snapshot:
             manifest = await snapshots.create()
-            # The scrub is the background check of the backup store, which finds lost offloaded values.
+            # Lost offloaded values are found by the scrub.
             scrub = service.consensus.status().scrub
             return describe_snapshot(manifest, LOST_VALUES if scrub is not None and scrub.lost else "")
 

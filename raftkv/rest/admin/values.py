@@ -1,9 +1,4 @@
-"""Handlers that report the status of tiered storage, and enable or disable it.
-
-*Tiered storage* offloads values from memory to the backup store. A *large value* exceeds `--value-bytes-max`,
-and is streamed directly to and from the backup store. On a follower, `leader_read` causes the request to be
-proxied to the leader.
-"""
+"""Handlers that report the status of tiered storage, and enable or disable it."""
 
 from __future__ import annotations
 

@@ -9,10 +9,6 @@ Lines that arrive together are parsed, admitted and proposed together, because a
 much as a request. Each still has its own status, code and outcome, and an error in one doesn't affect the
 others. They share one `timeout`, however often they wait for earlier lines. A batch's `Idempotency-Key` and
 lock apply to each line that has none of its own.
-
-A write that names a lock is *fenced*: it applies only while the given fencing token holds that lock.
-Expensive work first waits for a *time slice*, its turn on the event loop, so that it does not starve other
-requests.
 """
 
 from __future__ import annotations

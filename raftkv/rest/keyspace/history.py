@@ -61,7 +61,6 @@ async def get_history(request: Request) -> Response:
     await read_barrier(request)
     machine = request.service.machine
     check_has_history(machine)
-    # `floor` is the oldest revision that has not been compacted.
     revision, oldest = machine.revision, machine.history.floor
     after, bytes_max = request.query.get("after"), request.service.list_bytes_max
     if after is not None:

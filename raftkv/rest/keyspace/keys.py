@@ -1,19 +1,15 @@
 """Decodes single-key requests (`/v1/kv/{key}` and `/v1/kv?key=`), and encodes their responses.
 
 The handlers are `Planned` (`api/request.py`), so each has three parts. `_receive_…` reads the body, and runs
-only in a task. `_decode_…` returns the *plan*, a `Lookup` or a `Write` for `api/pipeline.py` to execute, and
-has no side effects. `_encode_…` makes the response. A request that needs more than one lookup or one command,
-such as a long poll, decodes to a coroutine instead.
+only in a task. `_decode_…` returns the plan, a `Lookup` or a `Write`, and has no side effects. `_encode_…`
+makes the response. A request that needs more than one lookup or one command, such as a long poll, decodes to
+a coroutine instead.
 
 The writes are PUT, DELETE, and POST with `op`. Each operation in `kv/operations/` declares its own
 parameters.
 
 Requests with the same headers share a `Head`, which caches what its `parse_…` methods return. Reading the
 cache first, as in `head.content_type or head.parse_content_type()`, saves most requests a call.
-
-A *record* is the stored form of a key's value and metadata. The record of an offloaded value holds only a
-*reference* to its location in the backup store. A *large value* exceeds `--value-bytes-max`, and is streamed
-directly to and from the backup store.
 """
 
 from __future__ import annotations
@@ -321,7 +317,7 @@ class _PutOfAnySize(Planned):
             assert isinstance(put, Put)
             reject_encoding(request)
             # A follower that redirects or rejects writes does so before it reads the body. A follower that
-            # forwards them must learn the size first. Raising NotLeader would proxy the request to the
+            # forwards them must learn the size first. Raising NotLeader would relay the request to the
             # leader, but a large value must be uploaded by the node that receives it.
             if request.routing != "forward":
                 request.check_writable(keyed="Idempotency-Key" in request.headers)

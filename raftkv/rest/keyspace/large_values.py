@@ -4,7 +4,7 @@ Any node serves a transfer itself, so the bytes never pass between members. An u
 
 1. The pipeline has authorized the key. Whatever else can be rejected without the body is rejected now.
 2. The node reserves an object through the log, and writes the body into it, in the backup store and in its
-   mirror (a second store), if there is one.
+   mirror, if there is one.
 3. It commits a reference to the object, with the client's condition and idempotency key.
 
 Only the last step changes the key, so after any earlier failure the outcome is `not_applied`. The request's
@@ -92,7 +92,7 @@ async def upload(request: Request, put: Put, conditions: WriteConditions) -> Upl
         request.exclude_from_latency(monotonic() - request.arrived_at - request.excluded_s)
     if request.routing != "forward":
         return await _upload(request, put, conditions)
-    # An upload must not be proxied to the leader, because that would buffer its body. A request is proxied if
+    # An upload must not be relayed to the leader, because that would buffer its body. A request is relayed if
     # it has a token while authentication is off here, or if it raises NotLeader. So the token is dropped, and
     # that error is converted.
     if not request.may_forward:
@@ -124,8 +124,8 @@ class _Attempt:
         self._put = put
         self._conditions = conditions
         self._client_key = parse_idempotency_key(request.headers)
-        # None without an idempotency key. Only the key is used. The fingerprint, the digest that identifies
-        # the request, is not final here, because the real one depends on the body.
+        # None without an idempotency key. Only the key is used. The fingerprint is not final here, because
+        # the real one depends on the body.
         self._idempotency = writes.prepare(request, put, self._client_key).idempotency
         self._earlier: writes.StoredOutcome | None = None
 
@@ -286,7 +286,7 @@ async def _chunks(request: Request, reference: Reference, offsets: range) -> Asy
 
 @contextmanager
 def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None]:
-    """Charges a transfer's buffers to the memory budget, the limit that all clients share.
+    """Charges a transfer's buffers to the memory budget.
 
     Transfers get at most half of it, so that they cannot starve small requests. `shares` are further, smaller
     limits that also apply, such as the one for downloads. A single transfer always fits these limits. Raises
@@ -316,9 +316,8 @@ def _transferring(request: Request, size: int, *shares: Budget) -> Iterator[None
 
 
 class _Transfer:
-    """Represents a transfer in the memory budget, which aborts (*evicts*) requests when it is full, idle ones
-    first. Repeating a transfer is expensive, so it never counts as idle: it is evicted only in favor of a
-    client that holds less memory."""
+    """Represents a transfer in the memory budget. Repeating a transfer is expensive, so it never counts as
+    idle: it is evicted only in favor of a client that holds less memory."""
 
     is_idle = False
 

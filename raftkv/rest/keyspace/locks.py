@@ -1,10 +1,7 @@
 """`/v1/locks` and `/v1/elections`, which differ only in their names. `service/locks.py` does the waiting.
 
-Each client that wants a lock writes a *claim*: a key made of the lock's prefix and the id of a lease. The
-oldest claim holds the lock, and its create_revision is the fencing token.
-
-A request that is repeated must find its earlier claim, or it would queue behind itself. So the lease id is
-either the client's own, or derived from the idempotency key.
+A request that is repeated must find its earlier claim, or it would queue behind itself. A claim is named
+after its lease, so the lease id is either the client's own, or derived from the idempotency key.
 """
 
 from __future__ import annotations
@@ -124,7 +121,7 @@ async def _check_connected(request: Request) -> None:
 def _assign_lease(request: Request, body: LockBody, prefix: bytes) -> tuple[int, ResumePolicy]:
     """Returns the claim's lease ID, and the policy for when the client can resume its claim.
 
-    It also prepares the request for being proxied to the leader, which may change during the wait. The
+    It also prepares the request for being relayed to the leader, which may change during the wait. The
     request gets an idempotency key, from which a new leader derives the same lease and so finds the claim. If
     the client can't resume, `lease_to_revoke` names the lease to revoke when the client disconnects.
     """

@@ -1,9 +1,8 @@
 """`POST /v1/multiplex`: carries independent single-key requests, for clients to which HTTP is expensive.
 
-Each one becomes a `Request` of its own on the *fast path*, which serves simple requests without an asyncio
-task (`api/pipeline.py`). So it is authorized, rate limited, audited and measured exactly as if it had arrived
-alone. Unlike the lines of a batch, the requests have no order, and each response is sent as soon as it is
-ready.
+Each one becomes a `Request` of its own on the fast path (`api/pipeline.py`). So it is authorized, rate
+limited, audited and measured exactly as if it had arrived alone. Unlike the lines of a batch, the requests
+have no order, and each response is sent as soon as it is ready.
 
 A request that the fast path can't serve, or whose response would delay the others, is *declined*: it has no
 effect, and the client sends it alone. That includes invalid requests, so errors are reported in one place.

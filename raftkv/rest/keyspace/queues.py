@@ -1,10 +1,7 @@
 """The handlers of work queues, `/v1/queues`. `api/queues.py` waits for jobs.
 
-A worker *claims* a job under a lease, and gets a fencing token. With both, it then completes, fails or
-releases the job. A job that has used up its attempts becomes a *dead letter*, and is no longer delivered.
-
-Adding and completing are `Planned` handlers: one function receives the body, and another decodes it to a
-`Write`, which can then be executed without an asyncio task.
+A worker claims a job under a lease, and gets a fencing token. With both, it then completes, fails or releases
+the job. Adding and completing are `Planned` handlers, so they can take the fast path.
 """
 
 from __future__ import annotations
@@ -175,7 +172,7 @@ def _lease_for(request: Request, body: ClaimJobBody, queue: bytes) -> int:
         return lease_of(body.lease, "body.lease")
     if (
         "Idempotency-Key" not in request.headers
-    ):  # If the request is proxied, the leader needs the same lease.
+    ):  # If the request is relayed, the leader needs the same lease.
         request.head = request.head.with_idempotency_key(secrets.token_hex(16))
     return implicit_lease(request, JobKeys(queue).claim)
 

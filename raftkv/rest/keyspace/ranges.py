@@ -4,9 +4,7 @@ A list is one page at one revision, and its cursor leads to the next. An export 
 one revision, however long the client takes to read it. Both are built in small steps, between which other
 requests run.
 
-With a delimiter, keys that share a prefix up to it are *folded* into one row, like a directory. A *read
-barrier* waits until this node's state is recent enough for a read, like etcd's ReadIndex. Expensive work
-first waits for a *time slice*, its turn on the event loop, so that it does not starve other requests.
+With a delimiter, keys that share a prefix up to it are *folded* into one row, like a directory.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The handler of transactions, `POST /v1/txn`.
 
 It has three parts: `_receive` reads the body, `_decode` turns it into a `Write` for `api/pipeline.py` to
-execute, and `_encode` renders the result. Expensive work first waits for a *time slice*, its turn on the
-event loop, so that it does not starve other requests.
+execute, and `_encode` renders the result.
 """
 
 from __future__ import annotations

@@ -216,8 +216,7 @@ class _Opening:
 
 
 class WatchStream(asyncio.Protocol):
-    """One watch. It writes the messages of its *feed*, which encodes changes once for all equal watches, to
-    the client's connection.
+    """One watch. It writes the messages of its feed to the client's connection.
 
     It has no task or parser, so an idle watch costs little but its socket. It has no queue either, only a
     position in the history. `service/watches.py` calls `take` when there are changes after it. While the

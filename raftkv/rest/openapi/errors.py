@@ -1,8 +1,7 @@
 """Describes the error responses, from the server's table of problems (`wire/problems.py`). PURE (no I/O).
 
-A *problem* is the JSON body of an error response (RFC 9457). A route declares problem codes, but OpenAPI has
-one response for each status. So the codes are grouped by status, and the extension `x-codes` lists those of
-each group.
+A route declares problem codes, but OpenAPI has one response for each status. So the codes are grouped by
+status, and the extension `x-codes` lists those of each group.
 """
 
 from __future__ import annotations

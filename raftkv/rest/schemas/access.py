@@ -1,8 +1,4 @@
-"""The responses about tokens and roles.
-
-A token can depend on the token that created it, and is then revoked with it. A *handover* transfers such
-tokens to another administrator.
-"""
+"""The responses about tokens and roles."""
 
 from typing import Annotated, NotRequired, TypedDict
 

@@ -1,7 +1,4 @@
-"""The responses about keys, transactions and the history.
-
-A *large value* exceeds `--value-bytes-max`, and is streamed directly to and from the backup store.
-"""
+"""The responses about keys, transactions and the history."""
 
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
 

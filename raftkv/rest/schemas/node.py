@@ -1,8 +1,4 @@
-"""The responses about a node and its cluster.
-
-*Tiered storage* offloads values from memory to the backup store. A *large value* exceeds `--value-bytes-max`,
-and is streamed directly to and from the backup store.
-"""
+"""The responses about a node and its cluster."""
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 

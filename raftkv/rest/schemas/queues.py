@@ -1,8 +1,4 @@
-"""The responses about work queues.
-
-A worker *claims* a job under a lease. It can make its writes conditional on still holding the job (*fenced*)
-by naming the job's `lock` and `token`. A *dead letter* is a job that has used up its attempts.
-"""
+"""The responses about work queues."""
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 

@@ -1,9 +1,4 @@
-"""The responses about snapshots. The command line describes those in a backup store in the same way.
-
-A *manifest* describes one snapshot. A `Timeline` has one cluster's backups: its `catalogue` lists the
-snapshots and any known damage, and `offered` has the ranges of the log that can be restored. A *pinned*
-snapshot is exempt from retention.
-"""
+"""The responses about snapshots. The command line describes those in a backup store in the same way."""
 
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
