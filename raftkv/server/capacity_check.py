@@ -3,9 +3,6 @@
 `Capacity` rejects writes that add data while either is low. `HistoryTrim` compacts the revision history to
 free disk space, and `OutcomeExpiry` deletes the expired results of idempotency keys. The snapshot writer is
 told when memory is tight. The job runs ten times as often while a limit is near.
-
-*Headroom* is the disk space that would be left after the next snapshot. A *stage* says how severe a disk
-shortage is. `memory_crowded_out` is the part of this node's memory that other processes have taken.
 """
 
 from __future__ import annotations

@@ -13,10 +13,6 @@ it has accepted, and closes the API, the engine and the disk. The waits for clie
 but the one for running disk jobs has none. After a fatal error it skips all of that and drops its connections
 at once. A node that is removed from the cluster shuts down gracefully, and then reports its removal as a
 fatal error.
-
-The *supervisor* runs background jobs, each of which returns the seconds until its next run. *Headroom* is the
-disk space that would be left after the next snapshot. The *mirror* is a second backup store that holds a copy
-of the first. A *drill* is a test restore of the backup.
 """
 
 from __future__ import annotations

@@ -3,10 +3,6 @@
 Those parts take plain values and never see the `Config`. This module translates for them: it converts
 units, derives one setting from another, and returns None for a part that is turned off. `node.py` decides
 when each part starts.
-
-The *mirror* is a second backup store that holds a copy of the first. The *scrub* checks the backup store for
-damage. A *drill* is a test restore of the backup. The *lasting history* is the longer revision history that
-is kept once an etcd client appears.
 """
 
 from __future__ import annotations
