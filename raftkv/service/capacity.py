@@ -19,9 +19,6 @@ and gives up the leadership. At worst the kernel kills it, which the cluster sur
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
 quota.
-
-A disk's `Stage` says how short of space it is. At RECLAIMING, writes that add data are rejected briefly while
-the node frees space. From LOW on, an operator has to act.
 """
 
 from __future__ import annotations
@@ -241,8 +238,7 @@ class Capacity:
             growth = command.growth(sizes)
             if only_deletes and _stores_bytes(command, sizes):
                 return number
-            # An idempotency key with `idempotency_ttl` is *long-lived*. Its stored response counts as added
-            # data, even if no key grows.
+            # The outcome of a long-lived idempotency key counts as added data, even if no key grows.
             if is_low and is_long_lived(command):
                 return number
             if growth > 0 and (is_low or self._exceeds_a_limit(used_bytes + growth)):
@@ -434,7 +430,7 @@ def is_dispensable(name: str, records: Sequence[MemberRecord]) -> bool:
     A voter that is down counts as having capacity. Otherwise a restart that seems safe could stop writes.
     """
     voters = {record.name: record for record in records if record.is_voter}
-    # `unfit` lists a member's health problems. "no_room" means that it is out of capacity.
+    # The defect "no_room" means that a member is out of capacity.
     with_capacity = sum(other != name and "no_room" not in voter.unfit for other, voter in voters.items())
     return name in voters and with_capacity >= majority(len(voters))
 

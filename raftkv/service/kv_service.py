@@ -200,7 +200,7 @@ class KVService:
         expect a revision to remain readable until they compact it themselves."""
         history = self.consensus.machine.open_history
         # Skip this if the longer retention is already in effect (`lasts`), is not supported by the cluster's
-        # protocol version (`rules_level`), or has been proposed.
+        # `rules_level`, or has been proposed.
         if history.lasts or history.rules_level < WITH_LASTING_HISTORY or self._extends_history:
             return
 
@@ -212,7 +212,7 @@ class KVService:
 
     def has_long_value(self, key: Key) -> bool:
         """Whether the value is so large that a read of it counts as an expensive request, which has to wait
-        for its turn on the event loop."""
+        for a time slice."""
         stored = self.machine.lookup(key)
         return stored is not None and len(stored) + offloaded_bytes(stored) > LONG_BYTES
 

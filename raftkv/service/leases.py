@@ -4,9 +4,6 @@ Renewals that reach a node in one iteration of its loop, with about the same dea
 to `RENEWALS_PER_COMMAND` leases. So ten thousand keepalives cost a few log entries and no round trip of their
 own. Any node can renew, since it forwards the command like any other write.
 `raft/requests/lease_deadlines.py` explains why a renewed lease never ends early.
-
-`machine.rules_level` is the protocol version under whose rules the state machine applies entries. A `WITH_…`
-constant is the version that introduced a feature.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Finds the locks and elections in a range of keys. `lock_queue.py` explains their keys.
 
-Nothing registers a lock. It exists while it has a *claim*: a key `NAME/LEASE_ID`, which raftkv and etcd
-clients write for each holder and waiter. A key that merely has a time to live is not a claim.
+Nothing registers a lock. It exists while it has a claim of the form `NAME/LEASE_ID`. A key that merely has a
+time to live is not listed as a lock.
 
 Lock names may nest, so claims don't sort in the order of their locks' names: `a/b/7`, a claim of the lock
 `a/b`, sorts before `a/c4`, a claim of the lock `a`. Each page of results therefore has to search the whole

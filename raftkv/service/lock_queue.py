@@ -6,14 +6,12 @@ and ours exclude each other:
     jobs/6d2f10000   created at revision 57     holds the lock, and 57 is its fencing token
     jobs/6d3010000   created at revision 61     is next
 
-Each of these keys is a *claim*. It is attached to a lease, and named after the lease ID. Any other key below
-`jobs/` counts too if it has a lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The
-oldest key holds the lock. Each waiting client watches only its own key and the one before it, so releasing
-the lock wakes one client. An election is a lock whose holder announces the value of its key.
+Each of these keys is a claim, and is named after the ID of its lease. Any other key below `jobs/` counts too
+if it has a lease, as in etcd, so the lock `jobs` also waits for the lock `jobs/mail`. The oldest key holds
+the lock. Each waiting client watches only its own key and the one before it, so releasing the lock wakes one
+client. An election is a lock whose holder announces the value of its key.
 
-In this file, a `token` is always a fencing token. The revision history is stored in *segments* of consecutive
-changes. The history's `floor` is the oldest revision at which all keys can still be read. Its `gaps` are the
-ranges of revisions that restores have skipped.
+In this file, a `token` is always a fencing token.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Waits for locks and elections, for every protocol. `lock_queue.py` describes their keys.
 
-1. A request joins the lock's queue by writing a key, its *claim*. Any node can forward that write to the
-   leader.
+1. A request joins the lock's queue by writing its claim. Any node can forward that write to the leader.
 2. It waits on the node that its client is connected to, by watching the claim just ahead of its own. Waiting
    needs no leader, so it continues through elections and outages.
 3. Once its claim is the first, it confirms that with the cluster. This node's state may be stale, and the
@@ -12,10 +11,6 @@ If the node has granted the lease for this request, it also renews the lease dur
 A claim that nobody waits for would get the lock and keep it for as long as its lease lives. So when a request
 fails or its client leaves, the node removes the claim, unless another request will take it over (see
 `ResumePolicy`). It retries until that succeeds or the node shuts down.
-
-`leadership.level` is the highest protocol version that all members support, and a command's `since` is the
-version that introduced it. `machine.rules_level` is the version under whose rules entries are applied. Level
-5 came with release 0.2.0.
 """
 
 from __future__ import annotations

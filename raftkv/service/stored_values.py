@@ -1,12 +1,8 @@
 """Enables and disables tiered storage, and runs its jobs, such as offloading and garbage collection.
 
-*Tiered storage* offloads values from memory to the backup store. Its mode is replicated: on, off, or draining
-while values return to memory. The first member that runs with `--values-in-store` and reaches the backup
-store turns it on, and every member follows it from then on, with or without the flag. Once an administrator
-has turned it off, only an administrator turns it on again.
-
-`machine.rules_level` is the protocol version under whose rules the state machine applies entries. A `WITH_…`
-constant is the version that introduced a feature.
+The mode is replicated: on, off, or draining while values return to memory. The first member that runs with
+`--values-in-store` and reaches the backup store turns it on, and every member follows it from then on, with
+or without the flag. Once an administrator has turned it off, only an administrator turns it on again.
 """
 
 from __future__ import annotations
@@ -116,7 +112,7 @@ class StoredValues:
     def _check_values_fit_in_memory(self) -> None:
         machine, capacity = self._consensus.machine, self._capacity
         objects = machine.objects
-        # Large values exceed `--value-bytes-max`, and can't be kept in memory.
+        # Large values can't be kept in memory.
         if objects.large_count:
             raise BadRequest(
                 f"large values require tiered storage, and the cluster has {objects.large_count}: delete "
@@ -214,7 +210,6 @@ class StoredValues:
     async def _collect(self, collector: Collector, offloader: Offloader) -> float:
         if self._is_responsible():
             await self._collecting.attempt(collector.collect)
-            # A pack is an object with many offloaded values. It is sparse if few of them are still in use.
             await offloader.find_sparse_packs()
         return COLLECT_S
 
@@ -242,8 +237,6 @@ class _Announcements:
     async def announce_stores(self) -> float:
         """Announces `--snapshots`, `--mirror` and the retention. Returns the seconds until the next round."""
         store, machine = self._store, self._machine()
-        # `store.level` is the protocol version that all members support, and `since` the version that
-        # introduced a command.
         can_announce = store.level >= NominateStore.since and machine.rules_level >= WITH_STORED_VALUES
         # `store.recorded` identifies the backup store that the cluster uses, once that is known.
         if store.recorded is None or not can_announce:
@@ -253,7 +246,6 @@ class _Announcements:
         votes = Votes(self._name, stores.own.url, store.recorded, store.members, machine.objects)
         if not votes.is_announced(stores.own_id, uses_own_store=stores.of(store.recorded) is stores.own):
             await self._announce(NominateStore(self._name, stores.own.url, stores.own_id))
-        # A mirror is a second copy of the backup store.
         mirror = "" if store.stores.mirror is None else store.stores.mirror.url
         if machine.objects.mirror(self._name) != mirror:
             await self._announce(ReportMirror(self._name, mirror))

@@ -11,9 +11,6 @@ watcher from one position to a later one. One revision can change millions of ke
 For example, 1,000 clients watch `app/` from position 57, and revisions 58 and 60 change keys under it. The
 first watcher calls `feed.after(57)`, which encodes both changes and returns a batch with position 60. The
 other 999 get the same bytes from the feed's cache.
-
-The revision history is stored in *segments* of consecutive changes. A *sealed* segment gets no more changes,
-so its keys can be indexed.
 """
 
 from __future__ import annotations

@@ -11,9 +11,6 @@ From `Watches.follow` to `Watches.leave`, a watcher is in exactly one state, at 
     BLOCKED   the values have arrived                    DUE
               they can't be fetched, so the watch fails  PAUSED
     PAUSED    it calls `resume`                          DUE
-
-A *feed* encodes the changes for all watchers of the same keys, in messages called *batches*. A watcher's
-*position* is the revision up to which it has every change.
 """
 
 from __future__ import annotations

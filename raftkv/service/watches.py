@@ -4,16 +4,14 @@ A watcher is a cursor into the history (`kv/history/`). It holds no changes, so 
 here; it gets Compacted once the history has dropped its changes. A watcher that has caught up *waits* until
 one of its keys changes, and is then *due* to run. `watchers.py` has all states and their transitions.
 
-**Scheduling.** Each time it runs, a watcher takes one batch of changes from its *feed*, which encodes them
-once for all watchers of the same keys (`watch_feeds.py`). Watchers that are due run round robin. After a
-bounded amount of work the scheduler yields to the event loop, so that a write with thousands of watchers
-delays no heartbeat.
+**Scheduling.** Each time it runs, a watcher takes one batch of changes from its feed (`watch_feeds.py`).
+Watchers that are due run round robin. After a bounded amount of work the scheduler yields to the event loop,
+so that a write with thousands of watchers delays no heartbeat.
 
-**Progress.** While there are watchers, the node runs a read barrier (the check behind a linearizable read)
-every second. Each barrier that succeeds proves that the node is up to date, and some of the watchers then
-report their progress. If no barrier succeeds for `STALE_S`, the node may be missing changes, and its waiting
-watchers fail so that clients move to another node. This one check detects a network partition, a deposed
-leader, and a follower whose disk hangs.
+**Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
+proves that the node is up to date, and some of the watchers then report their progress. If no barrier
+succeeds for `STALE_S`, the node may be missing changes, and its waiting watchers fail so that clients move to
+another node. This one check detects a network partition, a deposed leader, and a follower whose disk hangs.
 """
 
 from __future__ import annotations
@@ -246,8 +244,8 @@ class Watches:
             self._unconfirmed_ticks = 0
 
     def _expire_overflow(self, history: History) -> None:
-        """Drops the history's *overflow* after `OVERFLOW_S`. The overflow holds changes that were compacted
-        before any watcher could take them, and takes memory beyond the history's limits."""
+        """Drops the history's overflow after `OVERFLOW_S`, because it takes memory beyond the history's
+        limits."""
         self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
         if self._overflow_ticks * self._tick_s >= OVERFLOW_S:
             history.drop_overflow()

@@ -1,10 +1,9 @@
-"""Freshness requirements, and the read barrier that waits until this node meets them.
+"""Freshness requirements, and the *read barrier*, which waits until this node meets them.
 
 Every read is served from the node's own memory, so consistency is only a question of when. A linearizable
 read waits until the node has applied all that the leader had committed when the read arrived
-(`raft/requests/read_index.py`), unless it holds a *read lease*, a time-limited guarantee that its state is
-current. A stale read waits only if it demands a revision that the node has not applied yet. It can also limit
-the age of the data.
+(`raft/requests/read_index.py`), unless it holds a read lease. A stale read waits only if it demands a
+revision that the node has not applied yet. It can also limit the age of the data.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """Historical reads: the data at an earlier revision, and the latest changes.
 
 Both walk the history in small steps, since it may hold 100,000 changes and must not block the event loop.
-
-The revision history is stored in *segments* of consecutive changes. The history's `floor` is the oldest
-revision at which all keys can still be read. `history.is_whole` means that nothing was ever compacted, and
-`history.window`, its retention limits, is None until the cluster keeps a history.
 """
 
 from __future__ import annotations

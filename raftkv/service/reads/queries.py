@@ -2,11 +2,8 @@
 thread.
 
 They don't go through the log, and they don't check how fresh the state is. So the caller first passes a read
-barrier (`barrier.py`), which waits until the state is recent enough. A snapshot can replace the state machine
-during any wait, which is why it is looked up again after each.
-
-A *record* is the stored form of a key's value and metadata. `machine.objects.count` is 0 if no value is
-offloaded. An `owner` is the id of the caller's token, and is empty if there is none.
+barrier (`barrier.py`). A snapshot can replace the state machine during any wait, which is why it is looked up
+again after each.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 `scan` serves the lists of both APIs, at the current or an earlier revision. Its `Selection` only points to
 the keys and records of the state machine. That costs two pointers per key, so a protocol can encode even a
 very large selection part by part without holding a copy of the data.
-
-A *record* is the stored form of a key's value and metadata. The record of an offloaded value holds only a
-*reference* to its location in the backup store. A table's `extra_bytes` is None if it has no such records.
 """
 
 from __future__ import annotations
@@ -141,6 +138,7 @@ async def scan(
         revision, table = machine().revision, machine().items
     else:  # One more row shows whether the range continues.
         table = await table_at(machine, revision, start, end, limit + 1, fold, descending=descending)
+    # A table without `extra_bytes` has no offloaded values.
     selection = Selection(revision, keys=[], records=[], has_references=table.extra_bytes is not None)
     keys, records = selection.keys, selection.records
     step = KEYS_PER_STEP if fold is None else 1  # Any key may be folded, which skips those after it.

@@ -1,9 +1,8 @@
 """Chooses where a linearizable watch begins if its client names no revision.
 
-The watch must not report a write that was acknowledged before its request, so it first waits until this node
-has applied all such writes (the *read barrier*). But it should report a write that its client sends right
-after the request, without waiting for the response. That write can be applied before the barrier ends. So the
-starting point depends on the node's role:
+The watch must not report a write that was acknowledged before its request, so it first passes a read barrier.
+But it should report a write that its client sends right after the request, without waiting for the response.
+That write can be applied before the barrier ends. So the starting point depends on the node's role:
 
     leader     its revision when the request arrived, provided that the barrier confirms its leadership
     follower   its revision after the barrier, or just before the first write that it has forwarded since

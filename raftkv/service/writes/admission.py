@@ -20,10 +20,6 @@ survive an overload. And while nothing else is in flight, a write may exceed the
 it would be told to retry forever.
 
 This is the hot path, and it is compiled with mypyc.
-
-A stored *outcome* is the result that is kept for a retry under the same idempotency key. Such a key is
-*long-lived* if the request sets `idempotency_ttl`. `machine.rules_level` is the protocol version under whose
-rules the state machine applies entries. A `WITH_…` constant is the version that introduced a feature.
 """
 
 from __future__ import annotations

@@ -8,12 +8,7 @@
 
 For example, a client sends an increment with the key `k`, times out, and retries. While the first attempt may
 still commit, the retry is never reported as not applied. Once it has committed, the retry gets its stored
-*outcome*, which is the original result, so the counter increases only once.
-
-An `owner` is the id of the caller's token, and is empty if there is none. A key is *long-lived* if the
-request sets `idempotency_ttl`. Keys of the form `NAME/NUMBER` are a *sequence*, whose client can release
-earlier outcomes by *acknowledging* them. *Log time* is the replicated clock, which advances with the
-timestamps of applied entries.
+outcome, so the counter increases only once.
 """
 
 from __future__ import annotations

@@ -1,17 +1,14 @@
 """The memory limit and the expiry of long-lived idempotency keys, which have an `idempotency_ttl`. The leader
 enforces both, and `kv/long_lived.py` stores the keys.
 
-Their outcomes, the stored responses, stay for days, and none may be dropped early. So they don't compete with
-other outcomes, but have a separate limit of the same size, `--idempotency-bytes-max`. A token may hold only
-as much as remains free afterwards, so a single token gets at most half. The largest holder is therefore
-always the first to be rejected, and a token that holds little still finds space.
+Their outcomes stay for days, and none may be dropped early. So they don't compete with other outcomes, but
+have a separate limit of the same size, `--idempotency-bytes-max`. A token may hold only as much as remains
+free afterwards, so a single token gets at most half. The largest holder is therefore always the first to be
+rejected, and a token that holds little still finds space.
 
 The memory for that limit is not reserved in advance, and outcomes can't be deleted. If they made a node low
 on memory, all writes would stop for days. So they are also limited to the memory that the voters can actually
 spare, which is divided among tokens by the same rule.
-
-An `owner` is the id of the caller's token, and is empty if there is none. *Log time* is the replicated clock,
-which advances with the timestamps of applied entries.
 """
 
 from __future__ import annotations

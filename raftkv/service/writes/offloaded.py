@@ -4,9 +4,9 @@
 `Cold`. This node then fetches the value, and proposes or forwards the command again with the bytes attached.
 A read-only transaction gets its values in the same way.
 
-**Backpressure.** The *offloader* is the leader's job that takes values from memory to the backup store. While
-it is behind, the responses to large writes are delayed. That slows their clients down to the speed of the
-backup store before the quota has to reject anything, and it reorders no writes.
+**Backpressure.** While the leader's offloader is behind, the responses to large writes are delayed. That
+slows their clients down to the speed of the backup store before the quota has to reject anything, and it
+reorders no writes.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ def may_be_overtaken(command: Command, machine: Machine) -> bool:
     stored = machine.lookup(command.key)
     if stored is None or record.value_length(stored) < offload.VALUE_BYTES_MIN:
         return False
-    # A value is old if it was written before the midpoint between the oldest retained revision (`floor`) and
-    # the current one.
+    # A value is old if it was written before the midpoint between the history's floor and the current
+    # revision.
     is_old = 2 * record.mod_revision(stored) <= machine.open_history.floor + machine.revision
     return is_old or record.is_reference(stored)
 
