@@ -5,8 +5,8 @@ large, and saving it must not delay clients. A crash must not leave something th
 disks corrupt data over time.
 
 So a snapshot is written in chunks, page by page, while the node keeps serving. Each chunk has a checksum in
-the *manifest*, the file that describes the snapshot. The manifest is renamed into place last, after
-everything else is synced: a snapshot is complete, or it doesn't exist.
+the manifest. The manifest is renamed into place last, after everything else is synced: a snapshot is
+complete, or it doesn't exist.
 
 **Where to start.**
 

@@ -1,6 +1,7 @@
 """The format of a snapshot, byte by byte. No I/O.
 
-A snapshot is a manifest and numbered chunks:
+A snapshot consists of numbered, compressed *chunks*, and a *manifest* that lists them. Chunks hold *pages*. A
+page is a batch of records from one *section*, which is one table of the state:
 
     <id>.manifest        manifest = JSON | "\n" | sha256 of that JSON in hex | "\n"
     <id>.00000.chunk     chunk    = zstd of raw
@@ -19,8 +20,8 @@ chunk only once. A reader accepts any chunk boundaries.
 
 Sections are in the order of their numbers. A recently written record belongs to two of them: the items (the
 current keys and values) and the revision history. Format 6 stores such a *shared* record only in the history.
-Formats 7 and 8 add the optional sections for quotas and for *long-lived* idempotency keys (those with a TTL
-of their own), and are written only if those have records. `older_formats.py` lists the earlier formats.
+Formats 7 and 8 add the optional sections for quotas and for long-lived idempotency keys, and are written only
+if those have records. `older_formats.py` lists the earlier formats.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `format` and their `cutting` (the version of the rule for chunk
@@ -90,9 +91,9 @@ class Chunk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """`index` and `term` are those of the last entry in the snapshot. `log_time_ms` is its time on the
-    cluster's own monotonic clock. `bytes` is the stored size; `data_bytes` counts the items' keys and whole
-    records. Unknown fields are ignored, so that a newer release may add some."""
+    """`index` and `term` are those of the last entry in the snapshot. `log_time_ms` is its log time. `bytes`
+    is the stored size; `data_bytes` counts the items' keys and whole records. Unknown fields are ignored, so
+    that a newer release may add some."""
 
     id: str
     cluster: str

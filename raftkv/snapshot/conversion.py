@@ -1,9 +1,5 @@
 """Converts a snapshot to an older format, for the downloads of older clients. Everything blocks.
 
-A snapshot consists of compressed *chunks*, and a *manifest* that lists them with their hashes. Chunks hold
-pages. A *page* is a batch of records from one *section*, which is a table of the state, such as the items
-(the keys and values) or the revision history.
-
 It leaves out the sections that the older format lacks, because a client that met them would reject the whole
 backup. From format 6 on, the items leave out the records that they share with the history
 (`kv/history/format_6.py`). A conversion to format 5 fills those in, and encodes the history in the older way.

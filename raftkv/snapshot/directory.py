@@ -3,10 +3,9 @@
     <id>.00000.chunk  <id>.00001.chunk  …     written and synced one by one
     <id>.manifest.tmp -> <id>.manifest        the rename completes the snapshot
 
-The *chunks* hold the data, and the *manifest* lists them with their hashes. A manifest must never exist
-without all of its chunks. So to publish, the store syncs each chunk, the manifest under its temporary name,
-and the directory. Then it renames the manifest and syncs the directory again. To delete, it removes the
-manifest first, syncs the directory, and then removes the chunks.
+A manifest must never exist without all of its chunks. So to publish, the store syncs each chunk, the manifest
+under its temporary name, and the directory. Then it renames the manifest and syncs the directory again. To
+delete, it removes the manifest first, syncs the directory, and then removes the chunks.
 
 The directory belongs to one node. Opening it changes nothing. Files of other programs are left alone.
 """

@@ -1,10 +1,5 @@
 """Verifies snapshots, and loads them into a state machine. Every function blocks.
 
-A snapshot consists of compressed *chunks*, and a *manifest* that lists them with their hashes. Chunks hold
-pages. A *page* is a batch of records from one *section*, which is a table of the state, such as the items
-(the keys and values) or the revision history. The sections PLAIN and OUTCOMES hold the responses that are
-kept for idempotency keys.
-
 A chunk's hash is checked before it is decompressed, and the snapshot's hash at the end.
 """
 

@@ -1,8 +1,5 @@
 """Snapshot formats 1 to 5, which are written below protocol level 7, or without a revision history. No I/O.
 
-The *protocol level* is the highest protocol version that all members support. A *section* is one table of the
-state, such as the keys or the tokens. Sections are numbered, and later formats have more of them.
-
 Each snapshot has the lowest format that can hold it, so that as many releases as possible can read it. All
 formats have the same file structure (`codec.py`). `kv/history/format_5.py` has the layout of the history in
 these.

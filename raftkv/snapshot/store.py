@@ -2,10 +2,6 @@
 
     Image ──pages──> SnapshotWriter ──chunks, then the manifest──> Publication
 
-An `Image` is a frozen view of the state machine, which is read in pages. A *page* is a batch of records from
-one *section*, which is a table of the state, such as the items (the keys and values) or the revision history.
-A snapshot consists of compressed *chunks*, and a *manifest* that lists them with their hashes.
-
 A `Destination` begins a publication, and a `Reader` reads the finished snapshot back. The writer regroups the
 records into pages and chunks by the rules of `codec.py`. So the result depends only on the state, and not on
 how many records the caller has read at a time. The writer holds one chunk in memory.
