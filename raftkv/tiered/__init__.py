@@ -4,6 +4,10 @@ their cache.
 **The problem.** Memory limits how much a cluster holds, and the log limits the size of a value. The store has
 neither limit, but it is slow, and it can be down.
 
+A value in the store is *offloaded*, and is of one of two kinds. A *large* value exceeds `--value-bytes-max`,
+and is written there directly. A *cold* value was moved there from memory. Where the code contrasts offloaded
+values with large ones, as `record.offloaded_bytes` does, it means the cold ones.
+
 **One rule.** Whether a value is in the store is replicated state. Whether it is cached is up to each node.
 The state machine never reads the store, so a slow store cannot stall the log. A record holds either its value
 or a reference to it, and the node that responds to a client resolves the reference.
@@ -14,14 +18,13 @@ or a reference to it, and the node that responds to a client resolves the refere
     resolver.py        replaces references with values in records, changes and results, for every read path
     transfer.py        streams large values in and out
     mirror_writer.py   writes new values to the mirror, and knows whether it works
-    offload.py         the leader moves values from memory into *packs* (objects with many values), and back
+    offload.py         the leader moves values from memory into packs, and back
     garbage.py         the leader deletes the objects that nothing needs
     inventory.py       which objects a store must have, for the cluster and for its own backups
     copying.py         copies and verifies a state's values, for restores and drills
     status.py          the status document and the metrics
 
-`raftkv/backup_repair` verifies the store, keeps a second one (the *mirror*) up to date, and migrates to
-another.
+`raftkv/backup_repair` verifies the store, keeps the mirror up to date, and migrates to another store.
 
 **Threads.** All state here belongs to the event loop. Threads only call the store, and their results arrive
 on the loop, so it needs no locks unless a class says otherwise.

@@ -1,8 +1,5 @@
 """This node's cache of offloaded values, and the reads that fill it.
 
-An *offloaded* value was moved from memory into a numbered object in the backup store (`offload.py`). Its
-`Reference` gives that object, the value's position in it, and its SHA-256 digest.
-
 Values are cached by their digest. So an entry can never be stale, nothing has to be invalidated, and a value
 stays cached when it moves to another object. Concurrent misses of one value share one read, and values that
 lie close together in an object, as those of a list do, are fetched with one read.

@@ -1,9 +1,5 @@
 """Copies and verifies the values of a state outside of a running node: for restores, drills and downloads.
 
-A *state* is the cluster's data at one log index, and a *drill* is a test restore. Offloaded values are in
-numbered *objects* in the backup store, each stored in one or more *parts*. In place of an offloaded value, a
-key's record holds a *reference*: the object's number, the value's position in it, and its SHA-256 digest.
-
 A state has only references, so a backup is complete only together with its objects. Clusters share no
 objects, because each deletes its own garbage. A restore therefore copies them to the new cluster's names.
 Their numbers stay the same, and so does every record.

@@ -1,8 +1,7 @@
 """Deletes the objects with offloaded values that nothing needs any more from the backup store.
 
-The replicated table of objects (`kv/objects.py`) takes each one through these steps. It is *retired* once the
-state no longer refers to it, *condemned* once no reader or backup needs it, and *forgotten* once it has been
-deleted from the store.
+The collector takes each one through the last states in `kv/objects.py`. It retires an object once the
+replicated state no longer refers to it, and condemns it once no reader or backup needs it either.
 
     needed by              is kept by
     a key                  the object's count of referenced bytes (`live`)
@@ -18,8 +17,8 @@ entry has condemned is deleted. So a deposed leader that continues collecting do
 A writer that was paused can write a part of an object after the object was deleted, and then die without
 reporting it. So the leader also lists the store every hour, and deletes the parts of objects that the table
 has forgotten. Such an object was condemned before, and its number is never reused, so the cluster can't need
-it. But a pinned snapshot may, and so may the backups of a store that used to be the cluster's second store
-(`--mirror`; see `inventory.py`).
+it. But a pinned snapshot may, and so may the backups of a store that used to be the cluster's mirror
+(`inventory.py`).
 
 All of this trusts the table. So nothing is collected until the log in the store is known to match this
 node's.
@@ -117,8 +116,8 @@ class Holds:
 class Collector:
     """Takes each unneeded object from live to retired to condemned, and then deletes it. Runs on the leader.
 
-    `log_time_ms` returns the current time on the cluster's own monotonic clock, not that of the last entry.
-    `restorable` returns the restore points whose values must be kept.
+    `log_time_ms` returns the current log time, not that of the last entry. `restorable` returns the restore
+    points whose values must be kept.
     """
 
     def __init__(
@@ -218,9 +217,8 @@ class Collector:
             log.info("garbage_collected objects=%d bytes=%d", len(removed), size)
 
     def _remove(self, garbage: StoredObject, objects: Objects) -> bool:
-        """Returns False for an object that a pinned snapshot (one that retention must keep) needs. The pin
-        may be newer than the decision to condemn it, or belong to a mirror that has become the cluster's
-        store since."""
+        """Returns False for an object that a pinned snapshot needs. The pin may be newer than the decision to
+        condemn it, or belong to a mirror that has become the cluster's store since."""
         self._store.check_identity(objects)  # Deleting from a directory that is not mounted would succeed.
         store = self._store.stores.with_bucket(objects.bucket)
         catalogue = store.catalogue(objects.cluster)

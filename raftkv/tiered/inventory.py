@@ -1,11 +1,7 @@
 """Which value objects a store must have.
 
-A *value object* is a numbered object in the backup store that holds offloaded values. The *mirror* is an
-optional second backup store (`--mirror`). A *pinned* snapshot is kept whatever its age. The *catalogue* is a
-backup store's index of a cluster's snapshots and log.
-
 The replicated table (`kv/objects.py`) lists every object from its reservation until it has been deleted, and
-then *forgets* it. A job's thread can't read that table, so it gets an inventory (`backup_repair/jobs.py`).
+then forgets it. A job's thread can't read that table, so it gets an inventory (`backup_repair/jobs.py`).
 
 The table forgets an object once the cluster's store no longer needs it. A mirror may need it for longer: for
 a snapshot that is pinned only there, or for restore points that the cluster's store has lost. The table's
@@ -16,7 +12,7 @@ record of the object is gone by then, but every snapshot contains the table as i
           |                  needs the objects in the base's table, and all that were reserved later
           needs the objects in its own table
 
-The *floor* is the oldest log index that must stay restorable, and the *base* is the last snapshot up to it.
+The base is the last snapshot up to the floor of the backups (`backup/expiry/restorable.py`).
 
 A mirror can become the cluster's store, so pinned snapshots there may need forgotten objects too.
 

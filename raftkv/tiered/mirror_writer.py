@@ -1,13 +1,10 @@
 """Writes new values to the mirror, and keeps track of whether the mirror takes them.
 
-The *mirror* is a second backup store (`--mirror`).
-
 A value reaches the mirror in one of three ways:
 
-- The leader writes each *pack*, an object with many values, there before its values leave memory
-  (`write_pack`).
+- The leader writes each pack there before its values leave memory (`write_pack`).
 - A large value's upload writes each part there, on the receiving node (`write_part`, `transfer.py`).
-- The leader's periodic *rounds* copy whatever the first two have skipped (`backup_repair/mirroring.py`).
+- The leader's periodic rounds copy whatever the first two have skipped (`backup_repair/mirroring.py`).
 
 Neither of the first two should keep waiting for a mirror that is down. So packs skip it from a failure until
 a round succeeds, and uploads skip it while an earlier write still hangs.

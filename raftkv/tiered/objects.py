@@ -15,9 +15,8 @@ The CRC also covers the object's number and the block's offset, so a block in th
 does not cover the cluster, so a restore can copy parts as they are. An encrypted bucket encrypts and
 authenticates each part under its name.
 
-Every read is verified. A whole value is checked against the SHA-256 digest in its `Reference`, which the key
-stores in place of the value, so that reading 4 KB transfers 4 KB. Any other range is read in whole blocks,
-and checked against their CRCs.
+Every read is verified. A whole value is checked against the SHA-256 digest in its `Reference`, so that
+reading 4 KB transfers 4 KB. Any other range is read in whole blocks, and checked against their CRCs.
 """
 
 from __future__ import annotations

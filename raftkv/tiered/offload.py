@@ -2,10 +2,11 @@
 
 A *pack* is an object that holds many values. It is *sparse* once keys refer to less than half of it.
 
-A cursor cycles through the keys. While the data is above half of the quota, it takes the values of 1 KiB or
-more whose last write is no longer in the revision history. It also takes those in sparse packs. They are
-written in key order into a new pack, which is only the values, end to end. While tiered storage is being
-turned off (the mode `draining`), the same cursor *recalls* every packed value into memory instead.
+A cursor cycles through the keys, once in each *round*. While the data is above half of the quota, it takes
+the values of 1 KiB or more whose last write is no longer in the revision history. It also takes those in
+sparse packs. They are written in key order into a new pack, which is only the values, end to end. While
+tiered storage is being turned off (the mode `draining`), the same cursor *recalls* every packed value into
+memory instead.
 
 The fuller memory is, the more the offloader sacrifices to free it. By share of the quota:
 
@@ -19,16 +20,12 @@ member's disk, so moving them to one store alone would make them less safe.
 
 Every member holds the same data, so the lowest quota of any member decides when values move.
 
-The offloader keeps no state that a new leader would need. It *reserves* each pack's number through the log
+The offloader keeps no state that a new leader would need. It reserves each pack's number through the log
 before writing it, so if it fails halfway, the pack is collected as garbage.
 
 Once `MoveValues` is applied, every member drops the values from memory, so a pack is read back first. Other
 tasks run between two pages of keys, so a record in a batch may be outdated. That is harmless: the command
 names each value's revision, and the state machine skips a key that has changed since.
-
-The *mirror* is an optional second backup store (`--mirror`). A key that was offloaded holds a *reference* to
-its value. A *round* is one pass of the cursor over all keys. `history.floor` is the revision up to which the
-revision history is compacted.
 """
 
 from __future__ import annotations

@@ -1,18 +1,16 @@
 """Replaces references with their values, in whatever a node is about to send to a client.
 
-A record whose value is in the store holds a reference to it, of one of two kinds:
+A record whose value is in the store holds a reference to it. What the client gets depends on the kind of
+value:
 
-- An *offloaded* value, also called *cold*, was moved out of memory. Its reference is always resolved, so that
-  no client can tell.
-- A *large* value is never resolved. A protocol shows its size and digest, streams it (`transfer.py`), or
+- A cold value is always resolved, so that no client can tell that it has left memory.
+- A large value is never resolved. A protocol shows its size and digest, streams it (`transfer.py`), or
   rejects the request.
 
-Every read path of the HTTP API and the etcd API goes through here. The encoders raise on an offloaded
-reference, so a path that forgets to resolve one fails instead of returning an empty value.
+Every read path of the HTTP API and the etcd API goes through here. The encoders raise on the reference of a
+cold value, so a path that forgets to resolve one fails instead of returning an empty value.
 
 If there is nothing to resolve, `records`, `changes` and `items` return their argument, and never suspend.
-
-A value is *large* if it exceeds `--value-bytes-max`, and was therefore written directly to the backup store.
 """
 
 from __future__ import annotations

@@ -6,10 +6,6 @@ large transfers and background work cannot delay reads of offloaded values.
 
 Jobs write to the store that the cluster has recorded, whatever this node's flags say. What that store can't
 deliver is read from the mirror, or from the store that the cluster is just leaving.
-
-The *mirror* is an optional second backup store (`--mirror`). The *scrub* is the leader's periodic
-verification of the backup store. A store has *another history* if its log has diverged from the cluster's,
-for example after the nodes' disks were rolled back.
 """
 
 from __future__ import annotations
@@ -129,7 +125,7 @@ class ValueStore:
 
     @property
     def level(self) -> int:
-        """The highest protocol version that all members support, or 0 until the cluster has formed."""
+        """The cluster's protocol level, or 0 until the cluster has formed."""
         membership = self._membership()
         return 0 if membership is None else membership.level
 
@@ -229,9 +225,7 @@ class ValueStore:
 
 
 def reserving(size: int, ttl_ms: int, level: int) -> ReserveObject:
-    """Returns the command that allocates a new object's number. `level` is the highest protocol version that
-    all members support.
-    """
+    """Returns the command that allocates a new object's number."""
     if level < ReserveUniqueObject.since:
         return ReserveObject(size, ttl_ms)
     unix_ms, nonce = max(0, int(time.time() * 1000)), secrets.randbits(NONCE_BITS)

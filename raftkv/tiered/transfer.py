@@ -1,8 +1,7 @@
 """Streams a large value into and out of its object, with bounded memory.
 
-A *large* value exceeds `--value-bytes-max`. It bypasses the log, and has an object of its own in the backup
-store, which is written in *parts* of `PART_BYTES`. The *mirror* is an optional second backup store
-(`--mirror`).
+The value bypasses the log, and has an object of its own in the backup store, which is written in parts of
+`PART_BYTES`.
 
 The event loop only copies bytes. Threads hash, checksum, encrypt and transfer them, while the loop receives
 or sends the next piece. A slow store or a slow client stops the other side through backpressure.
