@@ -7,8 +7,8 @@ Three limits keep a client from tying up the node:
 
 - **Size.** Backpressure stops a client that is `BUFFERED_BYTES_MAX` ahead of the handler.
 - **Time.** A body must arrive at a minimum rate.
-- **Memory.** Bodies are charged to a *budget*, a limit that all clients share (`raftkv/budget.py`). To free
-  memory, the budget may reject (*evict*) a request whose handler has not taken the whole body yet.
+- **Memory.** Bodies are charged to a budget (`raftkv/budget.py`). To free memory, the budget may evict a
+  request whose handler has not taken the whole body yet.
 
 HTTP/2 marks the end of a body in its frames. In HTTP/1.1, `_FixedLength` or `Chunks` finds it.
 """

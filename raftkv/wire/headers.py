@@ -203,7 +203,7 @@ def check_expect(headers: Mapping[str, str]) -> None:
 
 def route_of(headers: Mapping[str, str]) -> Routing | None:
     """Returns what a follower is to do if the request needs the leader: `forward`, `redirect`, `local`, or
-    None for the node's default. A request that a follower has already proxied is always `local`."""
+    None for the node's default. A request that a follower has already relayed is always `local`."""
     value = headers.get("Raftkv-Route")
     if value is not None and value not in ("forward", "redirect", "local"):
         raise BadRequest(f"header Raftkv-Route: must be forward, redirect or local, not {quoted(value)}")

@@ -126,8 +126,7 @@ class Head:
         self.read_conditions: ReadConditions | None = None
         self.write_conditions: WriteConditions | None = None
         self.content_type: str | None = None
-        # Whether these headers allow the fast path (`api/pipeline.py`), which serves a request without an
-        # asyncio task, and makes none of these checks.
+        # Whether these headers allow the fast path (`api/pipeline.py`), which makes none of these checks.
         self.plain = (
             rejection is None
             and ending is PERSISTENT

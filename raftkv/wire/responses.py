@@ -3,9 +3,6 @@ I/O).
 
 `http/response_heads.py` adds the lines that every response has. All lines are in the syntax of HTTP/1.1, and
 are converted if the connection speaks HTTP/2.
-
-A *large value* exceeds `--value-bytes-max`, and is streamed directly to and from the backup store. A *record*
-is the stored form of a key's value and metadata.
 """
 
 from __future__ import annotations

@@ -11,9 +11,6 @@ what a client can make the node buffer.
 
 **Ending.** The two directions end independently. `client_ended` says that the request is complete, and
 `state` how far the response is.
-
-A *budget* is a limit that all clients share. When it is full, it makes space by *evicting* a holder, such as
-a connection, of the client that uses the most.
 """
 
 from __future__ import annotations
