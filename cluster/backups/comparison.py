@@ -5,10 +5,6 @@ gets new ones.
 
 Keys with a lease, in either state, are skipped. They are locks, registrations and sessions, and belong
 to the clients that keep them alive. Without its lease such a key would never expire.
-
-An item's `reference` stands in for a value that is not in memory, and has its length and SHA-256. A *large*
-value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of its own,
-and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """A restore drill: restores a backup into scratch nodes, and compares their state with it.
 
-The restored files are checked against the manifest, which describes the snapshot: the state's SHA-256,
-recomputed from the snapshot's pages, the counts and the state hash. Every node is then compared with the
-restored state over HTTP: each key, its value, its content type and its revisions. Offloaded values are copied
-to a scratch store, and the nodes serve them from there.
+The restored files are checked against the manifest: the state's SHA-256, recomputed from the snapshot's
+pages, the counts and the state hash. Every node is then compared with the restored state over HTTP: each key,
+its value, its content type and its revisions. Offloaded values are copied to a scratch store, and the nodes
+serve them from there.
 
 Time passes on the nodes: their first log entry already expires old idempotency records, and keys expire with
 their leases. So a node's hash and key count are compared with the restored state after applying the nodes'

@@ -66,9 +66,9 @@ def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> 
     content = phrase(counted(keys, "key"), ", ", counted(leases, "lease"))
     report(phrase(f"etcd snapshot: revision {machine.revision}, ", content))
     # A restored cluster skips ahead to a higher revision. If an early raftkv release may have restored this
-    # data before, the new revisions need 16 digits. The source's protocol version (`level`) tells whether
-    # that is possible. A snapshot that etcd wrote has none, so it gets the current version, which allows
-    # shorter revisions.
+    # data before, the new revisions need 16 digits. The source's protocol level tells whether that is
+    # possible. A snapshot that etcd wrote has none, so it gets the current level, which allows shorter
+    # revisions.
     level = PROTOCOL if loaded.level is None else loaded.level
     return Recovered(
         machine,

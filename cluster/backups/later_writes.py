@@ -4,8 +4,7 @@ Logs are compared by their last term and index, as in an election (Raft §5.4.1)
 mislead: a member without a leader has not applied the end of its log, and a deposed leader's uncommitted
 entries raise its revision.
 
-`raftkv cluster recover` rebuilds a cluster from such a disk (`Salvaged`), and would lose those writes. A
-`Timeline` is one cluster's snapshots and log in a backup store.
+`raftkv cluster recover` rebuilds a cluster from such a disk (`Salvaged`), and would lose those writes.
 """
 
 from __future__ import annotations

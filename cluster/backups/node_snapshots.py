@@ -1,8 +1,7 @@
 """Reads snapshots through a node's HTTP API, with the same interface (`Reader`) as a backup store.
 
-A snapshot consists of chunks, and a *manifest* that lists them with their checksums. Chunks are requested
-from the node that sent the manifest: without a shared store, no other node has them. Failures are raised as
-the errors of a backup store, because callers already clean up after those.
+Chunks are requested from the node that sent the manifest: without a shared store, no other node has them.
+Failures are raised as the errors of a backup store, because callers already clean up after those.
 """
 
 from __future__ import annotations

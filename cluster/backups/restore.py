@@ -96,7 +96,7 @@ class NewCluster:
     shared_id: str | None = None  # `--new-cluster-id`; without it, the id is random
     keys: DiskKeys = NOT_ENCRYPTED  # These apply to both backup stores, and to the data directories.
     revisions: Revisions = "auto"
-    # A drill is a test restore. It records any damage in the source store, which a real restore only reads.
+    # A drill records any damage in the source store, which a real restore only reads.
     is_drill: bool = False
     is_copy: bool = False  # A copy, as for staging, runs beside the old cluster instead of replacing it.
     is_local: bool = False  # `raftkv up` runs it, which can't change the ports later.

@@ -99,8 +99,8 @@ def copy_to_cluster(
     """Gives the new `cluster` its own copy of the values. Raises SnapshotDamaged or StoreUnavailable.
 
     A failed copy is removed, unless it is `shared` with restores on other machines. Those continue an
-    unfinished copy, and never repeat a finished one: the cluster may be running already. A test restore
-    passes its `check`, which records the result in `source`.
+    unfinished copy, and never repeat a finished one: the cluster may be running already. A drill passes its
+    `check`, which records the result in `source`.
     """
     machine = recovered.machine
     old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)

@@ -134,8 +134,7 @@ class ClusterDirectory:
             _edit_settings(self.path / name, partial(host_files.with_settings, settings=own))
 
     def promote_mirror(self, plan: DeploymentPlan) -> dict[str, str | None]:
-        """Makes each host's secondary backup store (`mirror`) its primary one. Returns the store that each
-        host then has."""
+        """Makes each host's mirror its primary backup store. Returns the store that each host then has."""
         return {
             name: tomllib.loads(_edit_settings(folder, host_files.with_mirror_promoted)).get("snapshots")
             for name, folder in self.folders(plan).items()

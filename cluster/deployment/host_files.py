@@ -71,7 +71,7 @@ def with_settings(text: str, settings: Mapping[str, object]) -> str:
 
 
 def with_mirror_promoted(text: str) -> str:
-    """Makes the secondary backup store (`mirror`), if there is one, the primary one."""
+    """Makes the mirror, if there is one, the primary backup store."""
     document = tomlkit.parse(text)
     if mirror := document.pop("mirror", None):
         document["snapshots"] = str(mirror)

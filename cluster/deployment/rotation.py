@@ -6,11 +6,9 @@ A node accepts every secret in its file, and connects with the first. So a rotat
     1       new, old                  every node has both, and no connection uses the old one
     2       new                       every node has only the new one
 
-The directory's file and the nodes' status say which round is under way, so a repeated run continues it. A
-status has only the number of secrets that the node accepts, which is enough to tell the rounds apart.
-
-Members authenticate each other with this secret. The *directory* is the one that `raftkv init` wrote on the
-administrator's machine, with a folder to install on each host.
+The file in the administrator's directory and the nodes' status say which round is under way, so a repeated
+run continues it. A status has only the number of secrets that the node accepts, which is enough to tell the
+rounds apart.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Checks a cluster for `raftkv doctor`, by comparing what its nodes reported in a survey. PURE.
 
 A check of one node's metrics returns None if the node lacks its metric.
-
-A *survey* requests the status of every node, and optionally its metrics (`readings`). A *zone* is a failure
-domain, such as a data center.
 """
 
 from __future__ import annotations
@@ -51,8 +48,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     yield secret_check(reachable)
     yield disk_key_check(reachable)
     yield backup_check(reachable)
-    # A node reports `scrub`, its periodic verification of the backup store, if it has offloaded values or
-    # while that verification fails.
+    # A node reports `scrub` if it has offloaded values, or while the scrub fails.
     keeps_values_in_store = any(node.status.get("scrub") for node in reachable)
     if keeps_values_in_store:
         yield values_check(reachable)
@@ -70,8 +66,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
 
 
 def values_check(nodes: Sequence[Node]) -> Check:
-    """Checks that every member can read the offloaded values, and that a secondary backup store (the mirror)
-    has a copy of them."""
+    """Checks that every member can read the offloaded values, and that the mirror has a copy of them."""
     stores = {node.name: (node.status.get("archive") or {}).get("store", "no store") for node in nodes}
     if len(set(stores.values())) > 1:
         listed = ", ".join(f"{name} has {store}" for name, store in stores.items())
@@ -135,7 +130,6 @@ def members_check(nodes: Sequence[Node]) -> Check:
     if health.state == "down":
         return Check("members", "fail", health.summary)
     if health.voters == 1:
-        # A member `is_dependable` if it responds, stores log entries and is up to date.
         has_standby = any(not record.is_voter and record.is_dependable for record in records_of(nodes))
         loss = "a learner must be recovered manually" if has_standby else "everything is"
         return Check("members", "warn", f"one voter: if its disk is lost, {loss}")

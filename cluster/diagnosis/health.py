@@ -1,9 +1,9 @@
 """The health that `raftkv status`, `member list`, `cluster health`, `doctor` and `top` report. PURE.
 
-Members report their health to each other, so each node has a *record* of every member. The verdict is
-computed as on the nodes (`raftkv/raft/health/verdict.py`), from the records of the leader, or else of a node
-with the highest term. A voter that only this machine can't reach, as behind a port forward, still counts.
-This module adds what can only be learned by querying every node:
+Members report their health to each other, so each node has a record of every member. The verdict is computed
+as on the nodes (`raftkv/raft/health/verdict.py`), from the records of the leader, or else of a node with the
+highest term. A voter that only this machine can't reach, as behind a port forward, still counts. This module
+adds what can only be learned by querying every node:
 
 - which endpoints fail, and whether the nodes belong to one cluster;
 - whether a linearizable read succeeds, which only `cluster health` tries;

@@ -56,7 +56,7 @@ class Answers:
 async def ask_old_members(old: Original, tls: ssl.SSLContext | None = None) -> Answers:
     """Queries all members of `old`. `tls` supplies a client certificate. This function turns off its
     verification of servers, and leaves it off."""
-    # A placeholder was added through the etcd API and has not started, so it has no client URL to query.
+    # A placeholder has not started, so it has no client URL to query.
     members, answers = [member for member in old.members if not member.is_placeholder], Answers()
     tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE

@@ -1,7 +1,7 @@
 """Checks a backup store by doing what a leader does there. The checks leave nothing behind.
 
-The probe tries each operation of the storage backend (`Bucket`) on a few objects, and on one register: an
-object that is replaced by compare-and-swap. Their names are random, so the store may be in use meanwhile.
+The probe tries each operation of the storage backend (`Bucket`) on a few objects, and on one register. Their
+names are random, so the store may be in use meanwhile.
 """
 
 from __future__ import annotations

@@ -109,8 +109,9 @@ def _are_silent(nodes: Sequence[Node]) -> bool:
 
 
 def most_common_cluster(endpoints: Sequence[Node]) -> str:
-    """Returns the id of the cluster that most endpoints belong to. In a tie, the first endpoint wins. Raft
-    terms can't decide this, because those of two clusters are unrelated."""
+    """Returns the id of the cluster that the user is asking about: the one that most endpoints belong to. In
+    a tie, the first endpoint wins. Raft terms can't decide this, because those of two clusters are unrelated.
+    """
     counts = Counter(node.cluster for node in endpoints if node.cluster)
     return max(counts, key=counts.__getitem__, default="")
 

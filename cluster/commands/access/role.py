@@ -1,7 +1,4 @@
-"""`raftkv role …`: named sets of grants that tokens share.
-
-A grant is one permission, such as read access to a prefix.
-"""
+"""`raftkv role …`: named sets of grants that tokens share."""
 
 from __future__ import annotations
 

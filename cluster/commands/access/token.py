@@ -2,10 +2,6 @@
 
 The cluster stores only a hash of a token's secret, so `create` is the one chance to see it. A token that is
 issued to an identity, such as a certificate's name, has no secret.
-
-A token is normally revoked together with the token that created it, which the API field `ends_with` names.
-The exception is a token created by a *permanent administrator*: the cluster's first (bootstrap) token, or one
-that it has created with `--admin ''` and no expiration.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The commands of `raftkv backup` that maintain the backup store: its pins, encryption keys, ID and clusters.
-A pin keeps a snapshot from being deleted, regardless of its age.
 
 With --from, no command needs a running node. `rekey` and `remove-cluster` must not miss an object, but a
-degraded Ceph silently omits some from its listings. So both also take names from a cluster's *catalogue*,
-which is the store's index of its snapshots and log, and from the offloaded values in its newest state.
+degraded Ceph silently omits some from its listings. So both also take names from a cluster's catalogue, and
+from the offloaded values in its newest state.
 """
 
 from __future__ import annotations
@@ -135,8 +134,8 @@ def accept_loss(url: str, cluster: str, yes: bool, output: str) -> None:
     with opened_store(url) as store:
         # A store that has just been created has no catalogue yet, so it does not list the cluster.
         cluster = cluster if _FULL_ID.fullmatch(cluster) else choose_cluster(store, cluster)
-        # The *move* is the record of the migration from the old backup store. Its `loss` lists the offloaded
-        # values that no reachable store has.
+        # This is the record of the migration from the old backup store. Its `loss` lists the offloaded values
+        # that no reachable store has.
         move, version = load_move(store, cluster)
         loss = move.loss
         if not loss.objects:

@@ -1,8 +1,4 @@
-"""Where a command finds snapshots: through the nodes or, with `--from`, in the store itself.
-
-A snapshot consists of chunks, and a *manifest* that lists them with their checksums. The *catalogue* is the
-backup store's index of one cluster's snapshots and log.
-"""
+"""Where a command finds snapshots: through the nodes or, with `--from`, in the store itself."""
 
 from __future__ import annotations
 

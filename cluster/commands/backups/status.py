@@ -1,5 +1,5 @@
-"""`raftkv backup status`: what a backup store can restore. If the cluster has switched to this store from
-another one (a *move*), it also says whether the previous store may be deleted.
+"""`raftkv backup status`: what a backup store can restore. If the cluster has moved to this store from
+another one, it also says whether the previous store may be deleted.
 
 `_describe` reads one cluster's records into the document that `-o json` prints. The text is derived from that
 same document, so both forms always agree.

@@ -1,4 +1,4 @@
-"""Runs the user's command under a claim, which is a lock, a leadership or a job.
+"""Runs the user's command while this process holds a claim on a lock, a leadership or a job.
 
 The command must not outlive the claim, so this process polls the claim and stops the command if it is lost.
 In turn, the claim must outlive the command, so a signal to this process is forwarded instead of ending it.

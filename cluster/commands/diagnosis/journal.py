@@ -1,7 +1,6 @@
 """`raftkv journal`: inspects a stopped node's journal. It is read-only, and never prints values.
 
-A journal consists of files, called segments. A segment holds frames, and a frame holds records, such as log
-entries. `raftkv/journal/inspect.py` reads them, and this module only formats its report.
+`raftkv/journal/inspect.py` reads the journal, and this module only formats its report.
 """
 
 from __future__ import annotations

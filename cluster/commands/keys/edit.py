@@ -2,9 +2,6 @@
 
 An edit holds no lock while the editor is open. The value goes into a temporary file, the draft, and is
 written back on the condition that the key still has the revision that was read.
-
-A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
-its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations

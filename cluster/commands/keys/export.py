@@ -2,9 +2,6 @@
 
 NDJSON is what the cluster sends, so its lines are passed on as they arrive. For any other format, all keys
 are first collected in memory. A key that the format can't hold is therefore found before any output.
-
-A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
-its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
@@ -167,8 +164,8 @@ def _entries(
 ) -> list[Entry]:
     """Reads all keys with the prefix. Raises FormatError for a large value, unless `accepts_large`.
 
-    Claims, the leased keys with which clients hold locks and queue jobs, are omitted. These formats have no
-    leases, so an import couldn't recognize a claim, and would restore it as a key that never expires.
+    The claims on locks and jobs are omitted. These formats have no leases, so an import couldn't recognize a
+    claim, and would restore it as a key that never expires.
     """
     entries = []
     claims = leased = 0

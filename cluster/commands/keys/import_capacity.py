@@ -1,7 +1,7 @@
 """Predicts whether an import fits into the quotas. Both the dry run and the real import use this check.
 
-A record is one write from the imported file. A *complete* import starts only if all records fit, whereas a
-*partial* one (`--partial`) skips those that are rejected. `Headroom` tracks the space left under each quota.
+A *complete* import starts only if all records fit, whereas a *partial* one (`--partial`) skips those that are
+rejected.
 """
 
 from __future__ import annotations

@@ -371,8 +371,7 @@ class FileImport:
     async def _without_claims(
         self, source: Source, selects: Callable[[str], bool] = lambda key: True
     ) -> AsyncIterator[Record]:
-        """Skips claims, the keys with which clients hold locks and queue jobs. Counts those, and the other
-        keys that lose their leases."""
+        """Skips the claims on locks and jobs. Counts those, and the other keys that lose their leases."""
         async for record in self._records(source):
             if not selects(record.key):
                 continue

@@ -5,9 +5,8 @@ because the survivors are not a majority: they may lack committed entries, and t
 last entries were committed.
 
 Members of the old cluster stop when they reach the new one, so the command first checks that the majority is
-really lost. If the old cluster still serves, the result is only a *copy*, an independent cluster that leaves
-the old one running. The disk is also compared with the running members and the backups
-(`cluster/backups/later_writes.py`).
+really lost. If the old cluster still serves, the result is only a copy, which leaves the old one running. The
+disk is also compared with the running members and the backups (`cluster/backups/later_writes.py`).
 
 `raftkv cluster abandon` lets an old member start again after an unwanted recovery or restore has stopped it.
 """

@@ -118,8 +118,8 @@ def _read(path: Path) -> str:
 
 
 def _report(translation: Translation, accepted: set[str]) -> None:
-    """Reports the settings that were not translated. Raises ClickException if leaving one out weakens
-    security (a *risk*), unless the operator has accepted that."""
+    """Reports the settings that were not translated. Raises ClickException if leaving one out is a security
+    risk, unless the operator has accepted that."""
     accepted_risks = {name: reason for name, reason in translation.risks.items() if name in accepted}
     for name, reason in sorted((translation.left_out | accepted_risks).items()):
         click.echo(f"left out: {name}: {reason}", err=True)

@@ -7,10 +7,6 @@ directory instead and, where necessary, the running cluster's membership. The co
 `cluster/deployment/` does the work. This module checks the options, works out the hosts and options that the
 cluster should have, and prints what is left to do on the machines. A run may repeat one that was interrupted,
 so a host that is already added or retired is no error. A `host` is an argument of the form `[NAME=]HOST`.
-
-The cluster directory is on the administrator's machine, and has the CA, the secrets and a folder for each
-host. The *plan* lists the hosts and options. A *context* is a named set of endpoints and credentials that the
-`raftkv` command has saved.
 """
 
 from __future__ import annotations
