@@ -57,22 +57,25 @@ nav:
       - compare.md
   - User guide:
       - http.md
-      - coordination.md
-      - queues.md
-      - recipes.md
       - client.md
-      - client-production.md
-      - embedded.md
-      - objects.md
-      - javascript.md
-      - copy-rename-undo.md
-      - import-export.md
+      - coordination.md
       - console.md
-  - etcd compatibility:
-      - etcd.md
-      - patroni.md
-      - kubernetes-on-raftkv.md
-      - moving-from-etcd.md
+      - Build applications:
+          - recipes.md
+          - queues.md
+          - queues-http.md
+          - client-production.md
+          - client-testing.md
+          - long-running-commands.md
+          - javascript.md
+          - http-tools.md
+          - embedded.md
+          - objects.md
+      - Manage data:
+          - copy-rename-undo.md
+          - import-export.md
+          - sync-from-git.md
+      - console-proxy.md
   - Deployment:
       - production-checklist.md
       - production.md
@@ -97,16 +100,32 @@ nav:
       - recovery-kubernetes.md
       - ceph.md
       - values-in-store.md
+  - etcd compatibility:
+      - etcd.md
+      - moving-from-etcd.md
+      - replacing-etcd.md
+      - patroni.md
+      - kubernetes-on-raftkv.md
+      - etcd-differences.md
   - Reference:
       - guarantees.md
       - api.md
       - cli.md
       - client-reference.md
-      - objects-reference.md
       - configuration.md
       - limits.md
       - monitoring-reference.md
       - glossary.md
+      - Details for users:
+          - installing-reference.md
+          - http-reference.md
+          - client-behavior.md
+          - coordination-reference.md
+          - queues-reference.md
+          - objects-reference.md
+          - copy-rename-undo-reference.md
+          - import-export-reference.md
+          - console-reference.md
   - Performance:
       - benchmarks.md
       - load-testing.md

@@ -32,6 +32,7 @@ def _has_printed(app: Instance) -> bool:
 
 
 _PRODUCTION = "client-production.md"
+_COMMANDS = "long-running-commands.md"
 EMBEDDED_MEMBERS = ("a", "b", "c")
 QUEUES = ("shop/letters", "shop/mail", "shop/sms")  # On a shared queue, one worker could take every job.
 
@@ -68,18 +69,18 @@ APPLICATIONS = (
     ),
     Application("render", _PRODUCTION, "python render.py ./reload.sh", ("render.py",), _has_printed),
     Application(
-        "watch", _PRODUCTION, "raftkv watch --prefix shop/config/ --initial --retry-forever", (), _has_printed
+        "watch", _COMMANDS, "raftkv watch --prefix shop/config/ --initial --retry-forever", (), _has_printed
     ),
     Application(
         "queue-work",
-        _PRODUCTION,
+        _COMMANDS,
         "raftkv queue work shop/letters --retry-forever -- ./send.sh",
         (),
         _has_printed,
     ),
     Application(
         "elect",
-        _PRODUCTION,
+        _COMMANDS,
         "raftkv elect shop/primary --retry-forever -- ./primary.sh",
         (),
         lambda app: f"{app.marker} {app.admin.lock_holder('shop/primary')['token']}\n" in app.read("output"),
@@ -101,7 +102,7 @@ APPLICATIONS = (
         holds_lock=True,
     ),
     Application("python-worker", "queues.md", "python worker.py", ("worker.py",), _has_printed),
-    Application("curl-worker", "queues.md", "sh worker.sh", ("worker.sh",), _has_printed),
+    Application("curl-worker", "queues-http.md", "sh worker.sh", ("worker.sh",), _has_printed),
     # These form a cluster of their own, which has no tokens, certificates or backups.
     *(
         Application(

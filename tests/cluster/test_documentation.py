@@ -38,15 +38,21 @@ ELSEWHERE = {
     "recovery-systemd.md",
     "tutorial.md",
 }
+# To save starting a cluster for a few examples, these pages run after a related one, in its cluster.
+FOLLOWED_BY = {
+    "client.md": ("client-production.md", "client-testing.md", "http-reference.md"),
+    "import-export.md": ("sync-from-git.md",),
+    "queues.md": ("queues-http.md",),
+}
 PAGES = [
     page
     for page in sorted(DOCS.glob("*.md"))
-    if page.name not in ELSEWHERE and any(examples(page.read_text()))
+    if page.name not in ELSEWHERE.union(*FOLLOWED_BY.values()) and any(examples(page.read_text()))
 ]
 
 
 def test_pages_with_examples_exist() -> None:
-    assert {"coordination.md", "http.md", "client.md"} <= {page.name for page in PAGES}
+    assert {"coordination.md", "http.md", *FOLLOWED_BY} <= {page.name for page in PAGES}
 
 
 @pytest.fixture(scope="module")
@@ -69,5 +75,7 @@ def test_every_example_prints_its_documented_output(
         if next(examples(text)).text != "raftkv down":  # Starting it only for that would be wasted time.
             walk.run_page(START_CLUSTER)
         assert walk.run_page(text) > 0
+        for name in FOLLOWED_BY.get(page.name, ()):
+            assert walk.run_page((DOCS / name).read_text()) > 0
         running = {folder.name for folder in tmp_path.iterdir() if supervisors_in(folder)}
         assert running <= {data.name}, "the page must stop its own clusters, or the next one lacks the ports"

@@ -6,7 +6,7 @@ are omitted.
 Requests are read as etcd reads them. `google.protobuf.json_format` is not used for them, because it changes
 data: it skips whatever is not base64, and rounds a lease id that is written with an exponent. A few forms
 that etcd rejects are accepted, since their meaning is certain and clients of earlier releases may send them.
-`docs/etcd.md` lists them.
+`tests/etcd/README.md` lists them.
 """
 
 from __future__ import annotations

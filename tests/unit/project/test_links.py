@@ -57,7 +57,7 @@ def test_a_missing_page_or_anchor_is_detected(on_site: bool) -> None:
 @pytest.mark.slow  # The fast tests must work without the Git history.
 @pytest.mark.parametrize("release", STABLE_RELEASES, ids=str)
 def test_released_pages_and_anchors_resolve(release: Release, on_site: bool) -> None:
-    """If you rename or move a section, leave `<a id="old-anchor"></a>` in its place."""
+    """Leave `<a id="old-anchor"></a>` above a renamed section, or beside a link to a moved one."""
     pages = {path for path in files_of(release) if re.fullmatch(r"README\.md|docs/.*\.md", path)}
     links = {f"{page}#{anchor}" for page in pages for anchor in anchors(source_of(release, page), on_site)}
     assert "docs/http.md#errors" in links
