@@ -77,29 +77,47 @@ nav:
           - sync-from-git.md
       - console-proxy.md
   - Deployment:
-      - production-checklist.md
       - production.md
-      - running.md
-      - containers.md
       - kubernetes.md
       - security.md
-      - teams.md
-      - sizing.md
+      - backup-and-restore.md
+      - ceph.md
+      - production-checklist.md
+      - Planning:
+          - sizing.md
+          - failover.md
+          - sites.md
+          - load-balancers.md
+      - Other deployment methods:
+          - running.md
+          - containers.md
+      - Security:
+          - tokens.md
+          - external-authentication.md
+          - teams.md
+          - audit-logging.md
+          - encryption.md
+      - Storage:
+          - s3.md
+          - backup-stores.md
+          - values-in-store.md
   - Operations:
       - monitoring.md
-      - operations.md
       - troubleshooting.md
-      - failover.md
       - membership.md
-      - sites.md
       - upgrading.md
-      - older-releases.md
-      - backup-and-restore.md
       - disaster-recovery.md
-      - recovery-systemd.md
-      - recovery-kubernetes.md
-      - ceph.md
-      - values-in-store.md
+      - Maintenance:
+          - systemd-maintenance.md
+          - kubernetes-maintenance.md
+          - credential-rotation.md
+          - logging.md
+      - Runbooks:
+          - operations.md
+          - recovery-systemd.md
+          - recovery-kubernetes.md
+          - recovery-manual.md
+          - restore.md
   - etcd compatibility:
       - etcd.md
       - moving-from-etcd.md
@@ -126,6 +144,16 @@ nav:
           - copy-rename-undo-reference.md
           - import-export-reference.md
           - console-reference.md
+      - Details for operators:
+          - deployment-reference.md
+          - cluster-reference.md
+          - security-reference.md
+          - teams-reference.md
+          - backup-reference.md
+          - ceph-reference.md
+          - recovery-reference.md
+          - compatibility.md
+          - older-releases.md
   - Performance:
       - benchmarks.md
       - load-testing.md

@@ -18,11 +18,7 @@ from tests.documentation.runbook import steps
 pytestmark = pytest.mark.soak
 
 STEP_S = 900
-DELETED, NODE, MAJORITY = (
-    "Recover deleted keys",
-    "Recover from the loss of one node",
-    "Recover from quorum loss",
-)
+NODE, MAJORITY = "Recover from the loss of one node", "Recover from quorum loss"
 DISKS, SITE = "Recover from the loss of all disks", "Recover from a site failure"
 
 
@@ -70,12 +66,13 @@ class Operator:
     def undo_a_deletion(self):
         self.run(f"{self.raftkv} kv del --prefix app/ --yes")
         self.until(f"{self.raftkv} backup changes {max(self.values)} --deletes")
-        from_history, find, from_backup = steps(DELETED, self.deployment)
-        self.run(f"revision={re.search('--to-revision ([0-9]+)', self.run(find.text))[1]}")
-        self.run(from_history.text)
+        changes = self.run(f"{self.raftkv} backup changes --prefix app/ --deletes")
+        self.run(f"revision={re.search('--to-revision ([0-9]+)', changes)[1]}")
+        revert = 'revert --prefix app/ --only-missing --to-revision "$revision"'
+        self.run(f"{self.raftkv} kv {revert}")
         self.run(f"{self.raftkv} kv get {max(self.values)}")
         self.run(f"{self.raftkv} kv del --prefix app/ --yes")
-        self.run(from_backup.text)
+        self.run(f"{self.raftkv} backup {revert}")
 
     def note_cluster(self):
         status = self.run(f"{self.raftkv} status -o json")

@@ -16,9 +16,15 @@ DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
     "values-in-store.md": "",
     "backup-and-restore.md": "",
+    "backup-reference.md": "",
+    "backup-stores.md": "",
+    "restore.md": "",
+    "s3.md": "",
+    "encryption.md": "",
     "ceph.md": "",
+    "ceph-reference.md": "",
     "operations.md": "Alert: Raftkv(Backup|Drill|Values|Store)",
-    "security.md": "Rotate the encryption key",
+    "recovery-reference.md": "Recover from a .* backup store|Nodes started from outdated disks",
 }
 
 

@@ -27,6 +27,7 @@ ELSEWHERE = {
     "containers.md",
     "embedded.md",
     "kubernetes.md",
+    "kubernetes-maintenance.md",  # tests/campaigns/test_runbook_pods.py
     "kubernetes-on-raftkv.md",
     "load-testing.md",
     "moving-from-etcd.md",
@@ -36,12 +37,14 @@ ELSEWHERE = {
     "production.md",
     "recovery-kubernetes.md",  # tests/campaigns/test_runbook_pods.py
     "recovery-systemd.md",
+    "systemd-maintenance.md",
     "tutorial.md",
 }
 # To save starting a cluster for a few examples, these pages run after a related one, in its cluster.
 FOLLOWED_BY = {
     "client.md": ("client-production.md", "client-testing.md", "http-reference.md"),
     "import-export.md": ("sync-from-git.md",),
+    "monitoring.md": ("credential-rotation.md",),
     "queues.md": ("queues-http.md",),
 }
 PAGES = [

@@ -15,16 +15,18 @@ from pathlib import Path
 import pytest
 
 from cluster.certificate_authority import Authority
+from tests.campaigns.network import HUB_ADDRESS
 from tests.documentation import counter, hosts, runbook
-from tests.documentation.examples import Example, Shell, examples, sections
+from tests.documentation.examples import Example, Shell, blocks, examples, sections
 from tests.releases.history import RELEASES, TODAY, Build, checkout
 from tests.support.ceph import running_ceph
 from tests.support.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.needs("namespaces", "systemd-nspawn", "curl")
 
-PAGE = (Path(__file__).parents[2] / "docs" / "production.md").read_text()
-SECTIONS = sections(PAGE)
+DOCS = Path(__file__).parents[2] / "docs"
+PAGES = [(DOCS / name).read_text() for name in ("production.md", "systemd-maintenance.md", "ceph.md")]
+SECTIONS = {title: text for page in PAGES for title, text in sections(page).items()}
 NAMES = ("kv1", "kv2", "kv3", "kv4", "kv5")
 FOUNDERS = NAMES[:3]
 UNIT = "/etc/systemd/system/raftkv.service"
@@ -118,7 +120,7 @@ class Workstation:
 
 @contextmanager
 def workstation(path: Path, names: Sequence[str] = NAMES, build: Build = TODAY) -> Iterator[Workstation]:
-    for wheel in set(re.findall(r"raftkv-\S+\.whl", PAGE)):
+    for wheel in set(re.findall(r"raftkv-\S+\.whl", "".join(PAGES))):
         hosts.write_wheel(path / wheel)
     with (
         hosts.running(path / "hosts", names, build) as machines,
@@ -139,10 +141,10 @@ def own_contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("whole", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_the_guide_works_under_load(tmp_path: Path, whole: bool) -> None:
-    """Only the `whole` run installs wheels, upgrades and renews."""
+    """Only the `whole` run installs wheels, runs the first drill, upgrades and renews."""
     with workstation(tmp_path) as admin:
         admin.follow("Create the cluster", wheels=whole)
-        admin.follow("Manage the systemd service")
+        admin.follow(*["Check the cluster"] * whole, "Connect an application", "Manage the systemd service")
         admin.run("raftkv put app/key 1 --token-file app-token")
         modes = admin.on("kv1", "stat -c %a:%U:%G /etc/raftkv/* /var/lib/raftkv")
         assert set(modes.split()) == {"640:root:raftkv", "700:raftkv:raftkv"}
@@ -287,6 +289,19 @@ def test_a_store_that_appears_after_the_start_is_writable(tmp_path: Path) -> Non
             admin.on("kv1", "systemctl stop raftkv && mv /srv/share/kv /mnt/backup && systemctl start raftkv")
             admin.on("kv1", appear)
             admin.run("raftkv put hello again && raftkv backup create")
+
+
+@pytest.mark.soak
+@pytest.mark.needs("ceph")
+def test_the_guides_lead_to_a_tested_ceph_backup(tmp_path: Path) -> None:
+    with workstation(tmp_path, FOUNDERS) as admin, running_ceph(HUB_ADDRESS) as ceph:
+        (tmp_path / "ceph.conf").write_text(ceph.admin("config", "generate-minimal-conf"))
+        admin.run(f"cp {ceph.keyring} ceph.client.raftkv.keyring")
+        admin.follow("Connect the cluster", "Check the cluster", "Connect an application", wheels=False)
+        (settings,) = blocks(SECTIONS["Change a setting"])
+        admin.append("prod/kv1/raftkv.toml", settings.text)
+        admin.install(["kv1"])
+        assert admin.get("app/color") == "blue"
 
 
 @pytest.mark.soak

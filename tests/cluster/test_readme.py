@@ -62,7 +62,7 @@ def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) 
     directory = tmp_path / ("longer-than-the-path-of-a-socket" * 3)
     directory.mkdir()
     with walk_in_checkout(directory) as walk:
-        walk.run_page((ROOT / "docs/ceph.md").read_text())
+        walk.run_page(section("docs/ceph.md", "Try Ceph locally"))
         assert (directory / "raftkv-ceph/created").exists()
         without_the_flag = page(
             "unset RAFTKV_CEPH_CONF RAFTKV_CEPH_KEYRING",

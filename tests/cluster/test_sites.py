@@ -14,7 +14,6 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.model import Member
 from raftkv.node.copies import Original, load_original, mark_as_copy
 from tests.deployed.cluster import STEADY, DeployedCluster, deployed
-from tests.documentation.walk import section
 from tests.support.waiting import wait_settled, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs/sites.md"
@@ -24,7 +23,7 @@ MAIN_SITE = ("n1", "n2", "n3")
 class Sites(DeployedCluster):
     def __init__(self, directory):
         super().__init__(directory, STEADY, nodes=4, base_port=find_base_port(4))
-        text = PAGE.read_text() + section("docs/disaster-recovery.md", "Other deployments")
+        text = PAGE.read_text() + PAGE.with_name("recovery-manual.md").read_text()
         blocks = re.findall(r"```sh\n(.*?)```", text.replace("\\\n", ""), re.DOTALL)
         self.lines = re.sub(r"\s*&&\s*", "\n", "".join(blocks)).splitlines()
         self.serving = {}  # the page's flags for each node
