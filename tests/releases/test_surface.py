@@ -21,7 +21,7 @@ PROBE = r"^compose > .* > healthcheck > timeout > was '3s'"
 APP_PROTOCOL = r"> ports > api > appProtocol is gone"
 # Helm deleted the pod before `helm test --logs` could read its log, so that command failed.
 TEST_POD = r"Pod kv-raftkv-test > metadata > annotations > helm.sh/hook-delete-policy "
-# A node is one process: see "Deprecated names" in docs/upgrading.md.
+# A node is one process: see "Deprecated names" in docs/compatibility.md.
 WORKERS = r"serve > defaults > --workers |^image > ENV > RAFTKV_WORKERS"
 # The document called every value that is JSON an `Item`, and a part of one JSON, so generated clients failed
 # on them. The fields of `Item` are still compared, under `GET /v1/kv`.

@@ -685,7 +685,7 @@ _NEW_KEY_TYPE: Final = Handling(
     "bad_keyring",
     "the key in {keyring} has the key type aes256k, which this librados is too old to read. Install "
     "python3-rados 19.2.6, 20.2.4 or later, or build the image with `scripts/image --debian testing`: see "
-    "docs/ceph.md",
+    "docs/ceph-reference.md#support-for-aes256k-keys",
 )
 _BARE_NEW_KEY: Final = (
     "the key in {keyring} has the key type aes256k, which needs python3-rados 19.2.6, 20.2.4 or later. If "

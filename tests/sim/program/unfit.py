@@ -36,7 +36,8 @@ DEFECTS = {
     "blocked_api": "",  # It can't know, and the others don't need that port.
     "blocked_raft": "",  # It can send but not receive, so it loses its leader or its followers.
 }
-# A leader with one of these fails requests. If all nodes have it, they all stay ready: docs/failover.md.
+# A leader with one of these fails requests. If all nodes have it, they all stay ready.
+# See docs/cluster-reference.md.
 HARMFUL = ("low_disk", "full_disk", "slow_disk")
 
 
