@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from playwright.sync_api import expect
 
+from tests.commands.test_revert import suggestion
 from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.deployed.cluster import LIMITS, deployed
-from tests.embedded.test_revert import suggestion
 
 VALUES = {"text": b"<b>", "sub/\udcff": b"\xff\0"}
 

@@ -23,7 +23,10 @@ from tests.campaigns.mutation.runner import Runner, Test, server_of
 
 # The tests that run the code in their own process.
 TESTS = (
-    *(f"tests/{folder}" for folder in ("unit", "contract", "etcd", "embedded", "golden", "stories")),
+    *(
+        f"tests/{folder}"
+        for folder in ("unit", "contract", "etcd", "embedded", "commands", "golden", "stories")
+    ),
     *(f"tests/fault/test_{name}.py" for name in ("journal_crash_points", "journal_in_place", "kernel_sync")),
     *(f"tests/fault/test_{name}.py" for name in ("raft_port", "ceph", "log_archive_ceph", "s3")),
 )

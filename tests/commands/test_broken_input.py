@@ -17,7 +17,7 @@ import pytest
 from cluster.formats import EXPORT_FORMATS, IMPORT_FORMATS
 from raftkv.embedded import Node
 from tests.cluster.commands import run_bytes, run_text
-from tests.embedded.test_undo import state
+from tests.commands.test_undo import state
 from tests.support.seeds import seeds
 from tests.unit.cluster.commands.test_wording import on_terminal
 

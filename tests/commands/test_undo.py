@@ -18,7 +18,7 @@ from cluster.commands.keys import interrupts
 from raftkv.embedded import Node
 from raftkv.errors import ValueLost
 from tests.cluster.commands import run_text
-from tests.embedded.test_revert import compact, suggestion
+from tests.commands.test_revert import compact, suggestion
 from tests.support.seeds import seeds
 from tests.support.waiting import TEST_HANG_S
 from tests.unit.cluster.commands.test_wording import on_terminal

@@ -1,0 +1,1 @@
+"""The `raftkv` commands against a real node in the same process."""
