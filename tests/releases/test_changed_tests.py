@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.own_tests.changes import changed_tests
+from tests.releases.own_tests.changes import MOVED, changed_tests
 
 FILE = Path("tests/api/test_get.py")
 RELEASED = {
@@ -27,6 +27,9 @@ def test_put():
 """,
     "tests/support/checks.py": "def check(a, b): _same(a, b)\ndef _same(a, b): assert a == b\nUNUSED = 1",
     "tests/support/modes.py": "@fixture(autouse=True)\ndef legacy(): ...",
+    "tests/api/cases/get.json": "a case",
+    "docs/api.md": "a page",
+    "helm/values.yaml": "a value",
     "tests/support/paths.py": "KEY = '/v1/kv'",
     "tests/api/conftest.py": "def node(limits): ...\ndef token(): return 'reader'",
     "tests/conftest.py": "def limits(): return 10\n@fixture(autouse=True)\ndef variables(): return 'unset'",
@@ -73,9 +76,55 @@ def test_all_tests_of_a_deleted_file_are_selected(tmp_path):
     assert changed_tests(tree(tmp_path / "released"), tmp_path / "empty", FILE) == {"test_get", "test_put"}
 
 
-def test_a_test_that_reads_files_is_always_selected(tmp_path):
-    both = tree(tmp_path, "[404]", "read(__file__)")
-    assert changed_tests(both, both, FILE) == {"test_get"}
+@pytest.mark.parametrize(
+    "edit", [Path.unlink, lambda file: file.write_text("new")], ids=["deleted", "edited"]
+)
+@pytest.mark.parametrize(
+    ("path", "file", "is_selected"),
+    [
+        ("Path(__file__).parents[2] / 'docs' / 'api.md'", "docs/api.md", True),
+        ("Path(__file__).parents[2] / 'docs' / page", "docs/api.md", True),
+        ("Path(__file__).parents[2]", "docs/api.md", True),
+        ("Path(__file__).resolve().parent / 'cases'", "tests/api/cases/get.json", True),
+        ("Path(__file__).resolve().parent / 'cases'", "docs/api.md", False),
+        ("Path(__file__).parents[2] / 'helm'", "helm/values.yaml", False),  # Both runs would read today's.
+        ("Path(__file__).parents[2] / 'helm/../docs'", "docs/api.md", True),
+        ("CHART.parent / 'docs'; CHART = Path(__file__).parents[2] / 'helm'", "docs/api.md", True),
+        ("beside(__file__)", "docs/api.md", True),
+    ],
+)
+def test_a_changed_file_selects_the_tests_that_can_read_it(path, file, is_selected, edit, tmp_path):
+    released, same, today = (tree(tmp_path / name, "[404]", path) for name in ("released", "same", "today"))
+    edit(today / file)
+    assert changed_tests(released, same, FILE) == set()
+    assert changed_tests(released, today, FILE) == ({"test_get"} if is_selected else set())
+
+
+@pytest.mark.parametrize(
+    ("status", "fixtures", "expected"),
+    [
+        ("201", "from tests.api.conftest import node, token", ""),
+        ("200", "from tests.api.conftest import node, token", "test_put"),
+        ("201", "from tests.api.conftest import token\ndef node(limits): return 'fake'", "test_get"),
+        ("201", "from tests.api.conftest import node, node as token", "test_put"),
+    ],
+)
+def test_a_moved_test_is_selected_only_if_it_changed(status, fixtures, expected, tmp_path, monkeypatch):
+    monkeypatch.setitem(MOVED, "tests.api.test_get", "tests.rest.test_get")
+    released, today = tree(tmp_path / "released"), tree(tmp_path / "today", "201", status)
+    (today / "tests/rest").mkdir()
+    (today / FILE).rename(today / "tests/rest/test_get.py")
+    (today / "tests/rest/conftest.py").write_text(fixtures)
+    assert changed_tests(released, today, FILE) == set(expected.split())
+
+
+@pytest.mark.parametrize(("package", "expected"), [("raftkv.new", set()), ("raftkv.other", {"test_get"})])
+def test_an_import_may_follow_only_a_listed_move(package, expected, tmp_path, monkeypatch):
+    monkeypatch.setitem(MOVED, "raftkv.old", "raftkv.new")
+    released, today = (
+        tree(tmp_path / name, "raftkv.client", f"{name}.a") for name in ("raftkv.old", package)
+    )
+    assert changed_tests(released, today, FILE) == expected
 
 
 def test_a_test_that_looks_up_globals_depends_on_its_whole_module(tmp_path):

@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.releases.history import CACHE, ROOT, TODAY, Release, checkout, extracting
-from tests.releases.own_tests.changes import changed_tests
+from tests.releases.own_tests.changes import RELEASED_PATHS, changed_tests
 from tests.support.waiting import TEST_HANG_S
 
 HERE = Path(__file__).parent
@@ -35,7 +35,7 @@ PARTS = {
     "commands": "unit/cli unit/context unit/editing unit/certs cluster/cli_on_nodes "
     "cluster/supervised_commands unit/retrying unit/token_precedence",
     "import": "unit/import_formats contract/import_export embedded/copying embedded/revert "
-    "embedded/key_commands embedded/prune embedded/undo",
+    "embedded/key_commands embedded/prune embedded/undo commands/*",
     "client": "unit/client unit/client_bulk unit/client_cache unit/client_environment contract/client_* "
     "contract/keys_of_any_bytes embedded/mirror embedded/queues embedded/cursors embedded/lock_decorator "
     "embedded/both_clients embedded/full_quotas embedded/low_limits embedded/registration",
@@ -90,9 +90,9 @@ def run(release: Release, part: str, *options: str, only: Sequence[str] = ()) ->
 
 def changed(release: Release, part: str) -> list[str]:
     """Returns the tests of a part that today's suite does not repeat, as `FILE::NAME`."""
-    unedited = CACHE / f"tests-of-{release.commit}"  # The stage has lost two files of fixtures.
+    unedited = CACHE / f"unedited-{release.commit}"  # The stage has lost two files of fixtures.
     if not unedited.exists():
-        with extracting(release.commit, ("tests",), unedited):
+        with extracting(release.commit, RELEASED_PATHS, unedited):
             pass
     files = _files(unedited, part)
     assert files, f"{release} has no tests for {part}"
@@ -112,7 +112,7 @@ def _stage(release: Release) -> Path:
             "tests/conftest.py": HERE / "plugin.py",
             "tests/contract/conftest.py": HERE / "nodes.py",
         }
-        with extracting(release.commit, ("tests", "docs", "README.md", "pyproject.toml"), stage) as tree:
+        with extracting(release.commit, RELEASED_PATHS, stage) as tree:
             for name, target in links.items():
                 (tree / name).unlink(missing_ok=True)
                 (tree / name).symlink_to(os.path.relpath(target.resolve(), (stage / name).parent.resolve()))

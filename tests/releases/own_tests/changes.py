@@ -1,34 +1,100 @@
 """Finds the tests of a release that today's suite does not repeat.
 
-Today's suite repeats a test if the same file has the same statements for it, and for everything in `tests/`
-that it uses: helpers, constants, fixtures, markers and imports. Every doubt counts as a change, because that
-only costs time. In particular, a test that uses `__file__` may read files that have changed.
+Today's suite repeats a test if its file has the same statements for it, and for everything in `tests/` that
+it uses: helpers, constants, fixtures, markers and imports. The files below each path that it derives from
+`__file__` must be the same too. Every doubt counts as a change, because that only costs time.
 """
 
 from __future__ import annotations
 
 import ast
+import hashlib
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+# The gate takes only these from the release. Any other file that a released test reads is today's.
+RELEASED_PATHS = ("tests", "docs", "README.md", "pyproject.toml")
+# The internal packages and test modules that have moved since the latest release. Without an entry, the tests
+# that use them count as changed. Never list a public module, because moving one is a break.
+MOVED = {
+    "raftkv.replicas": "raftkv.backup_repair",
+    "raftkv.values": "raftkv.tiered",
+    "tests.unit.replicas": "tests.unit.backup_repair",
+    "tests.unit.values": "tests.unit.tiered",
+    **{
+        f"tests.embedded.test_{name}": f"tests.commands.test_{name}"
+        for name in ("key_commands", "low_limits", "prune", "revert", "undo")
+    },
+}
+
 IMPLICIT = ""  # in place of a name: the statements that affect a module's tests without being named
 WHOLE_MODULE = "*"
 
+# For example, `Path(__file__).parents[2] / 'docs' / 'api.md'`.
+_LITERAL_PATH = re.compile(r"Path\(__file__\)(?:\.resolve\(\))?\.parent(?:s\[(\d)]|\b)((?: / '[\w./-]+')*)")
+_LEAVES_A_PATH = re.compile(r"\.(parents?|with_name|with_stem|with_suffix)\b|dirname|['/]\.\.['/]")
 
 Place = tuple[str, str]  # a module's path within its source tree, and a name in that module
 
 
 def changed_tests(released: Path, today: Path, file: Path) -> set[str]:
-    """Returns top-level names of `file`, which is relative to both source trees."""
-    changed = set()
-    for name in _statements(released, str(file)):
-        if name.startswith(("test", "Test")):
-            used = _used_by(released, file, name)
-            if used != _used_by(today, file, name) or any("__file__" in text for text in used.values()):
-                changed.add(name)
-    return changed
+    """Returns top-level names of `file`, which is relative to the released source tree."""
+    tests = (name for name in _statements(released, str(file)) if name.startswith(("test", "Test")))
+    return {test for test in tests if not _is_repeated(released, today, file, test)}
+
+
+def _is_repeated(released: Path, today: Path, file: Path, test: str) -> bool:
+    moved = Path(_moved(str(file), "/"))
+    before, now = _used_by(released, file, test), _used_by(today, moved, test)
+    expected = {
+        (_moved(module, "/"), name): re.sub(
+            r"(?<=from )\S+(?= import )", lambda old: _moved(old[0], "."), source
+        )
+        for (module, name), source in before.items()
+    }
+    # The new folder of a moved file may import the fixtures of the old one.
+    kept_fixture = f"from {'.'.join(file.parent.parts)}.conftest import "
+    actual = {
+        (module, name): source
+        for (module, name), source in now.items()
+        if (module, source) != (str(moved.with_name("conftest.py")), kept_fixture + name)
+    }
+    return actual == expected and _files_read(released, before) == _files_read(today, now)
+
+
+def _moved(module: str, separator: str) -> str:
+    for old, new in MOVED.items():
+        if found := re.match(re.escape(old.replace(".", separator)) + r"\b", module):
+            return new.replace(".", separator) + module[found.end() :]
+    return module
+
+
+def _files_read(root: Path, used: dict[Place, str]) -> dict[Path, set[tuple[Path, bytes]]]:
+    """Returns the contents of each path that the source derives from `__file__`, or in doubt of the tree."""
+    paths = {
+        Path(module).parents[int(levels or 0)].joinpath(*re.findall("'(.*?)'", names))
+        for (module, _), source in used.items()
+        for levels, names in _LITERAL_PATH.findall(source)
+    }
+    rest = _LITERAL_PATH.sub(r"\2", "\n".join(used.values()))
+    if "__file__" in rest or (paths and _LEAVES_A_PATH.search(rest)):
+        paths = {Path()}
+    return {path: _digests(root, path) for path in paths}
+
+
+@cache
+def _digests(root: Path, path: Path) -> set[tuple[Path, bytes]]:
+    if not path.parts:
+        return set().union(*(_digests(root, Path(name)) for name in RELEASED_PATHS))
+    files = (root / path, *(root / path).rglob("*")) if path.parts[0] in RELEASED_PATHS else ()
+    return {
+        (file.relative_to(root), hashlib.sha256(file.read_bytes()).digest())
+        for file in files
+        if file.is_file() and "__pycache__" not in file.parts
+    }
 
 
 def _used_by(root: Path, file: Path, test: str) -> dict[Place, str]:
