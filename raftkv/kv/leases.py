@@ -65,11 +65,9 @@ class Lease(NamedTuple):
     renewed_ms: int = 0  # in log time; 0 if it was last granted or renewed below level 5
 
 
-class TimerUpdate(NamedTuple):
-    """A lease was granted, renewed or ended. One that has ended has no time remaining."""
-
-    lease: int
-    remaining_ms: int
+# A lease that was granted, renewed or ended, and its remaining time in ms, which is 0 if it has ended. A
+# named tuple would be the most expensive part of a renewal.
+TimerUpdate = tuple[int, int]
 
 
 def is_id(lease: int) -> bool:
@@ -200,7 +198,7 @@ class LeaseTable:
         ttl_ms = max(0, ttl_ms)  # a log may hold any number, as with ids
         renewed = b"" if now_ms is None else _RENEWED.pack(now_ms)
         self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own) + renewed)
-        self.timer_updates.append(TimerUpdate(lease, ttl_ms))
+        self.timer_updates.append((lease, ttl_ms))
 
     def end_with_last_key(self, lease: int) -> None:
         """Turns a lease that exists into an `own` lease."""
@@ -237,18 +235,21 @@ class LeaseTable:
 
     def renew(self, lease: int, now_ms: int) -> int:
         """Returns the lease's time to live in ms, or 0 if it does not exist."""
-        encoded = self.leases.get(_ID.pack(lease)) if is_id(lease) else None
-        if encoded is None:
+        if not is_id(lease):
             return 0
-        self.leases.set(_ID.pack(lease), encoded[: _LEASE.size] + _RENEWED.pack(now_ms))
+        packed_id = _ID.pack(lease)
+        block = self.leases.locate(packed_id)
+        if (encoded := block.get(packed_id)) is None:
+            return 0
+        self.leases.store(block, packed_id, encoded, encoded[: _LEASE.size] + _RENEWED.pack(now_ms))
         ttl_ms: int
         ttl_ms, _, _, _ = _LEASE.unpack_from(encoded)
-        self.timer_updates.append(TimerUpdate(lease, ttl_ms))
+        self.timer_updates.append((lease, ttl_ms))
         return ttl_ms
 
     def restart_timer(self, lease: int, remaining_ms: int) -> None:
         """Tells this node's timers that the lease has this much time left. It changes no replicated state."""
-        self.timer_updates.append(TimerUpdate(lease, remaining_ms))
+        self.timer_updates.append((lease, remaining_ms))
 
     def waiter(self, lease: int, key: bytes) -> bytes | None:
         """Returns the waiting request's id or `_NO_WAITER`, or None if the key is not on this lease."""
@@ -274,7 +275,7 @@ class LeaseTable:
         self.leases.delete(packed_id)
         self.charged.discard(packed_id)
         self.noted.discard(packed_id)
-        self.timer_updates.append(TimerUpdate(lease, remaining_ms=0))
+        self.timer_updates.append((lease, 0))
 
     def remove_if_unused(self, lease: int) -> None:
         """Removes a lease that was created for a key's TTL, if that key was never attached."""
@@ -292,11 +293,12 @@ class LeaseTable:
 
     def move_all(self, moves: Sequence[tuple[bytes, int, int]]) -> None:
         """Like `move`, but attaches first, so that an own lease survives if its last key is replaced."""
-        moves = [(key, before, after) for key, before, after in moves if before != after]
-        for key, _, after in moves:
-            self.move(key, before=NO_LEASE, after=after)
-        for key, before, _ in moves:
-            self.move(key, before=before, after=NO_LEASE)
+        for key, before, after in moves:
+            if after and after != before:
+                self.attach(after, key)
+        for key, before, after in moves:
+            if before and before != after:
+                self.detach(before, key)
 
     def attach(self, lease: int, key: bytes) -> None:
         """The lease must exist, and must not have the key yet."""
@@ -316,11 +318,11 @@ class LeaseTable:
 
     def _add_to_count(self, packed_id: bytes, delta: int) -> tuple[int, bool]:
         """Adjusts the lease's number of keys. Returns the new number, and whether it is an own lease."""
-        encoded = self.leases.get(packed_id)
-        assert encoded is not None
-        ttl_ms, granted, keys, own = _LEASE.unpack_from(encoded)
+        block = self.leases.locate(packed_id)
+        old = block[packed_id]
+        ttl_ms, granted, keys, own = _LEASE.unpack_from(old)
         keys += delta
-        self.leases.set(packed_id, _LEASE.pack(ttl_ms, granted, keys, own) + encoded[_LEASE.size :])
+        self.leases.store(block, packed_id, old, _LEASE.pack(ttl_ms, granted, keys, own) + old[_LEASE.size :])
         return keys, own != 0
 
 
