@@ -230,16 +230,20 @@ class Machine:
 
     def write_unchecked(self, changes: list[Changed]) -> None:
         """Makes these changes to distinct keys, even if they exceed a quota. Not for use in a transaction."""
-        undo = self._undo = _UndoLog()
+        items = self.items
         for revision, key, old, new in changes:
             if new == DELETED:
-                self.remove(key, revision)
+                items.delete(key)
             else:
-                self.write(self.items.locate(key), key, old, revision, new)
-        self._undo = None
+                items.store(items.locate(key), key, old, new)
+            if self.ready_jobs.indexes:
+                self.ready_jobs.key_changed(items, key)
+            self.revision = revision
         self.quotas.charge_unchecked(changes)
         if self.open_history.window is not None:
-            undo.commit(self.open_history, self.leases)
+            self.open_history.new.singles += changes
+            if self.leases.count:
+                self.leases.move_all([(key, lease_of(old), lease_of(new)) for _, key, old, new in changes])
 
     def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
         """Deletes a key that exists. `tombstone` records in the history whether it was deleted or has

@@ -116,7 +116,7 @@ class ReadyJobs:
         if len(found) >= count:
             return found
         extends_index, skipped = start <= unscanned, 0
-        for number in _numbers(items, queue, max(start, unscanned)):
+        for number in numbers_from(items, queue, max(start, unscanned)):
             if _is_unclaimed(items, queue, number):
                 found.append(number)
                 extends_index = False
@@ -157,7 +157,7 @@ class ReadyJobs:
             copy.ready.copy_from(index.ready)
 
 
-def _numbers(items: Table, queue: bytes, start: bytes) -> Iterator[bytes]:
+def numbers_from(items: Table, queue: bytes, start: bytes) -> Iterator[bytes]:
     """Yields the names in the folder of jobs, in order."""
     folder = queue + b"/jobs/"
     low, end = range_of(folder, start)

@@ -40,7 +40,7 @@ from raftkv.kv.queue_allowance import (
     Allowance,
     size_in_keys,
 )
-from raftkv.kv.queues import DIGITS_MAX, NUMBER_DIGITS, JobKeys, id_of, number_of
+from raftkv.kv.queues import DIGITS_MAX, NUMBER_DIGITS, JobKeys, id_of, number_of, numbers_from
 from raftkv.kv.quotas import growth_of
 from raftkv.kv.record import Key, Record
 from raftkv.levels import WITH_QUEUES
@@ -471,7 +471,8 @@ def _put(machine: Machine, revision: int, key: Key, value: bytes, lease: int = N
 
 def _changes(machine: Machine, revision: int, records: _Records) -> list[Changed]:
     """Leaves out the deletions of keys that don't exist."""
-    return [(revision, key, old, new) for key, new in records.items() if (old := machine.lookup(key)) or new]
+    get = machine.items.get
+    return [(revision, key, old, new) for key, new in records.items() if (old := get(key)) or new]
 
 
 def _short_value(stored: Record | None, bytes_max: int) -> bytes:
@@ -500,10 +501,11 @@ def _attempt(machine: Machine, keys: JobKeys, token: int) -> int:
 def _unused_id(machine: Machine, queue: bytes, last: int) -> int | None:
     """Returns an unused ID that is above both `last` and the newest job's ID, or None if there is none."""
     folder = queue + b"/jobs/"
-    for key in machine.items.read_backward(folder + number_of(last + 1), folder + b":", _NEWEST_KEYS)[0]:
-        number = key[len(folder) :]
-        if len(number) == NUMBER_DIGITS and number.isdigit():
-            last = max(last, int(number))
+    if any(numbers_from(machine.items, queue, number_of(last + 1))):  # This is rare, and cheaper to check.
+        for key in machine.items.read_backward(folder + number_of(last + 1), folder + b":", _NEWEST_KEYS)[0]:
+            number = key[len(folder) :]
+            if len(number) == NUMBER_DIGITS and number.isdigit():
+                last = max(last, int(number))
     step = 1  # It doubles, which bounds the search however many dead letters are in the way.
     while last + step <= INTEGER_MAX:
         keys = JobKeys(queue, number_of(last + step))
