@@ -71,8 +71,11 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 def data_frames(stream: int, data: bytes | memoryview, *, ends: bool = False) -> list[bytes | memoryview]:
     """Returns the parts of the DATA frames for `data`, which is not copied."""
-    view, size = memoryview(data), len(data)
-    last = max(size - 1, 0) // PAYLOAD_BYTES_MAX * PAYLOAD_BYTES_MAX  # where the last frame begins
+    size = len(data)
+    if size <= PAYLOAD_BYTES_MAX:
+        return [HEAD.pack(size >> 8, size & 0xFF, DATA, END_STREAM if ends else 0, stream), data]
+    view = memoryview(data)
+    last = (size - 1) // PAYLOAD_BYTES_MAX * PAYLOAD_BYTES_MAX  # where the last frame begins
     full = HEAD.pack(PAYLOAD_BYTES_MAX >> 8, 0, DATA, 0, stream)
     parts: list[bytes | memoryview] = []
     for at in range(0, last, PAYLOAD_BYTES_MAX):

@@ -360,7 +360,8 @@ class Stream:
 
     def _send_last_frame(self) -> None:
         if self._trailers:
-            self.link.send(header_frames(self.number, encoded_once(self._trailers), ends=True))
+            encode = encoded if self._trailers == GRPC_OK else encoded_once
+            self.link.send(header_frames(self.number, encode(self._trailers), ends=True))
         else:
             self.link.send(frame(DATA, END_STREAM, self.number))
         self._on_end()
