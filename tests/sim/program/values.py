@@ -79,7 +79,7 @@ class ValueShape:
 
     @contextlib.contextmanager
     def applied(self) -> Iterator[None]:
-        parts = [module for module in thresholds.modules_with("PART_BYTES") if "values" in module.__name__]
+        parts = [module for module in thresholds.modules_with("PART_BYTES") if "tiered" in module.__name__]
         assert object_format in parts
         with contextlib.ExitStack() as stack:
             for target, name, value in (
@@ -87,7 +87,6 @@ class ValueShape:
                 (offload.Marks, "of", lambda _: self.marks),
                 (offload, "VALUE_BYTES_MIN", self.value_bytes_min),
                 (offload, "PACK_BYTES", self.pack_bytes),
-                (offload, "ENTRY_BYTES", self.pack_bytes),
                 (offload, "ENTRY_BYTES", self.pack_bytes),
                 (offload, "KEYS_AT_ONCE", self.at_once),
                 (offload, "RESERVATION_MS", 2_000),
