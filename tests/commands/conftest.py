@@ -1,3 +1,5 @@
-from tests.embedded.conftest import client, open_node, raftkv_node, raftkv_settings
+"""These tests have the same fixtures as those of embedded nodes."""
 
-__all__ = ["client", "open_node", "raftkv_node", "raftkv_settings"]
+from tests.embedded.conftest import client, open_node, raftkv_node, raftkv_settings, store
+
+__all__ = ["client", "open_node", "raftkv_node", "raftkv_settings", "store"]
