@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
+import msgspec
 from click.core import ParameterSource
 
 from cluster.commands.arguments import Duration
@@ -38,14 +38,15 @@ _CLUSTER_OPTIONS = ("context", "endpoints", "token_file", "ca_file", "cert_file"
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
-@dataclass(slots=True)
-class _ParsedOptions:
+class _ParsedOptions(msgspec.Struct):
     """The connection options that have been parsed so far."""
 
     variables: Mapping[str, str]  # the environment, with the chosen context applied
     # the raw text of each of the `_CLUSTER_OPTIONS` that the user passed
-    options: dict[str, str] = field(default_factory=dict)
-    tls_files: dict[str, Path] = field(default_factory=dict)  # The keys are option names, such as "ca_file".
+    options: dict[str, str] = msgspec.field(default_factory=dict)
+    tls_files: dict[str, Path] = msgspec.field(
+        default_factory=dict
+    )  # The keys are option names, such as "ca_file".
     token_file: Path | None = None
     # The result of `client_settings`. A command may build several clients, but can read a pipe only once.
     settings: dict[str, Any] | None = None

@@ -7,6 +7,9 @@ error's `outcome` says whether the write may have been applied.
 **Threads.** A `Client` and all its parts belong to one event loop in one process, so they need no locks.
 `Connections.adopt_loop` enforces that. Threads can share a `SyncClient`, which hands each call to its loop.
 
+**Records.** Public results are dataclasses. Internal ones are msgspec structs where possible, because each
+dataclass compiles its methods on import, which delays every `raftkv` command by about a millisecond.
+
     asynchronous.py    `Client`, which inherits its methods from:
       reads.py           get, list, history and export
       writes.py          put, delete and their relatives

@@ -104,8 +104,7 @@ class Batches(Mixin):
             await _BatchSender(self._requests, on_result).run(operations)
 
 
-@dataclass(slots=True)
-class _Line:
+class _Line(msgspec.Struct):
     """One operation, encoded as a line of the request's body."""
 
     number: int  # its position in the batch, from 1, and the number in its idempotency key

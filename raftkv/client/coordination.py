@@ -16,12 +16,15 @@ import secrets
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self
 from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
 
 from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import Json, fields_of_key, key_of
@@ -391,8 +394,7 @@ class _State(Enum):
     RELEASING = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class _Block:
+class _Block(msgspec.Struct, frozen=True):
     """An `async with` block that has been granted its lock."""
 
     task: asyncio.Task[Any]

@@ -21,8 +21,9 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from raftkv.client.encoding import Json, key_bytes
 from raftkv.client.headroom import Size
@@ -32,8 +33,7 @@ _SYNTAX_BYTES: Final = 400  # an upper bound for the JSON around the keys and th
 _ESCAPE_BYTES: Final = 6  # JSON may need this many for one byte of a key
 
 
-@dataclass(slots=True)
-class Pair:
+class Pair(msgspec.Struct):
     source: Item
     destination: str
     existing: Item | None  # The destination's current item, if it exists.
@@ -64,11 +64,10 @@ class Pair:
         return _SYNTAX_BYTES + _ESCAPE_BYTES * names + 2 * len(source.content_type) + value
 
 
-@dataclass(slots=True)
-class Step:
+class Step(msgspec.Struct):
     """If `is_upload`, it has one pair, whose value fits into no transaction and needs its own request."""
 
-    pairs: list[Pair] = field(default_factory=list)
+    pairs: list[Pair] = msgspec.field(default_factory=list)
     is_upload: bool = False
     operations: int = 0
     body_bytes: int = 0

@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -40,12 +39,11 @@ CONTEXT_VARIABLES: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Contexts:
+class Contexts(msgspec.Struct, frozen=True):
     """The stored clusters, each as the variables that it stands for. `current` is "" if none is in use."""
 
     current: str = ""
-    by_name: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    by_name: Mapping[str, Mapping[str, str]] = msgspec.field(default_factory=dict)
 
 
 def contexts_file(variables: Mapping[str, str]) -> Path:

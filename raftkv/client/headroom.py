@@ -11,9 +11,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Literal, NamedTuple
+
+import msgspec
 
 from raftkv.client.encoding import Json, key_bytes, key_of
 from raftkv.client.responses import BadRequest, ClientError, NotARaftkv, OverQuota, Problem, error_of
@@ -55,8 +57,7 @@ class Size(NamedTuple):
         return max(self) > 0
 
 
-@dataclass(slots=True)
-class _Limit:
+class _Limit(msgspec.Struct):
     prefix: bytes
     measure: Measure
     remaining: int  # This is negative if a quota was lowered below the current usage.

@@ -8,9 +8,11 @@ import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from http import HTTPStatus
 from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from raftkv.client.coordination import Coordination
 from raftkv.client.durations import seconds_text
@@ -86,8 +88,7 @@ class Claim(NamedTuple):
     renewed_at: float  # The lease's TTL started no earlier than this time on the `now_s` clock.
 
 
-@dataclass(frozen=True, slots=True)
-class RetryPolicy:
+class RetryPolicy(msgspec.Struct, frozen=True):
     """How often and how soon a job is retried. Raises ValueError."""
 
     attempts_max: int | None  # None means no limit.

@@ -18,11 +18,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 from http import HTTPStatus
 from random import Random
 from urllib.parse import urlsplit
+
+import msgspec
 
 from raftkv.client.responses import (
     NO_STATUS,
@@ -49,20 +51,17 @@ BACKOFF_DOUBLINGS_MAX = 16  # A watch may retry for ever, and the power would ov
 RETRY_AFTER_SECONDS_MAX = 5.0
 
 
-@dataclass(frozen=True, slots=True)
-class Accept:
+class Accept(msgspec.Struct, frozen=True):
     """The response is final and successful."""
 
 
-@dataclass(frozen=True, slots=True)
-class Again:
+class Again(msgspec.Struct, frozen=True):
     """Retry after `delay_s`. The caller chooses the node."""
 
     delay_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class Fail:
+class Fail(msgspec.Struct, frozen=True):
     """Give up, and raise the error."""
 
     error: ClientError

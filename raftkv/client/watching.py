@@ -88,8 +88,7 @@ class Change:
         return None if self.item is None else self.item.value
 
 
-@dataclass(frozen=True, slots=True)
-class Update:
+class Update(msgspec.Struct, frozen=True):
     """Everything that happened to a prefix in one revision, which may be nothing. If `is_listing`, the
     changes are puts of all keys that exist, and replace whatever came before."""
 
@@ -132,8 +131,7 @@ class Lineage:
             after = None
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
+class Progress(msgspec.Struct, frozen=True):
     """How much of which stream has arrived."""
 
     response: aiohttp.ClientResponse
@@ -171,8 +169,7 @@ class OpenWatch:
             self.leave_if_still_at(self._stalled_at)
 
 
-@dataclass(frozen=True, slots=True)
-class _Silence:
+class _Silence(msgspec.Struct, frozen=True):
     """A period in which no call of `changed` got a response, on the event loop's clock."""
 
     since: float
@@ -232,7 +229,7 @@ class Watching(Mixin):
             query["glob"] = glob
         if previous:
             query["previous"] = "true"
-        position = replace(_Position.at(after), reports_progress=progress)
+        position = msgspec.structs.replace(_Position.at(after), reports_progress=progress)
         return _Changes(
             lambda: _watch(self._requests, query, position, initial=initial, timeout_s=timeout_s),
             # A watch that begins "now" would miss what happens until its next attempt.
@@ -341,8 +338,7 @@ class _Cursor(NamedTuple):
         return f"{self.revision}.{self.changes}" if self.changes else str(self.revision)
 
 
-@dataclass(slots=True)
-class _Position:
+class _Position(msgspec.Struct):
     """What a watch has delivered.
 
     An initial listing that is interrupted starts again at a later revision. If a key was delivered before and
@@ -354,11 +350,11 @@ class _Position:
     # The cursor of an earlier watch, which may have stopped partway through a revision.
     resumes_at: _Cursor | None = None
     has_started: bool = False  # whether a node has ever accepted the watch
-    listed: set[str] = field(default_factory=set)  # the keys of the listing that is in progress
-    listed_before: set[str] = field(default_factory=set)  # the keys of listings that were interrupted
+    listed: set[str] = msgspec.field(default_factory=set)  # the keys of the listing that is in progress
+    listed_before: set[str] = msgspec.field(default_factory=set)  # the keys of listings that were interrupted
     listing_cursor: str = ""  # The cursor of the last item that the first listing delivered.
     reports_progress: bool = False
-    lineage: Lineage = field(default_factory=Lineage)
+    lineage: Lineage = msgspec.field(default_factory=Lineage)
 
     @classmethod
     def at(cls, after: int | str | bytes | None) -> _Position:

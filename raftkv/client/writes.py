@@ -10,10 +10,12 @@ The client never checks a condition itself. The cluster does, atomically with th
 from __future__ import annotations
 
 import io
-from dataclasses import replace
 from http import HTTPStatus
-from typing import IO, Any, Final, NamedTuple, cast
+from typing import IO, Any, Final, cast
 from uuid import UUID
+
+import msgspec
+from msgspec.structs import replace
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.durations import Duration, seconds_text
@@ -295,7 +297,7 @@ def key_lifetime(idempotency_key: str | UUID | None, ttl_s: Duration | None) -> 
     return {"idempotency_ttl": seconds_text(ttl_s)}
 
 
-class _Conditions(NamedTuple):
+class _Conditions(msgspec.Struct, frozen=True):
     """What must hold for a write to be applied, as `put` describes it. None means no condition."""
 
     if_revision: int | None = None

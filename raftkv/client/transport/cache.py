@@ -18,7 +18,9 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
+
+import msgspec
 
 from raftkv.client.responses import Value
 
@@ -26,15 +28,13 @@ ENTRY_BYTES = 400  # the estimated overhead of an entry, excluding its key and v
 CHARACTER_BYTES_MAX = 4  # Python stores a character in at most this many bytes.
 
 
-@dataclass(slots=True)
-class _CacheEntry:
+class _CacheEntry(msgspec.Struct):
     value: Value | None  # None: the key was missing
     current_at: float  # When the value was last known to be current, by the cache's clock.
     current_revision: int  # a store revision at which the key had this value
 
 
-@dataclass(slots=True, eq=False)
-class PendingRead:
+class PendingRead(msgspec.Struct, eq=False):
     """A linearizable read in flight. `known` is the cached value to revalidate."""
 
     key: str

@@ -15,11 +15,11 @@ import base64
 import errno
 import hashlib
 import re
-from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
 
 import aiohttp
+from msgspec.structs import replace
 
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.responses import (

@@ -16,9 +16,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
+
+import msgspec
 
 from raftkv.client.responses import OutcomeUnknown, Response, Unavailable, is_proxy_outage
 from raftkv.client.retry import ATTEMPT_TIMED_OUT, REPEAT, Accept, Again, Attempts, Fail, Step
@@ -41,8 +42,7 @@ class Pace(Enum):
     URGENT = auto()  # A late response is worthless, as for the renewal of a lease.
 
 
-@dataclass(slots=True, kw_only=True)
-class Policy:
+class Policy(msgspec.Struct, kw_only=True):
     """Where and when one call makes its attempts."""
 
     deadline: float

@@ -9,17 +9,17 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 SUSPECT_SECONDS: Final = 0.05  # A shorter silence says nothing about a node.
 AVOIDED_S: Final = 30.0  # how long a leader that did not respond gets its writes through a follower
 LATENCY_SAMPLES: Final = 4  # A node counts as slow if this many consecutive responses were.
 
 
-@dataclass(slots=True)
-class _Observations:
-    latencies_s: deque[float] = field(default_factory=lambda: deque([0.0], LATENCY_SAMPLES))
+class _Observations(msgspec.Struct):
+    latencies_s: deque[float] = msgspec.field(default_factory=lambda: deque([0.0], LATENCY_SAMPLES))
     responded_at: float = -math.inf
     # The start of the current period in which the node has responded to no request.
     silent_since: float = math.inf

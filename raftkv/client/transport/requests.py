@@ -31,7 +31,7 @@ import re
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from random import Random
@@ -108,15 +108,14 @@ _NEGATIVE_RESULTS: Final = (HTTPStatus.NOT_MODIFIED, HTTPStatus.NOT_FOUND, HTTPS
 Query = Mapping[str, str | int]
 
 
-@dataclass(slots=True)  # It is never changed, but a frozen one is much slower to create.
-class Request:
+class Request(msgspec.Struct, frozen=True):
     """A request that can be sent to any node. `path` is already percent-encoded."""
 
     method: str
     path: str
-    query: Query = field(default_factory=dict)
+    query: Query = msgspec.field(default_factory=dict)
     body: bytes = b""
-    headers: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     wait_s: float = 0.0  # how long it asks the node to wait for something
     sequence: KeySequence | None = None  # the counter that numbered its idempotency key, if that is automatic
     # Makes `send` and `poll` wait beyond their deadline while a response is arriving. Each part calls it.
@@ -155,7 +154,7 @@ class Request:
         if not self.has_adjustable_limits:
             return self
         body = self.body and msgspec.json.encode(limits.fit(msgspec.json.decode(self.body)))
-        return replace(self, query=limits.fit(self.query), body=body)
+        return msgspec.structs.replace(self, query=limits.fit(self.query), body=body)
 
     @property
     def target(self) -> str:
@@ -200,8 +199,7 @@ def _slots(count: int, kind: str, code: str = CLIENT_LIMIT) -> Slots:
     return Slots(count, transient(code, detail))
 
 
-@dataclass(frozen=True, slots=True)
-class _Mode:
+class _Mode(msgspec.Struct, frozen=True):
     """How a kind of request is sent; see the table above."""
 
     pace: Pace = Pace.RELAXED
@@ -218,7 +216,7 @@ _READ: Final = _Mode(Pace.PROMPT, hedges=True)
 _READ_ONCE: Final = _Mode(retries=False)
 _RENEW: Final = _Mode(Pace.URGENT, Purpose.RENEWAL, hedges=True, to_leader=True)
 _KEYED_WRITE: Final = _Mode(Pace.PROMPT, hedges=True, writes=True, to_leader=True)
-_NUMBERED_WRITE: Final = replace(_KEYED_WRITE, is_numbered=True)
+_NUMBERED_WRITE: Final = msgspec.structs.replace(_KEYED_WRITE, is_numbered=True)
 _WRITE_ONCE: Final = _Mode(writes=True, to_leader=True)
 _POLL: Final = _Mode(retries=False, to_leader=True)
 
@@ -473,7 +471,7 @@ class Requests:
         The state for retries is set up only once the first attempt has failed or is slow."""
         state = self._loop_state()
         if request.waits_on_node:
-            mode = replace(mode, pace=Pace.RELAXED, purpose=Purpose.WAIT)
+            mode = msgspec.structs.replace(mode, pace=Pace.RELAXED, purpose=Purpose.WAIT)
         slots, called_at = state.slots_for(request, mode), state.loop.time()
         try:
             now = await slots.acquire(deadline)

@@ -12,10 +12,12 @@ import os
 import secrets
 import threading
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import IO, Final
 from uuid import UUID
+
+import msgspec
+from msgspec.structs import replace
 
 from raftkv.client.durations import Duration
 from raftkv.client.encoding import idempotency_text
@@ -138,8 +140,7 @@ def _with_upload_headers(request: Request, size: int | None, idempotency_key: st
     return replace(request, headers=headers)
 
 
-@dataclass(frozen=True, slots=True)
-class _Progress:
+class _Progress(msgspec.Struct, frozen=True):
     """How far an upload has come. Only bytes that no earlier attempt has sent extend its deadline. Otherwise
     an upload that never gets a response would be retried indefinitely."""
 
@@ -148,8 +149,7 @@ class _Progress:
     sent: int = 0  # the most bytes that one attempt has sent
 
 
-@dataclass(frozen=True, slots=True)
-class _FailedAttempt:
+class _FailedAttempt(msgspec.Struct, frozen=True):
     """An attempt that ended without a response."""
 
     detail: str
