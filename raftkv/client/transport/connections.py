@@ -232,14 +232,14 @@ class Connections:
         return response
 
     async def _read_response(self, response: aiohttp.ClientResponse, link: Link) -> Response:
-        pieces = []
+        body = io.BytesIO()  # Joining the pieces would take twice the memory, and with it more page faults.
         async with response:
             while not response.content.is_eof():
-                pieces.append(await response.content.readany())
+                body.write(await response.content.readany())
                 link.note_progress()
-            body = b"".join([*pieces, await response.read()]) if pieces else await response.read()
+            body.write(await response.read())
         is_outdated = self.credentials.are_outdated(link.credentials, response.status)
-        return Response(response.status, _headers_of(response), body, None, is_outdated)
+        return Response(response.status, _headers_of(response), body.getvalue(), None, is_outdated)
 
     async def look_up(self, origin: str, timeout_s: float) -> None:
         """Waits up to `timeout_s` for the node's host name to be resolved. A request would wait only briefly
@@ -252,11 +252,11 @@ class Connections:
         """Returns the session of that `Pool`."""
         self.adopt_loop()
         pool = Pool(fresh, purpose)
-        if pool not in self._sessions:
+        if (session := self._sessions.get(pool)) is None:
             tls = self.credentials.current().tls
-            self._sessions[pool] = open_session(self._headers, tls, self._resolver, pool)
-            self.is_instrumented = is_instrumented(self._sessions[pool])
-        return self._sessions[pool]
+            session = self._sessions[pool] = open_session(self._headers, tls, self._resolver, pool)
+            self.is_instrumented = is_instrumented(session)
+        return session
 
     def adopt_loop(self) -> asyncio.AbstractEventLoop:
         """Returns the running loop, and moves to it if the previous one is closed, as after `asyncio.run`.

@@ -36,7 +36,7 @@ from functools import partial
 from http import HTTPStatus
 from random import Random
 from typing import Final, NamedTuple
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 from uuid import UUID
 from weakref import WeakSet
 
@@ -158,7 +158,10 @@ class Request(msgspec.Struct, frozen=True):
 
     @property
     def target(self) -> str:
-        return f"{self.path}?{urlencode(self.query, quote_via=quote)}" if self.query else self.path
+        if not self.query:
+            return self.path
+        query = "&".join([f"{name}={_quoted(value)}" for name, value in self.query.items()])
+        return f"{self.path}?{query}"
 
     @property
     def is_for_one_key(self) -> bool:
@@ -597,6 +600,14 @@ def requests_of(client: Mixin) -> Requests:
     """Returns a client's `Requests`, for what is built on a client, such as locks, queues and replicas.
     As an attribute, it would be part of the client's public API."""
     return client._requests
+
+
+def _quoted(value: str | bytes | int) -> str:
+    """Percent-encodes a query parameter. Most need no encoding, which `quote` is slow to find out."""
+    if isinstance(value, bytes):
+        return quote(value, safe="")
+    text = str(value)
+    return text if text.isascii() and text.isalnum() else quote(text, safe="")
 
 
 def _is_watch(response: aiohttp.ClientResponse) -> bool:

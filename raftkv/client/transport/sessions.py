@@ -25,10 +25,11 @@ from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
 from time import monotonic
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 import aiohttp
+import msgspec
 from aiohttp.abc import AbstractResolver
 
 from raftkv.client.credentials import Credentials
@@ -51,7 +52,7 @@ class Purpose(Enum):
     WAIT = auto()  # It lasts until something happens, as a watch or a long poll does.
 
 
-class Pool(NamedTuple):
+class Pool(msgspec.Struct, frozen=True):
     """A kind of connection. Each has a session of its own."""
 
     fresh: bool  # Each connection serves one request.
