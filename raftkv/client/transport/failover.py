@@ -120,8 +120,7 @@ class Failover:
             waiter = self._loop.create_future()
             for attempt in self._open:
                 attempt.waiter = waiter
-            await asyncio.wait([waiter], timeout=due_at - self._loop.time())
-            if not waiter.done():
+            if not await _is_woken_before(waiter, due_at):
                 waited_until = due_at
 
     def _due_at(self) -> float:
@@ -253,6 +252,23 @@ class Failover:
 
     def _describe(self, attempt: Attempt) -> str:
         return f"{self._method} {attempt.origin}: {ATTEMPT_TIMED_OUT}"
+
+
+async def _is_woken_before(waiter: asyncio.Future[None], due_at: float) -> bool:
+    """Like `asyncio.wait`, which needs a second future and one more iteration of the event loop."""
+    is_due = False
+
+    def expire() -> None:
+        nonlocal is_due
+        if is_due := not waiter.done():
+            waiter.set_result(None)
+
+    timer = waiter.get_loop().call_at(due_at, expire)
+    try:
+        await waiter
+    finally:
+        timer.cancel()
+    return not is_due
 
 
 def _is_result(step: Step) -> bool:
