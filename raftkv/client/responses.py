@@ -254,8 +254,7 @@ def deadline_exceeded() -> Unavailable:
     return Unavailable(transient("deadline", DEADLINE_DETAIL))
 
 
-@dataclass(slots=True)  # It is never changed, but a frozen one is much slower to create.
-class Response:
+class Response(msgspec.Struct):
     """An HTTP response. The names in `headers` are in lower case. A large value is not in `body`: the
     receiver must read or close `stream`."""
 

@@ -34,6 +34,7 @@ from raftkv.client.transport.uploads import STREAMED_BYTES_MIN, Source, upload
 from raftkv.system.threads import in_thread
 
 _BINARY: Final = "application/octet-stream"
+_CREATED: Final = HTTPStatus.CREATED.value  # Looking up an enum member is slow.
 
 
 class Writes(Mixin):
@@ -86,12 +87,8 @@ class Writes(Mixin):
         request = _write_request("PUT", key, query, conditions, content_type or _BINARY)
         response = await self._write_key(key, request, idempotency_key, idempotency_ttl_s, timeout_s, body)
         document = response.json()
-        return Written(
-            revision=integer_of(document, "revision"),
-            created=response.status == HTTPStatus.CREATED,
-            previous=_previous(document),
-            replayed=response.replayed,
-        )
+        created = response.status == _CREATED
+        return Written(integer_of(document, "revision"), created, _previous(document), response.replayed)
 
     async def put_json(
         self,
@@ -281,9 +278,8 @@ class Writes(Mixin):
         if isinstance(body, Source):
             with self._requests.writing(key):
                 return await upload(self._requests, request, body, idempotency_key, timeout_s)
-        request = Request(request.method, request.path, request.query, body, request.headers)
         return await self._requests.write(
-            request, key=key, idempotency_key=idempotency_key, timeout_s=timeout_s
+            replace(request, body=body), key=key, idempotency_key=idempotency_key, timeout_s=timeout_s
         )
 
 

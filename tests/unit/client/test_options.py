@@ -13,6 +13,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+import msgspec
 import pytest
 
 from raftkv.client import (
@@ -366,7 +367,7 @@ async def test_each_field_of_a_writes_response_reaches_the_caller(flag: bool) ->
     previous = {name: getattr(item, name) for name in Item.__match_args__ if name != "value"}
     document = {"revision": 5, "deleted": 6, "length": 7, "value": 8, "responses": [None], "prev": previous}
     response = ok({"raftkv-replayed": "true"} if flag else {}, more=not flag, succeeded=not flag, **document)
-    client = scripted(replace(response, status=200 if flag else 201)).client
+    client = scripted(msgspec.structs.replace(response, status=200 if flag else 201)).client
     for method, expected in {
         "put": Written(5, not flag, item),
         "put_json": Written(5, not flag, item),
