@@ -18,6 +18,7 @@ import io
 import logging
 import os
 import re
+import sys
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
@@ -30,7 +31,7 @@ from contextlib import (
     contextmanager,
 )
 from datetime import timedelta
-from functools import lru_cache, partial, wraps
+from functools import cache, lru_cache, partial, wraps
 from types import GeneratorType, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
@@ -417,14 +418,24 @@ def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable
     # `unittest.mock` would follow `__wrapped__`, and take the method for a coroutine. Without that link,
     # nobody could find the module in which the annotations have their meaning.
     del call.__dict__["__wrapped__"]
-    call.__annotations__ = inspect.get_annotations(method, eval_str=True)
+    call.__annotations__ = {
+        name: _evaluated(text, method.__module__) for name, text in method.__annotations__.items()
+    }
     signature = inspect.signature(method)
-    returned = str(signature.return_annotation).removeprefix("Async")
+    if (returned := str(signature.return_annotation)).startswith("Async"):
+        signature = signature.replace(return_annotation=returned.removeprefix("Async"))
     # `inspect.signature` reads this attribute, which the type of a function does not declare.
-    call.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
-    text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", method.__doc__ or "")  # (await f()).x becomes f().x
+    call.__signature__ = signature  # type: ignore[attr-defined]
+    text = method.__doc__ or ""
+    if "(await " in text:
+        text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", text)  # (await f()).x becomes f().x
     call.__doc__ = text.replace("await ", "").replace("async ", "")
     return call
+
+
+@cache  # Most annotations occur many times, and every command waits for this module.
+def _evaluated(annotation: object, module: str) -> Any:
+    return eval(annotation, vars(sys.modules[module])) if isinstance(annotation, str) else annotation
 
 
 def with_signature_of(
