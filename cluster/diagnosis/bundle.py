@@ -28,7 +28,7 @@ from typing import Any
 
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client, ClientError
-from raftkv.config.setting import ENVIRONMENT_PREFIX
+from raftkv.config import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.system.text_files import read_text
 

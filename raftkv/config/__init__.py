@@ -11,3 +11,5 @@ manual, and these must never disagree.
     deprecated.py   keeps the settings of earlier releases working
     variables.py    warns about misspelled variables
 """
+
+ENVIRONMENT_PREFIX = "RAFTKV_"

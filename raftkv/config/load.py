@@ -26,6 +26,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from raftkv.access.secret import HASHED_TOKEN
+from raftkv.config import ENVIRONMENT_PREFIX
 from raftkv.config.deprecated import DEPRECATED, SnapshotRetention, deprecation_warnings, snapshot_retention
 from raftkv.config.kinds import format_size
 from raftkv.config.limits import (
@@ -44,7 +45,6 @@ from raftkv.config.secrets import (
     read_bootstrap_token,
     read_secret_source,
 )
-from raftkv.config.setting import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SECRETS, SETTING_BY_NAME, SETTINGS, Settings
 from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import MISSING, dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
+from raftkv.config import ENVIRONMENT_PREFIX
 from raftkv.config.kinds import SWITCH, Kind
 from raftkv.errors import ConfigError
-
-ENVIRONMENT_PREFIX: Final = "RAFTKV_"
 
 
 @dataclass(frozen=True, slots=True)

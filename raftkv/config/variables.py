@@ -1,21 +1,12 @@
-"""Finds `RAFTKV_*` environment variables that nothing reads, which are usually typos."""
-
-from __future__ import annotations
-
-import difflib
 import re
 from collections.abc import Iterable
 from typing import Final
 
-from raftkv.config.deprecated import DEPRECATED
-from raftkv.config.setting import ENVIRONMENT_PREFIX
-from raftkv.config.settings import SECRETS, SETTINGS
+from raftkv.config import ENVIRONMENT_PREFIX
 
-# Names without the prefix, which would make all of them look alike.
-_KNOWN: Final = frozenset(
+# The variables that are no settings of a node. They lack the prefix, which would make all of them look alike.
+_NOT_SETTINGS: Final = frozenset(
     {
-        *(setting.name.upper() for setting in (*SETTINGS, *DEPRECATED)),
-        *(name.upper() for name in ("config", *SECRETS)),
         *("ENDPOINTS", "CONTEXT", "TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE"),  # for clients
         *("LOCK", "LOCK_TOKEN", "RUNNING", "RECOVERING"),  # set by `raftkv lock` and by the chart
         *("IMAGE", "CEPH_IMAGE", "PROMETHEUS_IMAGE", "COMPOSE", "DOCKER", "RELEASE"),  # for compose, scripts
@@ -24,7 +15,7 @@ _KNOWN: Final = frozenset(
     }
 )
 # Kubernetes sets these for services whose names begin with raftkv. Compose reads RAFTKV_PORT_N1 and so on.
-_KUBERNETES_SERVICE_VARIABLE: Final = re.compile(r"(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|PORT|PORT_N?\d+\w*)")
+_KUBERNETES_SERVICE_VARIABLE: Final = r"(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|PORT|PORT_N?\d+\w*)"
 
 
 def unknown_variable_warnings(variables: Iterable[str]) -> list[str]:
@@ -32,9 +23,21 @@ def unknown_variable_warnings(variables: Iterable[str]) -> list[str]:
     warnings = []
     for variable in sorted(variables):
         name = variable.removeprefix(ENVIRONMENT_PREFIX)
-        if name == variable or name in _KNOWN or _KUBERNETES_SERVICE_VARIABLE.fullmatch(name):
+        if name == variable or name in _NOT_SETTINGS or re.fullmatch(_KUBERNETES_SERVICE_VARIABLE, name):
             continue
-        suggestions = difflib.get_close_matches(name.upper(), _KNOWN, n=1)
-        hint = f"; did you mean {ENVIRONMENT_PREFIX}{suggestions[0]}?" if suggestions else ""
-        warnings.append(f"unknown environment variable {variable} is ignored{hint}")
+        if name not in (known := _NOT_SETTINGS | _setting_names()):
+            from difflib import get_close_matches
+
+            suggestions = get_close_matches(name.upper(), known, n=1)
+            hint = f"; did you mean {ENVIRONMENT_PREFIX}{suggestions[0]}?" if suggestions else ""
+            warnings.append(f"unknown environment variable {variable} is ignored{hint}")
     return warnings
+
+
+def _setting_names() -> set[str]:
+    """Imports the settings only now, because that would take a tenth of the time of a client command."""
+    from raftkv.config.deprecated import DEPRECATED
+    from raftkv.config.settings import SECRETS, SETTINGS
+
+    names = (setting.name for setting in (*SETTINGS, *DEPRECATED))
+    return {name.upper() for name in (*names, "config", *SECRETS)}

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
+from raftkv.config import ENVIRONMENT_PREFIX
 from raftkv.config.deprecated import DEPRECATED
 from raftkv.config.load import Config, load
-from raftkv.config.setting import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SECRETS, SETTING_BY_NAME
 from raftkv.errors import ConfigError, Fatal
 from raftkv.peers import identity

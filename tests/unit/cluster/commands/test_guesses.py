@@ -135,7 +135,9 @@ from raftkv.net.tls.contexts import system_context
 assert not _SSL_CONTEXT_VERIFIED.get_ca_certs()
 assert system_context().get_ca_certs()  # An https endpoint still gets them.
 print(*sys.modules)"""
-    # With any of these variables, the command loads the settings, to warn of one that is misspelled.
+    # With a variable of a node, the command loads the settings, to warn of one that is misspelled.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
+    environment |= {"RAFTKV_ENDPOINTS": "127.0.0.1:8400", "RAFTKV_SERVICE_HOST": "127.0.0.1"}
     output = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
     assert not {"cluster.formats", "cluster.migration", "raftkv.kv", "rich", "difflib"} & set(output.split())
+    assert "raftkv.config.settings" not in output.split()
