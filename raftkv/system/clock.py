@@ -7,6 +7,8 @@ deadlines from durations.
 On Linux, CLOCK_MONOTONIC stops during a suspend. After an hour's suspend, a node would consider buffered
 requests new, its last contact with the leader recent, and its read lease valid. A suspend goes unnoticed on
 systems without CLOCK_BOOTTIME, such as macOS. So does the pause of a virtual machine by its host.
+
+The client imports this module, so it is not compiled. Every command would have to load the compiled library.
 """
 
 from __future__ import annotations
