@@ -108,6 +108,9 @@ class _ProgressFile:
 @contextmanager
 def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
     """Yields a function that takes the number of bytes done. `total` is None for a pipe."""
+    if not sys.stderr.isatty() or (total is not None and total <= BLOCK_BYTES):
+        yield lambda _done: None
+        return
     bar = click.progressbar(
         # Click needs a length or an iterable. An endless one gives a bar without a percentage.
         itertools.count() if total is None else None,
@@ -119,7 +122,7 @@ def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
     with ExitStack() as stack:
 
         def on_progress(done: int) -> None:
-            if sys.stderr.isatty() and done > BLOCK_BYTES:
+            if done > BLOCK_BYTES:
                 if not bar.entered:
                     stack.enter_context(bar)
                 bar.update(done - bar.pos, done)
