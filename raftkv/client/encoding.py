@@ -25,9 +25,10 @@ import msgspec
 
 from raftkv.client.durations import seconds_text
 from raftkv.client.responses import Item, not_a_raftkv
-from raftkv.model import key_fields
 
 Json = dict[str, Any]
+
+BINARY: Final = "application/octet-stream"  # the default content type
 
 # The fields of operations and comparisons that hold keys, each as text or as NAME_base64.
 _KEY_FIELDS: Final = ("key", "prefix", "start", "end")
@@ -44,7 +45,11 @@ def key_text(key: bytes) -> str:
 
 def fields_of_key(key: str, name: str = "key") -> dict[str, str]:
     """Returns `{"key": …}` if the key is UTF-8, else `{"key_base64": …}`."""
-    return key_fields(key_bytes(key), name)
+    raw = key_bytes(key)
+    try:
+        return {name: raw.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(raw).decode()}
 
 
 def fields_of_keys(**keys: str | None) -> dict[str, str]:
@@ -110,7 +115,9 @@ class _Page(msgspec.Struct):
 
 
 _decode_page: Final = msgspec.json.Decoder(_Page).decode
-_UnfrozenItem: Final = dataclasses.make_dataclass("_UnfrozenItem", Item.__match_args__, slots=True)
+_UnfrozenItem: Final = dataclasses.make_dataclass(
+    "_UnfrozenItem", Item.__match_args__, slots=True, eq=False, repr=False
+)
 
 
 def page_of(body: bytes) -> tuple[list[Item], str]:

@@ -17,11 +17,10 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from raftkv.client.encoding import Json, key_bytes, key_of
+from raftkv.client.encoding import BINARY, Json, key_bytes, key_of
 from raftkv.client.responses import BadRequest, ClientError, NotARaftkv, OverQuota, Problem, error_of
 from raftkv.client.transport.requests import Mixin, requests_of
 from raftkv.errors import QuotaExceeded
-from raftkv.model import DEFAULT_CONTENT_TYPE
 
 Measure = Literal["keys", "bytes", "stored_bytes"]
 
@@ -45,9 +44,9 @@ class Size(NamedTuple):
     stored_bytes: int = 0  # The cluster-wide limit also counts the content type.
 
     @classmethod
-    def of(cls, key: str, value_bytes: int, content_type: str = DEFAULT_CONTENT_TYPE) -> Size:
+    def of(cls, key: str, value_bytes: int, content_type: str = BINARY) -> Size:
         size = len(key_bytes(key)) + value_bytes
-        return cls(1, size, size + (0 if content_type == DEFAULT_CONTENT_TYPE else len(content_type)))
+        return cls(1, size, size + (0 if content_type == BINARY else len(content_type)))
 
     def __sub__(self, old: Size) -> Size:
         return Size(self.keys - old.keys, self.bytes - old.bytes, self.stored_bytes - old.stored_bytes)

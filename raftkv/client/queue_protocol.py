@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from raftkv.client.coordination import Coordination
 from raftkv.client.durations import seconds_text
-from raftkv.client.encoding import Json, fields_of_key, key_of, value_of
+from raftkv.client.encoding import BINARY, Json, fields_of_key, key_of, value_of
 from raftkv.client.reads import Reads
 from raftkv.client.responses import ClientError, PreconditionFailed, integer_of
 from raftkv.client.transactions import Compare, Transactions
@@ -126,7 +126,7 @@ class QueueRequests:
         self._attempts_max = policy.attempts_max and math.ceil(min(policy.attempts_max, _ATTEMPTS_LIMIT))
 
     async def add(self, value: bytes) -> int:
-        headers = {"Content-Type": "application/octet-stream"}
+        headers = {"Content-Type": BINARY}
         response = await self._requests.write(Request("POST", "/v1/queues/add", self._query, value, headers))
         return integer_of(response.json(), "id")
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftkv.client.coordination import Fence, fence
 from raftkv.client.durations import Duration, seconds_text
-from raftkv.client.encoding import Json, bytes_of, fields_of_key, item_of, json_bytes
+from raftkv.client.encoding import BINARY, Json, bytes_of, fields_of_key, item_of, json_bytes
 from raftkv.client.responses import (
     Appended,
     Deleted,
@@ -33,7 +33,6 @@ from raftkv.client.transport.requests import Mixin, Query, Request, at_key
 from raftkv.client.transport.uploads import STREAMED_BYTES_MIN, Source, upload
 from raftkv.system.threads import in_thread
 
-_BINARY: Final = "application/octet-stream"
 _CREATED: Final = HTTPStatus.CREATED.value  # Looking up an enum member is slow.
 
 
@@ -84,7 +83,7 @@ class Writes(Mixin):
         query |= _lifetime(ttl_s, lease)
         body = await _body_of(value)
         conditions = _Conditions(if_revision, if_exists, lock)
-        request = _write_request("PUT", key, query, conditions, content_type or _BINARY)
+        request = _write_request("PUT", key, query, conditions, content_type or BINARY)
         response = await self._write_key(key, request, idempotency_key, idempotency_ttl_s, timeout_s, body)
         document = response.json()
         created = response.status == _CREATED
@@ -172,7 +171,7 @@ class Writes(Mixin):
         14
         """
         conditions = _Conditions(if_revision, if_exists, lock)
-        request = _write_request("POST", key, {"op": "append", **_lifetime(ttl_s)}, conditions, _BINARY)
+        request = _write_request("POST", key, {"op": "append", **_lifetime(ttl_s)}, conditions, BINARY)
         response = await self._write_key(
             key, request, idempotency_key, idempotency_ttl_s, timeout_s, bytes_of(value)
         )

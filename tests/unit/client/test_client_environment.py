@@ -109,7 +109,7 @@ def test_a_key_without_its_certificate_is_rejected(environment: pytest.MonkeyPat
 # --- imports -----------------------------------------------------------------------------------------------
 
 ALLOWED_MODULES = {
-    *("raftkv", "raftkv.errors", "raftkv.model", "raftkv.net.resolver", "raftkv.system.futures"),
+    *("raftkv", "raftkv.errors", "raftkv.net.resolver", "raftkv.system.futures"),
     *("raftkv.system", "raftkv.system.clock", "raftkv.system.text_files", "raftkv.system.threads"),
     *("raftkv.net", "raftkv.net.tls", "raftkv.net.tls.contexts"),
 }
