@@ -79,7 +79,12 @@ class ValueShape:
 
     @contextlib.contextmanager
     def applied(self) -> Iterator[None]:
-        parts = [module for module in thresholds.modules_with("PART_BYTES") if "tiered" in module.__name__]
+        # Other modules have a constant of their own by that name.
+        parts = [
+            module
+            for module in thresholds.modules_with("PART_BYTES")
+            if module.PART_BYTES is object_format.PART_BYTES
+        ]
         assert object_format in parts
         with contextlib.ExitStack() as stack:
             for target, name, value in (
