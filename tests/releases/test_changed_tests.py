@@ -127,6 +127,14 @@ def test_an_import_may_follow_only_a_listed_move(package, expected, tmp_path, mo
     assert changed_tests(released, today, FILE) == expected
 
 
+@pytest.mark.parametrize(("call", "is_selected"), [("request.getfixturevalue", True), ("print", False)])
+def test_a_string_names_a_fixture_only_if_the_test_looks_fixtures_up(call, is_selected, tmp_path):
+    released, today = (tree(tmp_path / name, "[404]", f"{call}(NAME); NAME = 'token'") for name in "ab")
+    fixtures = today / "tests/api/conftest.py"
+    fixtures.write_text(fixtures.read_text().replace("reader", "admin"))
+    assert ("test_get" in changed_tests(released, today, FILE)) == is_selected
+
+
 def test_a_test_that_looks_up_globals_depends_on_its_whole_module(tmp_path):
     released, today = (
         tree(tmp_path / str(status), "201", f"globals()['STATUS']\nSTATUS = {status}")

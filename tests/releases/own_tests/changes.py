@@ -36,6 +36,7 @@ WHOLE_MODULE = "*"
 # For example, `Path(__file__).parents[2] / 'docs' / 'api.md'`.
 _LITERAL_PATH = re.compile(r"Path\(__file__\)(?:\.resolve\(\))?\.parent(?:s\[(\d)]|\b)((?: / '[\w./-]+')*)")
 _LEAVES_A_PATH = re.compile(r"\.(parents?|with_name|with_stem|with_suffix)\b|dirname|['/]\.\.['/]")
+_FIXTURE_BY_STRING = re.compile("usefixtures|getfixturevalue|fixturenames")
 
 Place = tuple[str, str]  # a module's path within its source tree, and a name in that module
 
@@ -101,32 +102,38 @@ def _used_by(root: Path, file: Path, test: str) -> dict[Place, str]:
     """Returns the source of every name that the test can reach."""
     with_fixtures = [str(file), *(str(folder / "conftest.py") for folder in file.parents)]
     pending = [(str(file), test), *((module, IMPLICIT) for module in with_fixtures)]
-    used = {}
+    used, strings, takes_strings = {}, set(), False
     while pending:
         if (place := pending.pop()) not in used:
-            used[place], places, fixtures = _definition(root, *place)
+            used[place], places, fixtures, words = _definition(root, *place)
             pending += places
+            strings |= words
+            takes_strings |= bool(_FIXTURE_BY_STRING.search(used[place]))
+            if takes_strings:
+                fixtures, strings = fixtures | strings, set()
             for module in with_fixtures:
                 pending += [(module, name) for name in _statements(root, module).keys() & fixtures]
     return {place: source for place, source in used.items() if source}
 
 
 @cache
-def _definition(root: Path, module: str, name: str) -> tuple[str, set[Place], set[str]]:
-    """Returns the source of a name, the places that it refers to, and the words that could name a fixture."""
+def _definition(root: Path, module: str, name: str) -> tuple[str, set[Place], set[str], set[str]]:
+    """Returns the source of a name, the places that it refers to, and its parameters and one-word strings."""
     defined = _statements(root, module)
-    statements, places, fixtures = defined.get(name, []), {(module, IMPLICIT)}, set()
+    statements, places, parameters, words = defined.get(name, []), {(module, IMPLICIT)}, set(), set()
     for node in (node for statement in statements for node in ast.walk(statement)):
         match node:
             case ast.Name(id="globals"):
                 places.add((module, WHOLE_MODULE))
             case ast.Name(id=other) if other in defined:
                 places.add((module, other))
-            case ast.arg(arg=word) | ast.Constant(value=str(word)) if word.isidentifier():
-                fixtures.add(word)
+            case ast.arg(arg=word):
+                parameters.add(word)
+            case ast.Constant(value=str(word)) if word.isidentifier():
+                words.add(word)
             case ast.Import() | ast.ImportFrom():
                 places.update(_imported(node))
-    return "\n".join(map(ast.unparse, statements)), places, fixtures
+    return "\n".join(map(ast.unparse, statements)), places, parameters, words
 
 
 def _imported(node: ast.Import | ast.ImportFrom) -> Iterator[Place]:
