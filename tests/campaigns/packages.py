@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import click
@@ -110,6 +111,7 @@ def values_of(lines: bytes) -> dict[str, bytes]:
 # --- the run ---------------------------------------------------------------------------------------------
 
 
+@cache
 def read_index(records_max: int | None = None) -> bytes:
     """Reads up to `records_max` records of apt's index. Raises ValueError if it is empty."""
     index = subprocess.run(["apt-cache", "dumpavail"], check=True, capture_output=True).stdout

@@ -25,6 +25,7 @@ from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import AdmissionState
 from raftkv.peers.transport import split_address
 from tests.cluster.advice import operating
+from tests.cluster.commands import run_text
 from tests.support.waiting import wait_settled, wait_until
 from tests.unit.raft_port import BarePeer
 
@@ -67,9 +68,7 @@ def nodes(shared: PerNodeSecrets) -> PerNodeSecrets:
 
 
 def member(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "raftkv", "member", *arguments]
-    endpoints = ",".join(cluster.api_urls())
-    return subprocess.run([*command, "--endpoints", endpoints], capture_output=True, text=True)
+    return run_text("member", *arguments, "--endpoints", ",".join(cluster.api_urls()))
 
 
 def changed(result: subprocess.CompletedProcess[str]) -> dict[str, Any]:
