@@ -88,8 +88,8 @@ ERROR_CHARACTERS_MAX: Final = 1000
 # The shortest one lets a worker recover within 10 s, even if a proxy sends its next claim to the same node.
 POLL_S_MIN: Final = 3.0
 POLL_S_PER_WAITER: Final = 0.5
-# Envoy cuts off a silent request after 15 s, and many other proxies after 30 s. nginx then avoids the node.
-POLL_S_MAX: Final = 14.0
+# The longest one is overdue after 9.5 s. It also ends before proxies cut it off, which Envoy does after 15 s.
+POLL_S_MAX: Final = 7.0
 
 TRANSACTION_VALUE_BYTES: Final = 1536 << 10  # the default size limit for a value in a transaction
 SINGLE_READS: Final = 100  # After a listing has met a lost value, this many keys are read one by one.
@@ -398,7 +398,7 @@ class Queue:
         clock = asyncio.get_running_loop().time
         while True:
             longest_s = min(POLL_S_MIN + POLL_S_PER_WAITER * self._protocol.waiters, POLL_S_MAX)
-            poll_s = self._requests.random.uniform(max(POLL_S_MIN, longest_s / 2), longest_s)
+            poll_s = self._requests.random.uniform(max(POLL_S_MIN, 0.8 * longest_s), longest_s)
             wait_s = max(0.0, min(poll_s, until - clock()))
             try:
                 claim, protocol = await self._try_claim(delivery, wait_s)

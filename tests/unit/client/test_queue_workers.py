@@ -20,7 +20,7 @@ from raftkv.client.retry import Attempts, Fail
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.client.transport.requests import Request
 from raftkv.service import queue_waiters
-from tests.unit.client.virtual import N1, in_virtual_time, now_s
+from tests.unit.client.virtual import N1, N2, in_virtual_time, now_s
 
 JOB = {"key": "q/jobs/000000000001", "value": "job", "attempt": 1, "token": 57, "previous_error": ""}
 GONE = NotFound(Problem(404, "lease_not_found", "", "not_applied", retryable=False))
@@ -97,11 +97,29 @@ async def test_a_worker_recovers_in_time_if_a_proxy_picks_a_paused_node_twice(mo
 
 
 @in_virtual_time
+async def test_each_of_many_workers_leaves_a_paused_node_in_time(monkeypatch) -> None:
+    async def request(_self, _method, url, *_: object, link, **__: object) -> Response:
+        link.established = True
+        if is_paused and str(url.origin()) == N1:
+            await asyncio.Future()
+        body = {"job": JOB, "waiters": 10_000, "dead_letters": [], "waited_ms": 0}
+        return Response(200, {}, json.dumps(body).encode())
+
+    monkeypatch.setattr(Connections, "request", request)
+    async with Client([N1, N2]) as client:
+        queue, is_paused = client.queue("q"), False
+        await work(queue)
+        is_paused = True
+        await asyncio.gather(*(work(queue) for _ in range(50)))
+        assert 5 < now_s() < 10
+
+
+@in_virtual_time
 async def test_polls_end_before_proxies_time_out_however_many_workers_wait() -> None:
     cluster = Cluster(ready_at=1_000)
     cluster.fields = {"waiters": 10_000}
     await work(cluster.queue("q"))
-    assert 10 < max(after - before for (_, before), (_, after) in pairwise(cluster.calls)) < 15
+    assert 5 < max(after - before for (_, before), (_, after) in pairwise(cluster.calls)) < 15
 
 
 @in_virtual_time
