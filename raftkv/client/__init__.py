@@ -7,9 +7,6 @@ error's `outcome` says whether the write may have been applied.
 **Threads.** A `Client` and all its parts belong to one event loop in one process, so they need no locks.
 `Connections.adopt_loop` enforces that. Threads can share a `SyncClient`, which hands each call to its loop.
 
-**Records.** Public results are dataclasses. Internal ones are msgspec structs where possible, because each
-dataclass compiles its methods on import, which delays every `raftkv` command by about a millisecond.
-
     asynchronous.py    `Client`, which inherits its methods from:
       reads.py           get, list, history and export
       writes.py          put, delete and their relatives
@@ -28,6 +25,7 @@ dataclass compiles its methods on import, which delays every `raftkv` command by
       wrappers.py        the blocking form of each kind of method
       loop_thread.py     the thread that runs the `Client`
     transport/         takes a request to a node that responds; start there to follow a `put`
+    lineage.py         notices a switch to another cluster                      PURE
     headroom.py        predicts whether writes will fit into the quotas and onto the disk
     retry.py           decides whether a request may be sent again              PURE
     responses.py       the results and errors, and their parsing                PURE

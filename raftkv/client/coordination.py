@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import Json, fields_of_key, key_of
 from raftkv.client.iterators import PagedIterator, Pages
+from raftkv.client.lineage import Lineage
 from raftkv.client.responses import (
     NO_STATUS,
     BadRequest,
@@ -126,8 +127,10 @@ class Coordination(Mixin):
         """
         leases: list[Json] = []
         query: Query = {}
+        lineage = Lineage()
         while True:
-            page = await self._get_from_leader("/v1/leases", timeout_s, query)
+            response = await self._requests.send_to_leader(Request("GET", "/v1/leases", query), timeout_s)
+            page = lineage.checked(response).json()
             leases += page.get("leases", ())
             if page.get("next_cursor") is None:
                 return tuple(leases)
@@ -141,15 +144,11 @@ class Coordination(Mixin):
         >>> (await client.lease(lease))["ttl_ms"]
         30000
         """
-        document = await self._get_from_leader(f"/v1/leases/{quote(str(lease), safe='')}", timeout_s)
+        request = Request("GET", f"/v1/leases/{quote(str(lease), safe='')}")
+        # Only the leader knows how much time a lease has left.
+        document = (await self._requests.send_to_leader(request, timeout_s)).json()
         document["keys"] += [key_of({"key_base64": encoded}) for encoded in document.pop("keys_base64", ())]
         return document
-
-    async def _get_from_leader(
-        self, path: str, timeout_s: Duration | None, query: Query | None = None
-    ) -> Json:
-        """Only the leader knows how much time a lease has left."""
-        return (await self._requests.send_to_leader(Request("GET", path, query or {}), timeout_s)).json()
 
     def lock(
         self, name: str, *, ttl_s: Duration = 10.0, wait_s: Duration | None = None, value: str | None = None
@@ -201,10 +200,12 @@ class Coordination(Mixin):
         clients, and `waiting` lists the first 100.
         """
         query = fields_of_key(prefix, "prefix")
+        lineage = Lineage()
 
         async def pages() -> Pages[Json]:
             while query.get("cursor") != "":
-                page = (await self._requests.read("/v1/locks", query, timeout_s=timeout_s)).json()
+                response = await self._requests.read("/v1/locks", query, timeout_s=timeout_s)
+                page = lineage.checked(response).json()
                 locks = page.get("locks", ())
                 for lock in locks:
                     if "name_base64" in lock:

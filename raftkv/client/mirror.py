@@ -17,9 +17,10 @@ from typing import Any, Final, Self
 
 from raftkv.client.durations import Duration
 from raftkv.client.iterators import LikeAsyncGenerator
+from raftkv.client.lineage import Lineage
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.transport.requests import Mixin, Requests
-from raftkv.client.watching import Lineage, OpenWatch, Update, follow
+from raftkv.client.watching import OpenWatch, Update, follow, follow_across_clusters
 from raftkv.system.clock import now_s
 from raftkv.system.threads import FORKED, STALE_AFTER_FORK
 
@@ -227,7 +228,7 @@ class Mirror:
         while True:
             after = None if self._current is None else self._current.revision
             try:
-                async with aclosing(lineage.follow(open_updates, after)) as updates:
+                async with aclosing(follow_across_clusters(lineage, open_updates, after)) as updates:
                     async for update in updates:
                         self._apply(update)
             except ClientError as error:

@@ -28,6 +28,7 @@ import msgspec
 from raftkv.client.durations import Duration, whole_milliseconds
 from raftkv.client.encoding import Json, fields_of_key, fields_of_keys, item_of, page_of
 from raftkv.client.iterators import LastPage, PagedIterator, Pages
+from raftkv.client.lineage import Lineage
 from raftkv.client.responses import (
     BadRequest,
     Item,
@@ -271,9 +272,11 @@ class Reads(Mixin):
         to reverse the order.
 
         Results are paginated, so later pages can reflect writes made during the iteration. For a consistent
-        view, use `export` or pass a `revision`. Raises Compacted if that revision is no longer available.
+        view, use `export` or pass a `revision`. Raises Compacted if that revision is no longer available, or
+        if the endpoint is switched to another cluster between two pages.
         """
         remaining = math.inf if limit is None else limit
+        lineage = Lineage()
         query = _freshness(stale, revision=revision) | fields_of_keys(prefix=prefix, start=start, end=end)
         if start and not prefix:
             # The node would check permissions for the prefix, even an empty one, instead of the range.
@@ -289,9 +292,8 @@ class Reads(Mixin):
             nonlocal remaining
             while remaining > 0:
                 query["limit"] = PageSize(min(remaining, PAGE_ITEMS))
-                items, cursor = page_of(
-                    (await self._requests.read("/v1/kv", query, timeout_s=timeout_s)).body
-                )
+                response = await self._requests.read("/v1/kv", query, timeout_s=timeout_s)
+                items, cursor = page_of(lineage.checked(response).body)
                 query["cursor"] = cursor
                 remaining = remaining - len(items) if cursor else 0
                 yield items if remaining > 0 else LastPage(items)
@@ -309,13 +311,15 @@ class Reads(Mixin):
         ['delete', 'put']
         """
         remaining = math.inf if limit is None else limit
+        lineage = Lineage()
         query = _freshness(stale) | fields_of_key(key)
 
         async def pages() -> Pages[PastChange]:
             nonlocal remaining
             while remaining > 0:
                 query["limit"] = PageSize(min(remaining, PAGE_ITEMS))
-                page = (await self._requests.read("/v1/history", query, timeout_s=timeout_s)).json()
+                response = await self._requests.read("/v1/history", query, timeout_s=timeout_s)
+                page = lineage.checked(response).json()
                 changes = [_past_change(key, document) for document in page["changes"]]
                 if not changes:  # A short page is no sign of the end, because its bytes are limited too.
                     return

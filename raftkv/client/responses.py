@@ -7,6 +7,9 @@ node has error codes. `error_of` chooses the class.
 A response need not come from a node: the address may be wrong, or a proxy may respond in the node's place. So
 a success that lacks a required field raises NotARaftkv, and a failure in another format is judged by its
 status alone.
+
+Public results are dataclasses. The client's internal records are msgspec structs where possible, because each
+dataclass compiles its methods on import, which delays every `raftkv` command by about a millisecond.
 """
 
 from __future__ import annotations

@@ -28,6 +28,7 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from http import HTTPStatus
 from typing import Any, Final, Literal, NamedTuple
 
@@ -38,10 +39,19 @@ from raftkv.client.coordination import WAIT_S
 from raftkv.client.durations import Duration, seconds, seconds_text
 from raftkv.client.encoding import fields_of_key, fields_of_keys, item_of, key_of
 from raftkv.client.iterators import PagedIterator, Pages
+from raftkv.client.lineage import Lineage
 from raftkv.client.pickles import loads_older_pickles
 from raftkv.client.reads import PAGE_ITEMS
-from raftkv.client.responses import Compacted, Item, Problem, Unavailable, deadline_exceeded, integer_of
-from raftkv.client.transport.connections import CLUSTER, PREDECESSORS, TRANSPORT_ERRORS, read_groups_of_lines
+from raftkv.client.responses import (
+    Compacted,
+    Item,
+    Problem,
+    Response,
+    Unavailable,
+    deadline_exceeded,
+    integer_of,
+)
+from raftkv.client.transport.connections import TRANSPORT_ERRORS, read_groups_of_lines
 from raftkv.client.transport.limits import PageSize
 from raftkv.client.transport.requests import (
     ANSWER_SECONDS,
@@ -98,39 +108,6 @@ class Update(msgspec.Struct, frozen=True):
     headers: Mapping[str, str] | None = None  # The response headers, for a listing or a reconnection.
 
 
-class Lineage:
-    """The cluster to which a reader's revision belongs.
-
-    An endpoint can be switched to another cluster, where the same revision stands for other data. A cluster
-    that was restored from this one is an exception, because it knows which revisions the two share."""
-
-    def __init__(self) -> None:
-        self._cluster = ""  # It stays unknown with nodes before 0.9.0.
-
-    def continues_in(self, headers: Mapping[str, str]) -> bool:
-        """Moves to the cluster of a watch with these headers, unless the revision is not valid there."""
-        cluster = headers.get(CLUSTER, self._cluster)
-        if self._cluster not in ("", cluster, *headers.get(PREDECESSORS, "").split()):
-            return False
-        self._cluster = cluster
-        return True
-
-    async def follow(
-        self, open_updates: Callable[[int | None], AsyncGenerator[Update, None]], after: int | None
-    ) -> AsyncGenerator[Update, None]:
-        """Yields the updates after a revision, and starts over with a listing if the cluster changes."""
-        while True:
-            async with aclosing(open_updates(after)) as updates:
-                async for update in updates:
-                    if update.headers is not None:
-                        if update.is_listing:
-                            self._cluster = ""
-                        if not self.continues_in(update.headers):
-                            break
-                    yield update
-            after = None
-
-
 class Progress(msgspec.Struct, frozen=True):
     """How much of which stream has arrived."""
 
@@ -180,6 +157,11 @@ class Watching(Mixin):
     """The methods of `Client` that watch for changes."""
 
     _silence: _Silence | None = None  # None unless the latest call of `changed` got no response
+
+    @cached_property
+    def _lineage(self) -> Lineage:
+        """The cluster in which `revision` or `changed` has last got a response."""
+        return Lineage()
 
     def watch(
         self,
@@ -239,7 +221,7 @@ class Watching(Mixin):
     async def changed(self, prefix: str, *, after: int, timeout_s: Duration) -> bool:
         """Waits until a key with the given prefix changes at a revision later than `after`. Returns False if
         no change is observed within `timeout_s`. Raises Compacted if the required history is no longer
-        available.
+        available, or the endpoint was switched to another cluster since the last `revision` or `changed`.
 
         If no node responds, the call returns False at most one second after the timeout. It raises
         Unavailable instead if the client has never received a response, or if consecutive calls have received
@@ -253,6 +235,7 @@ class Watching(Mixin):
         clock = asyncio.get_running_loop().time
         until = clock() + seconds(timeout_s)
         query: dict[str, str | int] = {**fields_of_key(prefix, "prefix"), "after": after, "limit": 1}
+        lineage = self._lineage
         while True:
             query["timeout"] = seconds_text(max(TIMEOUT_SECONDS_MIN, min(WAIT_S, until - clock())))
             asked_at = clock()
@@ -263,11 +246,18 @@ class Watching(Mixin):
                 self._tolerate_silence(asked_at, clock())
                 return False
             self._silence = None
-            if response.status != HTTPStatus.NOT_MODIFIED:
+            self._note_cluster(response)
+            if lineage.checked(response).status != HTTPStatus.NOT_MODIFIED:
                 response.json()  # This raises if it is a proxy's maintenance page.
                 return True
             if clock() >= until:
                 return False
+
+    def _note_cluster(self, response: Response) -> None:
+        """Calls of `changed` that are in progress keep their lineage, so each notices another cluster. Later
+        ones are assumed to have read their revision there."""
+        if not self._lineage.continues_in(response.headers):
+            self._lineage = Lineage(response.headers["raftkv-cluster"])
 
     def _tolerate_silence(self, since: float, until: float) -> None:
         """Records that a call of `changed` got no response, and raises Unavailable once that has lasted for
@@ -294,7 +284,9 @@ class Watching(Mixin):
             "limit": 1,
             "keys_only": "true",
         }
-        return integer_of((await self._requests.read("/v1/kv", query)).json(), "revision")
+        response = await self._requests.read("/v1/kv", query)
+        self._note_cluster(response)
+        return integer_of(response.json(), "revision")
 
 
 class _Changes(PagedIterator[Change]):
@@ -456,7 +448,7 @@ async def _check_relisting(
     which the listing was restarted."""
     cursor = position.resumes_at
     if cursor is not None and cursor.relisted_at:
-        relisting = _Position(after=cursor.relisted_at)
+        relisting = _Position(after=cursor.relisted_at, lineage=position.lineage)
         response, _ = await _open(requests, query, relisting, initial=False, timeout_s=timeout_s)
         async with response:
             position.resumes_at = cursor._replace(relisted_at=0)
@@ -497,7 +489,7 @@ async def _rest_of_listing(
     listing = {**selection, "revision": cursor.revision, "limit": PageSize(PAGE_ITEMS)}
     count = 0
     while True:
-        page = (await requests.read("/v1/kv", listing, timeout_s=timeout_s)).json()
+        page = position.lineage.checked(await requests.read("/v1/kv", listing, timeout_s=timeout_s)).json()
         changes = _changes_in({**page, "revision": cursor.revision}, items_before=count)
         new = changes[max(0, cursor.items - count) :]
         count += len(changes)
@@ -569,6 +561,22 @@ async def follow(
                     changes = []
         requests.connections.avoid(response)
         requests.nodes.skip_node(origin)
+
+
+async def follow_across_clusters(
+    lineage: Lineage, open_updates: Callable[[int | None], AsyncGenerator[Update, None]], after: int | None
+) -> AsyncGenerator[Update, None]:
+    """Yields the updates after a revision, and starts over with a listing if the cluster changes."""
+    while True:
+        async with aclosing(open_updates(after)) as updates:
+            async for update in updates:
+                if update.headers is not None:
+                    if update.is_listing:
+                        lineage.forget()
+                    if not lineage.continues_in(update.headers):
+                        break
+                yield update
+        after = None
 
 
 async def _messages(

@@ -7,14 +7,15 @@ import io
 import socket
 import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
+from itertools import product
 from unittest.mock import AsyncMock
 
 import pytest
 from h2.events import PingReceived, ResponseReceived
 
-from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, watching
+from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, reads, watching
 from raftkv.client.responses import Problem
 from raftkv.client.transport import requests
 from raftkv.config.limits import Limits
@@ -310,3 +311,59 @@ async def test_a_watch_continues_only_in_a_restored_cluster(node: Node, green: N
         else:
             with pytest.raises(Compacted, match="another cluster"):
                 await anext(changes)
+
+
+@pytest.mark.parametrize("predecessors", [(), (BLUE,)])
+@pytest.mark.parametrize("method", ["list", "history", "watch"])
+async def test_pages_continue_only_in_a_restored_cluster(
+    node: Node, green: Node, monkeypatch, method: str, predecessors
+) -> None:
+    for module in (reads, watching):
+        monkeypatch.setattr(module, "PAGE_ITEMS", 1)
+    green.consensus.leadership = replace(green.consensus.leadership, predecessors=predecessors)
+    for each, key in product((node, green), ("k", "k2", "k3")):
+        await each.http("PUT", f"/v1/kv/{key}", b"v")
+    async with Client([url_of(node), url_of(green)]) as client:
+        if method == "watch":
+            pages = client.watch(prefix="k", after=f"{await client.revision()}:1")
+        else:
+            pages = getattr(client, method)("k")
+        async with aclosing(pages):
+            first = await anext(pages)
+            node.api.abort()
+            if predecessors:
+                assert await anext(pages) != first
+                return
+            for _attempt in range(2):
+                with pytest.raises(Compacted, match="another cluster"):
+                    await anext(pages)
+
+
+@pytest.mark.parametrize("kind", ["leases", "locks"])
+@pytest.mark.parametrize("second", [BLUE, GREEN])
+async def test_leases_and_locks_are_listed_from_one_cluster(green: Node, kind: str, second: str) -> None:
+    assert (await green.http("GET", f"/v1/{kind}")).headers["raftkv-cluster"] == GREEN
+    pages = [
+        Reply(200, b'{"%b": [{}], "next_cursor": %b}' % (kind.encode(), cursor), {"Raftkv-Cluster": cluster})
+        for cursor, cluster in ((b'"1"', BLUE), (b"null", second))
+    ]
+    async with FakeNode(*pages) as fake, Client(fake.url) as client:
+        with nullcontext() if second == BLUE else pytest.raises(Compacted, match="another cluster"):
+            listed = await client.leases() if kind == "leases" else [each async for each in client.locks()]
+            assert len(listed) == 2
+
+
+@pytest.mark.parametrize("reads_again", [False, True])
+async def test_a_wait_for_a_change_reports_another_cluster_once(node: Node, green: Node, reads_again) -> None:
+    async with Client([url_of(node), url_of(green)]) as client:
+        revision = await client.revision()
+        node.api.abort()
+        await client.put("k", "later")
+        if reads_again:
+            await client.revision()
+        else:
+            with pytest.raises(Compacted, match="another cluster"):
+                await client.changed("", after=revision, timeout_s=60)
+        assert await client.changed("", after=revision, timeout_s=60)
+    unchanged = await green.http("GET", f"/v1/kv?prefix=other&after={revision}&timeout=10ms")
+    assert (unchanged.status, unchanged.headers["raftkv-cluster"]) == (304, GREEN)

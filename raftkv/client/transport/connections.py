@@ -59,8 +59,6 @@ TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
 # the request instead of serving outdated data.
 PREDECESSORS: Final = "Raftkv-Predecessors"
 PREDECESSORS_MAX: Final = 8  # more restores than a client lives through, and still a short header
-# Watches and conditional reads name their cluster, because a revision means nothing in another one.
-CLUSTER: Final = "Raftkv-Cluster"
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 

@@ -20,9 +20,10 @@ from typing import Final, NamedTuple
 
 from raftkv.client import BadRequest, ClientError
 from raftkv.client.headroom import is_out_of_space
+from raftkv.client.lineage import Lineage
 from raftkv.client.responses import Unavailable, is_proxy_outage, transient
 from raftkv.client.transport.requests import Requests
-from raftkv.client.watching import Lineage, Update
+from raftkv.client.watching import Update, follow_across_clusters
 from raftkv.objects.calls import Call
 from raftkv.objects.consumers import Consumers
 from raftkv.objects.log import NO_SEGMENT, Entry, Log, LogParser, ReplicaError, Sizes, Swap, entry_id
@@ -379,7 +380,7 @@ class _LogWatch:
         """Applies the log for ever. An outage is an error only until the objects have been loaded."""
         while True:
             try:
-                updates = self._lineage.follow(self._open_updates, self._player.revision)
+                updates = follow_across_clusters(self._lineage, self._open_updates, self._player.revision)
                 async with aclosing(updates):
                     async for update in updates:
                         self._player.play(update)

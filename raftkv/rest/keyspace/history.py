@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.api.reader import RangeView, Reader
-from raftkv.api.reads import read_barrier
+from raftkv.api.reads import name_cluster, read_barrier
 from raftkv.api.request import Request, bounded, no_body
 from raftkv.api.writes import write
 from raftkv.backup.restore.moments import text_of
@@ -78,6 +78,7 @@ async def get_history(request: Request) -> Response:
     body: dict[str, Any] = {"revision": revision, "oldest_revision": oldest, "changes": changes}
     if after is not None:
         body["truncated"] = len(latest) == limit or sum(size_of(change) for _, change in latest) >= bytes_max
+    name_cluster(request)
     return json_response(200, body)
 
 

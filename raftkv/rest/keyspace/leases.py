@@ -11,7 +11,7 @@ from msgspec import UNSET, UnsetType
 from raftkv.api.authorization import permit, permit_renewal
 from raftkv.api.leases import grant, revoke
 from raftkv.api.reader import Reader
-from raftkv.api.reads import read_barrier
+from raftkv.api.reads import name_cluster, read_barrier
 from raftkv.api.request import Request, bounded, no_body, read_body
 from raftkv.errors import NoSuchLease
 from raftkv.kv.leases import Lease
@@ -72,6 +72,7 @@ async def list_leases(request: Request) -> Response:
     leases = await Reader(request).leases(request.query.get("cursor", 0), limit)
     cursor = f"{leases[-1].id:x}" if len(leases) == limit else None
     described = [_described(request, lease) for lease in leases]
+    name_cluster(request)
     return json_response(200, schemas.LeasePage(leases=described, next_cursor=cursor))
 
 

@@ -18,7 +18,7 @@ from raftkv.api.authorization import permit
 from raftkv.api.leases import acquire_lock, schedule_lock_scan
 from raftkv.api.parameters import LIMIT
 from raftkv.api.reader import LockView, Reader
-from raftkv.api.reads import linearizable_read, read_barrier
+from raftkv.api.reads import linearizable_read, name_cluster, read_barrier
 from raftkv.api.request import Request, no_body, path_parameter, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, ValueNotInline
@@ -184,6 +184,7 @@ async def list_locks(request: Request) -> Response:
         lock = {**key_fields(prefix[:-1], "name"), **holder, "waiting": waiting, "waiters": queue.claims - 1}
         page["locks"].append(cast(schemas.ListedLock, lock))
     request.recheck_rights()
+    name_cluster(request)
     return json_response(200, page)
 
 

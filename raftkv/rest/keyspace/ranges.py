@@ -21,7 +21,7 @@ import msgspec
 
 from raftkv.api import time_slices
 from raftkv.api.reader import PrefixView, RangeView, Reader
-from raftkv.api.reads import has_changed, not_changed, read_barrier
+from raftkv.api.reads import has_changed, name_cluster, not_changed, read_barrier
 from raftkv.api.request import Request, Streamed, bounded, no_body
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
@@ -69,6 +69,7 @@ async def list_keys(request: Request) -> Response | Streamed:
     await no_body(request)
     await read_barrier(request)
     if not await has_changed(request, keys, key_range.bounds()):
+        name_cluster(request)
         return not_changed(query["after"])
     page = await _read_page(request, keys, key_range, limit)
     request.revision = page.revision  # clients start watching from this revision
@@ -77,6 +78,7 @@ async def list_keys(request: Request) -> Response | Streamed:
     if not keys_only:  # Fetch before the status is sent, so that an outage of the backup store gives 503.
         page = await page.resolved(request.service.resolver, request.deadline)
     keys.recheck()
+    name_cluster(request)
     return _page_response(request, page, cursor, keys_only=keys_only, folds=bool(key_range.delimiter))
 
 

@@ -35,8 +35,8 @@ RESPONSE_HEADERS = {
     "ETag": "The key's mod_revision in quotes. For part of a snapshot, its SHA-256.",
     "Location": "The URL of the leader, or of the operation status.",
     "Raftkv-Applied-Revision": "For a stale read, the latest revision applied by the node.",
-    "Raftkv-Cluster": "The cluster ID, for a watch or a conditional read. A revision or ETag from one "
-    "cluster is not valid in another.",
+    "Raftkv-Cluster": "The cluster ID, for a watch, a list or a conditional read. A revision, cursor or "
+    "ETag from one cluster is not valid in another.",
     "Raftkv-Consistency": "The consistency of the read: linearizable or stale.",
     "Raftkv-Next-Cursor": "The cursor of the next page, for an NDJSON list.",
     "Raftkv-Replayed": "`true` if the response was replayed for a repeated idempotency key.",
@@ -72,6 +72,7 @@ REQUEST_HEADERS = {
 }
 
 # The names of routes.
+_PAGINATED = ("list_keys", "get_history", "list_leases", "list_locks", "list_elections")
 _CONSOLE = ("console", "console_file")
 _WITH_ETAG = {"get_key", "put_key", "change_key", "get_snapshot_manifest", "get_snapshot_chunk", *_CONSOLE}
 
@@ -112,7 +113,7 @@ def of_success(route: Route, status: int) -> tuple[str, ...]:
         names += ["Raftkv-Consistency", "Raftkv-Applied-Revision"]
     if "Idempotency-Key" in route.headers and not is_redirect:
         names.append("Raftkv-Replayed")
-    if route.name in ("get_key", "watch"):
+    if route.name in ("get_key", "watch", *_PAGINATED) and not is_redirect:
         names.append("Raftkv-Cluster")
     if route.name == "list_keys":
         names.append("Raftkv-Next-Cursor")
