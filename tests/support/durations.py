@@ -1,8 +1,8 @@
 """A pytest plugin that lists the slowest test files.
 
 Elapsed time depends on what runs beside a test, so the files are sorted by CPU time. That includes every
-process that a test has started and waited for. It misses daemons and containers, so the last line has the time
-for which the machine's cores were idle.
+process that a test has started and waited for. It misses daemons and containers, so the last line has the
+time for which the machine's cores were idle.
 """
 
 from __future__ import annotations
