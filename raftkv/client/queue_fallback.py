@@ -23,7 +23,7 @@ from raftkv.client.queue_protocol import (
     RetryPolicy,
     is_absent,
     is_too_large,
-    is_undeliverable,
+    is_unreadable,
     log_dead_letter,
     next_keys,
     put_job,
@@ -204,7 +204,7 @@ class QueueTransactions:
             except NotFound:  # The job was deleted.
                 await self.complete(claim)
             except ClientError as cause:
-                if not (is_out_of_space(cause) or is_too_large(cause) or is_undeliverable(cause)):
+                if not (is_out_of_space(cause) or is_too_large(cause) or is_unreadable(cause)):
                     raise
                 delay = Put(keys.claim, BACKING_OFF, ttl_s=DEAD_LETTER_RETRY_S)
                 await self._finish(claim, [delay, Put(keys.attempts, str(attempts))], error)

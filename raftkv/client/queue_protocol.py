@@ -228,13 +228,7 @@ def is_too_large(error: ClientError) -> bool:
 
 def is_unreadable(error: ClientError) -> bool:
     """Whether a read has failed because of its value, so that other jobs may still be readable."""
-    return error.problem.code in ("value_lost", "stream_cut", "digest_mismatch")
-
-
-def is_undeliverable(error: ClientError) -> bool:
-    """Like `is_unreadable`, but includes a value that may still be intact. Each read of such a value is
-    retried until its timeout, which a listing can't afford."""
-    return is_unreadable(error) or may_be_intact(error)
+    return error.problem.code in ("value_lost", "stream_cut", "digest_mismatch") or may_be_intact(error)
 
 
 def may_be_intact(error: ClientError) -> bool:

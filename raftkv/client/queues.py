@@ -30,7 +30,7 @@ from raftkv.client.coordination import (
     release_lease,
 )
 from raftkv.client.durations import Duration, seconds
-from raftkv.client.encoding import bytes_of, fields_of_key
+from raftkv.client.encoding import bytes_of, fields_of_key, item_of
 from raftkv.client.headroom import Size
 from raftkv.client.iterators import PagedIterator, Pages, take_ready
 from raftkv.client.pickles import loads_older_pickles
@@ -48,7 +48,6 @@ from raftkv.client.queue_protocol import (
     count_of,
     is_absent,
     is_too_large,
-    is_undeliverable,
     is_unreadable,
     is_unsupported,
     may_be_intact,
@@ -94,6 +93,8 @@ POLL_S_MAX: Final = 7.0
 TRANSACTION_VALUE_BYTES: Final = 1536 << 10  # the default size limit for a value in a transaction
 SINGLE_READS: Final = 100  # After a listing has met a lost value, this many keys are read one by one.
 
+_LOST: Final = "value_lost: the backup store has lost the job"
+_UNREADABLE: Final = "value_unreadable: the backup store can't deliver the job"
 _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None means no limit
 
 _Protocol = QueueRequests | QueueTransactions
@@ -145,7 +146,8 @@ class Job(_WithLease):
 @dataclass(frozen=True, slots=True)
 class JobStatus:
     """The status of a job. `error` describes the last failed attempt, and is empty if no attempt has
-    failed. `value` is empty for a large value, and for one that the backup store has lost."""
+    failed. `value` is empty for a large value, and for one that the backup store can't deliver. In
+    the latter case, `error` says so."""
 
     id: int
     state: JobState
@@ -275,8 +277,9 @@ class Queue:
     def jobs(self, state: JobState | None = None) -> AsyncGenerator[JobStatus, None]:
         """Yields the jobs in queue order, followed by the dead letters. Use `state` to filter them. The
         results are not read at a single revision."""
+        losses: dict[str, str] = {}
         folders = {
-            folder: _list_despite_losses(self._client, f"{self._name}/{folder}/")
+            folder: _list_despite_losses(self._client, f"{self._name}/{folder}/", losses)
             for folder in _folders_of(state)
         }
 
@@ -292,8 +295,8 @@ class Queue:
                     job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
                     if state in (None, job_state) and number.isdecimal():
                         error = (errors.get(number) or b"").decode(errors="replace")
-                        if item.value is None and not item.is_large:
-                            error = error or "value_lost: the backup store has lost the job"
+                        if loss := losses.pop(item.key, ""):
+                            error = f"{error}; {loss}" if error else loss
                         tried = attempts.get(number, 0)
                         yield JobStatus(int(number), job_state, tried, error, item.value or b"")
 
@@ -436,7 +439,7 @@ class Queue:
         except NotFound:  # The job was deleted, so only its other keys are left.
             ending = protocol.complete(claim)
         except (ClientError, asyncio.CancelledError) as error:
-            if not (isinstance(error, ClientError) and is_undeliverable(error)):
+            if not (isinstance(error, ClientError) and is_unreadable(error)):
                 await _release_briefly(claim, protocol)
                 raise
             log.warning("job_lost key=%r reason=%s", claim.keys.job, error)
@@ -665,12 +668,12 @@ def _reason_of(error: Exception) -> str:
 async def _list_folder(client: Reads, queue: str, folder: str) -> AsyncIterator[tuple[str, Item]]:
     """Yields the items in one of a queue's folders, oldest job first, each with its job's number."""
     prefix = f"{queue}/{folder}/"
-    async for item in _list_despite_losses(client, prefix):
+    async for item in _list_despite_losses(client, prefix, {}):
         yield item.key.removeprefix(prefix), item
 
 
-def _list_despite_losses(client: Reads, prefix: str) -> AsyncGenerator[Item, None]:
-    """Like `Client.list`, but yields a key whose value is lost with the value None, instead of failing."""
+def _list_despite_losses(client: Reads, prefix: str, losses: dict[str, str]) -> AsyncGenerator[Item, None]:
+    """Like `Client.list`, but an unreadable value is None, and the reason is in `losses` under its key."""
     start: str | None = None
 
     async def pages() -> Pages[Item]:
@@ -687,17 +690,30 @@ def _list_despite_losses(client: Reads, prefix: str) -> AsyncGenerator[Item, Non
                     raise
             async for key_only in client.list(prefix, start=start, keys_only=True, limit=SINGLE_READS):
                 try:
-                    page = [await client.get_item(key_only.key)]
+                    page = [await _get_unless_unreadable(client, key_only.key)]
                 except NotFound:
                     page = []
                 except ClientError as error:
                     if not is_unreadable(error):
                         raise
                     page = [key_only]
+                    losses[key_only.key] = _UNREADABLE if may_be_intact(error) else _LOST
                 start = key_only.key + "\0"
                 yield page
 
     return PagedIterator(pages)
+
+
+async def _get_unless_unreadable(client: Reads, key: str) -> Item:
+    """Like `get_item`, which would spend its whole timeout on each value that may be intact."""
+    requests = requests_of(client)
+    request = Request("GET", *at_key(key, {"format": "json"}))
+    try:
+        return item_of((await requests.poll(request, requests.deadline(None))).json())
+    except Unavailable as error:
+        if is_unreadable(error):
+            raise
+    return await client.get_item(key)
 
 
 def _folders_of(state: JobState | None) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.client import BadRequest, Client, NotFound, Queue, QueueEmpty, Unavailable
+from raftkv.client import BadRequest, Client, ClientError, NotFound, Queue, QueueEmpty, Unavailable
 from raftkv.client.queue_protocol import QueueRequests
 from raftkv.client.responses import Problem, transient
 from raftkv.config.limits import Limits
@@ -187,6 +187,39 @@ async def test_a_lost_value_stops_neither_a_listing_nor_the_retry_of_other_dead_
         assert (result.exit_code != 0, result.stdout) == (True, "retried 5\n")
         assert "dead letter 3 was not retried" in result.stderr
         assert [job.id async for job in client.queue("q").jobs("dead")] == [3]
+
+
+@pytest.mark.parametrize("reason", ["timed_out", "other_key", "refused"])
+async def test_a_value_that_may_be_intact_is_listed_as_such_and_stops_no_other_retry(reason, monkeypatch):
+    async with running_node() as node, client_of(node) as client:
+        await client.put(DEAD, bytes(2_000))
+        await client.put("q/errors/000000000001", "exit code 3")
+        await client.put("q/dead/000000000002", "small")
+        await offload(node, DEAD.encode(), is_lost=False)
+        monkeypatch.setattr(node.store.bucket, "read", Mock(side_effect=StoreUnavailable("", reason=reason)))
+        monkeypatch.setattr(StoreUnavailable, "retryable", False)
+        assert [(job.value, job.error) async for job in client.queue("q").jobs()] == [
+            (b"", "exit code 3; value_unreadable: the backup store can't deliver the job"),
+            (b"small", ""),
+        ]
+        result = await asyncio.to_thread(
+            run, "queue", "retry", "q", "--all", "--endpoints", client.endpoints[0]
+        )
+        assert (result.exit_code != 0, result.stdout) == (True, "retried 1\n")
+        assert node.service.machine.get(DEAD.encode()) is not None
+
+
+async def test_a_listing_fails_while_the_whole_store_is_unavailable(monkeypatch):
+    async with running_node() as node, client_of(node) as client:
+        await client.put(JOB, bytes(2_000))
+        await offload(node, JOB.encode(), is_lost=False)
+        for method in ("read", "load"):
+            monkeypatch.setattr(
+                node.store.bucket, method, Mock(side_effect=StoreUnavailable("", reason="io"))
+            )
+        monkeypatch.setattr(StoreUnavailable, "retryable", False)
+        with pytest.raises(ClientError, match="store_unavailable"):
+            await states(client.queue("q"))
 
 
 @pytest.mark.parametrize("obstacle", ["quota", "deleted"])

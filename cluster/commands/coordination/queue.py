@@ -207,7 +207,7 @@ def list_(name: str, state: JobState | None, output: str, client: SyncClient) ->
 def retry(name: str, ids: tuple[int, ...], everything: bool, output: str, client: SyncClient) -> None:
     """Requeue dead letters and reset their attempt counts.
 
-    If the value of a dead letter is lost, the command requeues the others and then fails.
+    If the value of a dead letter is unreadable, the command requeues the others and then fails.
     """
     if bool(ids) == everything:
         raise click.UsageError("specify either IDs or --all")
