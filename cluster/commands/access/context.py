@@ -112,6 +112,10 @@ def remove(name: str) -> None:
 def _absolute(path: Path) -> str:
     """Keeps symbolic links, because Kubernetes and certbot rotate a file by pointing its link elsewhere. Only
     what precedes a `..` is resolved, so that the result does not depend on the current directory."""
+    if str(path).startswith(("/dev/fd/", "/dev/stdin", "/proc/self/")):  # These links differ in each process.
+        if not path.resolve().exists():
+            raise click.UsageError(f"{path} exists only for this command, and a context stores only paths")
+        return str(path.resolve())
     result = Path()
     for part in path.absolute().parts:
         result = result.resolve().parent if part == ".." else result / part

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -101,3 +102,16 @@ def test_a_context_follows_a_link_that_is_rotated(tmp_path: Path, monkeypatch: p
         link.symlink_to("new")
         run("kv", "put", "k", "v")
     assert fake.requests[0].headers["authorization"] == "Bearer new"
+
+
+def test_a_context_never_stores_a_file_descriptor(tmp_path: Path) -> None:
+    """The shell passes `<(…)` as /dev/fd/63, which the next command can't read."""
+    (tmp_path / "token").write_text("secret")
+    reader, writer = os.pipe()
+    with node(written()) as fake:
+        add = ("context", "add", "one", "--endpoints", fake.url, "--token-file")
+        with os.fdopen(reader), os.fdopen(writer, "w"), (tmp_path / "token").open() as file:
+            assert run(*add, f"/dev/fd/{file.fileno()}").exit_code == 0
+            assert run(*add, f"/dev/fd/{reader}").exit_code == 2
+        run("kv", "put", "k", "v")
+    assert fake.requests[0].headers["authorization"] == "Bearer secret"
