@@ -98,13 +98,14 @@ def _for_openssl(flag: str, path: Path) -> Iterator[str | Path]:
     """Yields the path of a plain PEM file, since `ssl` loads keys only from files. Raises ConfigError.
 
     A file in another encoding is converted into an anonymous file, in memory where the system allows it.
+    So is a pipe, which can be read only once.
     """
     try:
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
     pem = _as_ascii(data)
-    if pem in (data, data.replace(b"\r\n", b"\n")):
+    if path.is_file() and pem in (data, data.replace(b"\r\n", b"\n")):
         yield path
         return
     with _anonymous_file() as file:

@@ -2,6 +2,9 @@
 
 import codecs
 import json
+import os
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -94,6 +97,18 @@ def test_pem_files_load_however_they_were_saved(saved, tmp_path):
     ca, cert, key = paths
     assert len(client_context(ca, cert, key).get_ca_certs()) == 1
     assert "n1.raftkv" in ApiFiles(cert, key, ca, ca).load().certificates[0].names
+
+
+def test_a_client_reads_pem_files_from_pipes(tmp_path):
+    certificates, pipes = Certificates(tmp_path), []
+    with ExitStack() as stack:
+        for path in (certificates.ca, *certificates.node("n1")):
+            reader, writer = os.pipe()
+            stack.callback(os.close, reader)
+            os.write(writer, path.read_bytes())
+            os.close(writer)
+            pipes.append(Path(f"/dev/fd/{reader}"))
+        assert len(client_context(*pipes).get_ca_certs()) == 1
 
 
 def test_a_request_body_may_begin_with_a_byte_order_mark():
