@@ -24,8 +24,7 @@ class Reference(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The place of a value in the backup store: `length` bytes at `offset` of an object (`kv/objects.py`).
 
     `digest` is the value's SHA-256. A `large` value was uploaded into an object of its own, and lists and
-    watches show only its size and digest. Any other is an offloaded value, which clients see like one in
-    memory.
+    watches show only its size and digest. Any other is a cold value, which clients see like one in memory.
     """
 
     object: Unsigned

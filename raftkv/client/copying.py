@@ -7,9 +7,6 @@ may push that revision out of the history.
 
 No progress is recorded anywhere. A second run resumes because moved keys are gone from the source, and copied
 keys are equal to their destinations.
-
-A *pair* is a source key with its destination, and a *step* is the pairs of one transaction. `Headroom` tracks
-the space left under each quota.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 The cluster adds, claims and finishes jobs (`queue_protocol.py`). If it is too old for that, each call falls
 back to transactions (`queue_fallback.py`). Listing, retrying and deleting jobs use the queue's keys directly.
-
-A worker *claims* a job with a key that is attached to its lease, so the job becomes available again if the
-worker dies. A job that has used up its attempts is set aside as a *dead letter*.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 A read changes nothing, so it goes to any node and can always be retried. Its options say how fresh the result
 must be. By default it is linearizable, and only such reads use the cache (`transport/cache.py`).
 
-A small value arrives in the body of the response. A large one, which exceeds `--value-bytes-max` and is kept
-in the backup store, arrives as a stream, which `transport/downloads.py` verifies and, after a failure,
-continues on another node.
+A small value arrives in the body of the response. A large one arrives as a stream, which
+`transport/downloads.py` verifies and, after a failure, continues on another node.
 """
 
 from __future__ import annotations

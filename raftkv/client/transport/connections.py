@@ -2,9 +2,6 @@
 
 If there is no response, the error says whether the node may have received the request. That decides whether a
 write can be sent again. Nothing here retries, and `sessions.py` keeps aiohttp from doing so.
-
-A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
-its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 A small value arrives whole. Of a large one, only the current block is in memory. After a seek or a broken
 connection, the reader requests the rest with a Range header. That request names the revision, so the bytes of
 two writes are never mixed.
-
-A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
-its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The path of `client.put("hello", "world")`:
 
     1. `client/writes.py` builds the request: PUT /v1/kv/hello.
-    2. The call waits for a *slot*, which limits the number of concurrent calls (`slots.py`).
+    2. The call waits for a slot (`slots.py`).
     3. It gets an idempotency key, `client/n`, so that it is applied once however often it is sent.
     4. `pipelining.py` makes the first attempt, at the leader if it is known. Most calls end here.
     5. Otherwise `failover.py` makes more. `connections.py` reports whether a node may have received each.

@@ -80,7 +80,9 @@ class Slots:
     def _adjust_limit(self, now: float, duration_s: float, timeout_s: float, *, has_result: bool) -> None:
         if has_result:
             self._fastest_s = min(self._fastest_s, duration_s)
-            # A node with high network latency is never fast, so also compare with its best time.
+            # A result is fast if it took at most a quarter of its timeout. A distant node may never manage
+            # that, so a result within 1.5 times the node's best time counts too: it has hardly waited in a
+            # queue there. Every two fast results add a slot.
             if duration_s <= max(timeout_s / 4, 1.5 * self._fastest_s):
                 self._limit = min(self._limit + 0.5, self._count)
         # If results were fast, then this call was slow by itself or the node is down. Fewer slots won't help.
