@@ -1,8 +1,4 @@
-"""Prints a `Phrase` in the wording that suits its reader: a person at a terminal, or a script.
-
-A `Phrase` is a string with two wordings: a stable one that scripts parse, such as "1 keys, 10893 bytes", and
-a readable one, such as "1 key, 11 KiB".
-"""
+"""Prints a `Phrase` in the wording that suits its reader: a person at a terminal, or a script."""
 
 from __future__ import annotations
 

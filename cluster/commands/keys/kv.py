@@ -5,9 +5,6 @@ modules of their own, which the group imports on demand.
 
 Each command checks its options, calls the client, and prints the result. None handles failover or retries,
 which the client does, and `with_client` turns a failed request into a message and an exit code.
-
-A *large* value exceeds `--value-bytes-max` and is kept in the backup store. It is transferred in a request of
-its own, and other responses have only its size and SHA-256.
 """
 
 from __future__ import annotations
