@@ -1,7 +1,8 @@
 """Keeps the cluster's stores complete: the scrub, the mirror, and migrations to another store.
 
-The *scrub* is the leader's periodic verification of the backup store. The *mirror* is an optional second
-backup store (`--mirror`). A *migration*, also called a *move*, takes the cluster to another store.
+The *mirror* is an optional second backup store (`--mirror`). The *scrub* is the leader's periodic
+verification of the backup store, and the mirror is verified at the same interval. A *migration*, also called
+a *move*, takes the cluster to another store.
 
 **The problem.** A store can lose objects, and separate repairs would disagree about what is lost. So all
 three are the same work with other settings: one repair pass for each store, which finds out what the store
