@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+from collections.abc import Collection
 from mmap import mmap
 from pathlib import Path
 
@@ -59,8 +60,16 @@ def has_conflict(data: bytes | mmap) -> bool:
     return False
 
 
-def is_in_repository(root: Path) -> bool:
-    return any(os.path.exists(folder / ".git") for folder in (root, *root.parents))
+def filtered_files(root: Path, paths: Collection[Path]) -> set[Path]:
+    """Returns the paths whose real content comes from a Git filter, such as that of LFS or git-crypt."""
+    if not paths:
+        return set()
+    fields = _git(root, "check-attr", "-z", "--stdin", "filter", stdin=b"\0".join(map(os.fsencode, paths)))
+    return {
+        Path(os.fsdecode(path))
+        for path, value in zip(fields[::3], fields[2::3], strict=True)
+        if value not in (b"unspecified", b"unset")
+    }
 
 
 def is_submodule(folder: Path) -> bool:
@@ -76,7 +85,7 @@ def is_submodule(folder: Path) -> bool:
 
 def check_index(root: Path, warn: Warn) -> None:
     """Warns of the faults that only the Git index shows, such as a conflict in a binary file."""
-    for entry in _index(root):
+    for entry in _git(root, "ls-files", "--stage", "-t", "-z"):
         fields, _, raw_name = entry.partition(b"\t")
         status, mode, _, stage = fields.split()
         name, path = key_text(raw_name), root / os.fsdecode(raw_name)
@@ -95,19 +104,25 @@ def _names_a_file(path: Path) -> bool:
     return bool(target) and os.path.exists(path.parent / target)
 
 
-def _index(root: Path) -> list[bytes]:
-    """Returns the entries below `root`, or none if Git can't list them."""
-    if not is_in_repository(root):
+def _git(root: Path, *arguments: str, stdin: bytes = b"") -> list[bytes]:
+    """Returns the null-terminated fields of a command's output, or none if Git can't run it in `root`."""
+    if not any(os.path.exists(folder / ".git") for folder in (root, *root.parents)):
         return []
     # A repository's own configuration could name any program as its file system monitor.
-    command = ["git", "-c", "core.fsmonitor=", "ls-files", "--stage", "-t", "-z"]
+    command = ["git", "-c", "core.fsmonitor=", *arguments]
     # In a Git hook, these variables may refer to another repository.
     inherited = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
     environment = {name: value for name, value in os.environ.items() if name not in inherited}
     environment["GIT_ALLOW_PROTOCOL"] = ""  # A partial clone must not fetch anything.
     try:
         listed = subprocess.run(
-            command, cwd=root, env=environment, capture_output=True, check=True, timeout=GIT_TIMEOUT_S
+            command,
+            input=stdin,
+            cwd=root,
+            env=environment,
+            capture_output=True,
+            check=True,
+            timeout=GIT_TIMEOUT_S,
         )
     except (OSError, subprocess.SubprocessError):
         return []

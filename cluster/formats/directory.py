@@ -61,8 +61,7 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
     """Reads one file at a time. Raises OSError or FormatError."""
     root = root.resolve()
     manifest = _read_manifest(root / MANIFEST)
-    # Exports before 0.9.0 have no digests, and must still be restored.
-    fault = PossiblyStored if manifest and not checkout.is_in_repository(root) else Unusable
+    suspects: dict[Path, PossiblyStored] = {}
     for path in _files(root, folder=root, ancestors=(root,), warn=warn):
         name = key_text(os.fsencode(path.relative_to(root)))
         original = manifest.get(name) or _Original(name)
@@ -76,8 +75,12 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
                 record = put(location, original.key, file.read(), original.content_type)
                 problem = _problem(record.operation["value"])
         if problem and _digest(path) != original.sha256:
-            warn(fault(f"{location} {problem}", original.key))
+            suspects[path] = PossiblyStored(f"{location} {problem}", original.key)
         yield record
+    # An export before 0.9.0 looks like any other directory, so only Git can prove that a file is not a value.
+    filtered = checkout.filtered_files(root, suspects)
+    for path, warning in suspects.items():
+        warn(Unusable(warning, warning.key) if path in filtered else warning)
 
 
 def _problem(data: bytes | mmap.mmap) -> str | None:

@@ -66,7 +66,7 @@ class Unusable(KeyWarning):
 
 
 class PossiblyStored(Unusable):
-    """The input is an export, so the value may have been stored like this. A plain import only warns."""
+    """The input may be an export of a value that was stored like this. A plain import only warns."""
 
 
 class Omitted(KeyWarning):

@@ -159,26 +159,35 @@ def test_the_recipe_rejects_damaged_input_or_bounds_and_undoes_it(client, format
     ],
     ids=range(5),
 )
-def test_a_placeholder_is_imported_only_on_request(client, content, cause) -> None:
+def test_a_placeholder_is_synced_only_once_it_is_stored(client, content, cause) -> None:
     (export("dir") / "mode").write_text(content)
     assert_rejected(client, cause, "--prune")
-    assert_rejected(client, cause)
-    assert load("--partial").returncode == 0
+    assert_rejected(client, cause, "--strict")
+    done = load()
+    assert (done.returncode, cause in done.stderr) == (0, True)
     assert_in_sync()
     assert run_text("kv", "import", str(export("dir", "again")), "--strict").returncode == 0
 
 
 @pytest.mark.parametrize("content", [POINTER, CONFLICT], ids=["pointer", "conflict"])
-def test_a_directory_export_without_digests_is_restored(client, content) -> None:
-    client.put("app/mode", "fast", content_type="text/x-diff")
+@pytest.mark.parametrize("script", ["true", "git init; git add ."])
+@pytest.mark.needs("git")
+def test_a_directory_export_without_digests_is_restored(client, content, script) -> None:
     (export("dir") / "mode").write_text(content)
-    assert_rejected(client, "file 'mode'", "--prune")
-    assert_rejected(client, "file 'mode'", "--strict")
-    Path(".git").mkdir()
-    assert_rejected(client, "file 'mode'")
-    Path(".git").rmdir()
+    subprocess.run(["sh", "-ec", script], check=True)
     done = load()
     assert (done.returncode, "file 'mode'" in done.stderr, values(client)["mode"]) == (0, True, content)
+
+
+@pytest.mark.needs("git")
+def test_a_pointer_that_git_should_have_replaced_is_imported_only_on_request(client) -> None:
+    (export("dir") / "mode").write_text(POINTER)
+    subprocess.run(["git", "init"], check=True)
+    Path(".gitattributes").write_text("in/mode filter=lfs\n")
+    assert_rejected(client, "LFS")
+    assert load("--partial").returncode == 0
+    Path(".gitattributes").write_text("*.png filter=lfs\n")
+    assert load().returncode == 0
 
 
 @pytest.mark.parametrize(
