@@ -323,6 +323,26 @@ def test_the_comment_of_an_env_export_applies_only_to_its_own_variable(client) -
     assert (load("--prune").returncode, values(client)) == (0, SETTINGS | {"new": "1"})
 
 
+@pytest.mark.parametrize("options", [(), ("--prune",)])
+def test_a_renamed_variable_of_an_env_export_keeps_its_key(client, options) -> None:
+    file = export("env")
+    file.write_text(file.read_text().replace("DB_HOST", "PGHOST"))
+    assert_in_sync()
+    client.put("app/db/host", "other")
+    assert_rejected(client, "PGHOST", "--strict", *options)
+    done = load(*options)
+    assert (done.returncode, "PGHOST" in done.stderr, values(client)) == (0, True, SETTINGS)
+    client.put("app/PGHOST", "db")
+    assert_rejected(client, "would delete 'app/PGHOST'", "--prune")
+
+
+@pytest.mark.parametrize(("key", "name"), [("db/user", "TIMEOUT"), ("DB/HOST", "HOST")])
+def test_another_variable_does_not_pass_for_a_renamed_one(client, key, name) -> None:
+    Path("in").write_text(f'# raftkv key: "{key}"\n{name}=1\n')
+    assert_rejected(client, "is ignored", "--format=env", "--prune")
+    assert (load("--format=env").returncode, values(client)) == (0, SETTINGS | {name: "1"})
+
+
 def test_max_deletes_is_exact_and_ignores_leased_keys(client) -> None:
     client.put("app/session", "", ttl_s=1000)
     Path("in").write_text("mode: slow")
