@@ -324,6 +324,18 @@ def test_the_undo_of_an_interrupted_move_spares_the_value_once_the_move_is_compl
     assert client.get("b/0").value == LARGE
 
 
+def test_the_undo_of_a_copy_warns_while_its_source_is_deleted(client) -> None:
+    fill(client, 2)
+    words = undo_of("cp", "a/0", "copy")
+    client.delete("a/1")
+    assert "warning" not in run_text(*words, "--dry-run").stderr
+    client.delete("a/0")
+    warned = run_text(*words, "--dry-run")
+    assert (warned.returncode, "'copy' has the value of 'a/0'" in warned.stderr) == (0, True)
+    client.put("a/0", "0")
+    assert ("warning" in run_text(*words).stderr, [*state(client)]) == (False, ["a/0"])
+
+
 def test_a_move_is_undone_at_a_full_quota(client) -> None:
     for number in range(6):
         client.put(f"full/a/{number}", "x", ttl_s=1000)

@@ -59,6 +59,32 @@ async def link_renames(
     return lost
 
 
+async def find_last_copy(
+    connect: Callable[[], Client], scope: Sequence[Keys], revisions: Revisions, plan: RevertPlan
+) -> Rename | None:
+    """Returns a value that the plan removes, although an older key with the same content was deleted later,
+    as after `cp` and `del`. Unrelated keys can be equal too, so this proves nothing. Raises ClientError."""
+    planned = {write.key: write.revision for write in plan.writes}
+    copies: dict[Hashable, Item] = {}  # These are indexed by content.
+    deleted: dict[Key, Item] = {}
+    async with connect() as client:
+        for keys in scope:
+            async for change in replay(client, keys, revisions.first, None):
+                if change.item:
+                    item = with_digest(from_client_item(change.item))
+                    if planned.get(item.key) == item.mod_revision:
+                        copies[item.reference] = item
+                    if holds(deleted.get(item.key), item):
+                        del deleted[item.key]
+                elif change.previous and change.revision not in revisions:
+                    item = with_digest(from_client_item(change.previous))
+                    if item.mod_revision < revisions.first:
+                        deleted[item.key] = item
+    return next(
+        (Rename(old, copies[old.reference]) for old in deleted.values() if old.reference in copies), None
+    )
+
+
 def holds(item: Item | None, moved: Item) -> bool:
     return item is not None and same_content(item, moved)
 

@@ -24,7 +24,7 @@ from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.renames import link_renames
+from cluster.commands.keys.renames import find_last_copy, link_renames
 from cluster.commands.keys.revert_advice import advice
 from cluster.commands.keys.reverting import Revert, revert_options
 from cluster.commands.keys.selection import Keys, readable_parts
@@ -33,10 +33,12 @@ from cluster.commands.keys.undo_command import Revisions, backup_advice, revert_
 from cluster.commands.keys.writing import ONLY_COPY
 from cluster.commands.output import output_option
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
-from raftkv.client import Compacted, SyncClient
+from raftkv.client import ClientError, Compacted, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
+
+SEARCH_TIMEOUT_S = 5.0  # An undo may be urgent, and a busy cluster has a long history.
 
 
 def _revisions(ctx: click.Context, option: click.Parameter, text: str | None) -> Revisions | None:
@@ -119,11 +121,28 @@ def _undo(request: Revert, revisions: Revisions, history: _History, *, force: bo
                     f"the source of the move, such as {sources}, or pass --force"
                 )
             plan.keep((each.destination.key for each in lost), f"{ONLY_COPY}; --force reverts it anyway")
+            _warn_of_last_copy(request, revisions, plan)
         request.run_plan(plan, history)
     except Compacted:
         before = revisions.first - 1
         _exit_compacted(
             before, backup_advice(selections, before, only_missing=only_missing and not request.dry_run)
+        )
+
+
+def _warn_of_last_copy(request: Revert, revisions: Revisions, plan: RevertPlan) -> None:
+    """Only warns, because a script may publish a draft with `cp`, delete the draft, and then roll back."""
+    try:
+        search = find_last_copy(request.connect, request.scope(), revisions, plan)
+        found = asyncio.run(asyncio.wait_for(search, SEARCH_TIMEOUT_S))
+    except (ClientError, TimeoutError):
+        click.echo("raftkv: warning: could not check whether this removes the last copy of a value", err=True)
+        return
+    if found is not None:
+        click.echo(
+            f"raftkv: warning: this may remove the only copy of a value: {key_text(found.destination.key)!r} "
+            f"has the value of {key_text(found.source.key)!r}, which has since been deleted",
+            err=True,
         )
 
 
