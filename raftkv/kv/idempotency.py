@@ -180,10 +180,10 @@ class Known(NamedTuple):
     replayed: bool
 
 
-class Slot(NamedTuple):
+class Slot(msgspec.Struct, frozen=True, gc=False):
     """Where to store a new outcome. It carries the client's row, so that `keep` need not read it again.
 
-    One is created for every keyed write, and a tuple costs a quarter of a dataclass.
+    One is created for every keyed write, and a struct costs less than a named tuple.
     """
 
     name: bytes  # the plain or long-lived key, or the client
@@ -274,18 +274,18 @@ class IdempotencyTable:
 
     def _lookup_exact(self, key: bytes, fingerprint: Fingerprint) -> Known | Slot:
         """Like `lookup`, without the fallback to an outcome that has no owner."""
-        digest, terms = digest_of(fingerprint), terms_of(fingerprint)
-        if terms.is_fenced and (stored := self.plain.get(_key_of_rejection(key, digest))):
-            return _replay(_outcome(stored), digest)
+        terms = terms_of(fingerprint)
+        if terms.is_fenced and (stored := self.plain.get(_key_of_rejection(key, digest_of(fingerprint)))):
+            return _replay(stored, fingerprint)
         if terms.ttl_ms:
             stored = self._row(key)
-            return Slot(key) if stored is None else _replay(_outcome(stored), digest)
+            return Slot(key) if stored is None else _replay(stored, fingerprint)
         if self.long_lived.holdings and (stored := self.long_lived.get(key)):
-            return _replay(_outcome(stored), digest)
+            return _replay(stored, fingerprint)
         match = _CLIENT_KEY.fullmatch(key)
         if match is None:
             stored = self.plain.get(key)
-            return Slot(key) if stored is None else _replay(_outcome(stored), digest)
+            return Slot(key) if stored is None else _replay(stored, fingerprint)
         client, n = match[1], int(match[2])
         header = self.clients.get(client)
         if header is None:
@@ -301,7 +301,7 @@ class IdempotencyTable:
         stored = self.outcomes.get(_OUTCOME_KEY.pack(session, n))
         if stored is None:  # A later request of this client has overtaken it.
             return Slot(client, n, session, highest, queued_ms)
-        return _replay(_outcome(stored), digest)
+        return _replay(stored, fingerprint)
 
     def _tombstone_from(self, session: int, n: int, highest: int) -> int:
         """Returns the number of the tombstone that covers `n`, or 0 if there is none."""
@@ -399,7 +399,7 @@ class IdempotencyTable:
         self._charge(key, _plain_bytes(key, row))
 
     def _keep_in_sequence(self, slot: Slot, row: bytes, acknowledged: int, now_ms: int) -> None:
-        client, n, session, highest, queued_ms = slot
+        client, n, session, highest, queued_ms = astuple(slot)
         assert n is not None
         growth_bytes = _outcome_bytes(row)
         if session is None:
@@ -541,8 +541,9 @@ def _outcome(row: bytes) -> _Outcome:
     return _Outcome(fingerprint, result)
 
 
-def _replay(outcome: _Outcome, fingerprint: bytes) -> Known:
-    if outcome.fingerprint != fingerprint:
+def _replay(row: bytes, fingerprint: Fingerprint) -> Known:
+    outcome = _outcome(row)
+    if outcome.fingerprint != digest_of(fingerprint):
         return Known(IdempotencyMismatch(), replayed=False)
     return Known(_from_array(outcome.result), replayed=True)
 
@@ -553,6 +554,8 @@ def _to_array(result: Result) -> list[Any]:
 
 def _plain(field: Any) -> Any:
     """Converts one field of a result."""
+    if field is None or isinstance(field, int):  # Most fields are, and the checks below are slow.
+        return field
     if isinstance(field, tuple) or type(field) is Items:
         return list(map(_plain, field))
     if isinstance(field, Result):
