@@ -176,25 +176,29 @@ class ListedRange:
 def _page_response(
     request: Request, page: Selection, cursor: str | None, *, keys_only: bool, folds: bool
 ) -> Response | Streamed:
+    size_bytes = page.size_bytes()
+    is_streamed = size_bytes >= STREAMED_BYTES_MIN
+    slices = page.parts(PART_BYTES, keys_only=False) if is_streamed else [slice(None)]
     if wants_ndjson(request.headers):
         headers = () if cursor is None else (("Raftkv-Next-Cursor", cursor),)
         head = Response(200, content_type=NDJSON, headers=headers)
-        parts = _ndjson_parts(page, cursor, keys_only)
+        parts = _ndjson_parts(page, slices, cursor, keys_only)
     else:
         head = Response(200)
-        parts = _json_parts(page, cursor, keys_only, folds=folds)
-    size_bytes = sum(page.sizes())
-    if size_bytes >= STREAMED_BYTES_MIN:
+        parts = _json_parts(page, slices, cursor, keys_only, folds=folds)
+    if is_streamed:
         return Streamed(head, _scheduled(request, parts), held_bytes=size_bytes)
     return Response(200, b"".join(parts), head.content_type, head.headers)
 
 
-def _json_parts(page: Selection, cursor: str | None, keys_only: bool, *, folds: bool) -> Iterator[bytes]:
+def _json_parts(
+    page: Selection, slices: Iterable[slice], cursor: str | None, keys_only: bool, *, folds: bool
+) -> Iterator[bytes]:
     """Yields one JSON object in parts. Each is encoded by itself, and loses its brackets to fit in."""
     yield b'{"revision":%d,"items":[' % page.revision
     prefixes: list[bytes] = []
     separator = b""
-    for part in page.parts(PART_BYTES, keys_only=False):
+    for part in slices:
         rows: Iterable[tuple[bytes, bytes]] = zip(page.keys[part], page.records[part], strict=True)
         if folds:
             rows = list(rows)
@@ -207,9 +211,11 @@ def _json_parts(page: Selection, cursor: str | None, keys_only: bool, *, folds: 
     yield b"]," + encode_json({**folded, "next_cursor": cursor})[1:]
 
 
-def _ndjson_parts(page: Selection, cursor: str | None, keys_only: bool) -> Iterator[bytes]:
+def _ndjson_parts(
+    page: Selection, slices: Iterable[slice], cursor: str | None, keys_only: bool
+) -> Iterator[bytes]:
     """Yields a line per item or folded prefix in key order, then `next_cursor` if there are more."""
-    for part in page.parts(PART_BYTES, keys_only=False):
+    for part in slices:
         rows = list(zip(page.keys[part], page.records[part], strict=True))
         items = iter(envelopes((row for row in rows if row[1] != FOLDED), keys_only=keys_only))
         yield encode_lines(

@@ -82,6 +82,12 @@ class Selection:
             sizes = map(add, sizes, (record.offloaded_bytes(data) if data else 0 for data in records))
         return map(add, sizes, map(len, records))
 
+    def size_bytes(self, part: slice = slice(None)) -> int:
+        """Returns the sum of `sizes`."""
+        if self.has_references:
+            return sum(self.sizes(part))
+        return sum(map(len, self.keys[part])) + sum(map(len, self.records[part]))
+
     async def resolved(self, resolver: Resolver, deadline: Deadline) -> Selection:
         """Returns the selection with its offloaded values fetched. The caller must ensure that they fit into
         memory."""
@@ -163,8 +169,8 @@ async def scan(
             records.extend(more_records)
             if view.is_over:
                 return selection
-            if bytes_max is not None:
-                bytes_max -= sum(selection.sizes(slice(-len(more_keys), None)))
+            if bytes_max is not None and len(keys) < limit:
+                bytes_max -= selection.size_bytes(slice(-len(more_keys), None))
         further_keys, _ = view.read(1)
         return replace(selection, following=following) if further_keys else selection
 
@@ -229,7 +235,7 @@ async def select_matches(
                 folded = None if fold is None else fold(key)
                 page.keys.append(key if folded is None else folded)
                 page.records.append(data if folded is None else FOLDED)
-                bytes_max -= sum(page.sizes(slice(-1, None)))
+                bytes_max -= page.size_bytes(slice(-1, None))
         is_last = number == len(examined.keys)
         if is_last and examined.following is None:
             break
