@@ -23,16 +23,16 @@ SINCE_0_4 = ("operating", "failover")  # The gate runs these parts only from 0.4
 # A test is skipped when an internal name that it uses is gone. If a whole file depends on that name, the gate
 # would shrink unnoticed. So this many of the latest release's tests must pass: nine tenths of what did.
 PASSED_MIN = {
-    "commands": 188,
-    "import": 482,
-    "client": 300,
-    "objects": 170,
+    "commands": 187,
+    "import": 458,
+    "client": 377,
+    "objects": 162,
     "embedding": 36,
     "http": 368,
     "etcd": 107,
     "operating": 206,
-    "failover": 82,
-    "chart": 202,
+    "failover": 73,
+    "chart": 211,
     "manual": 12,
 }
 
