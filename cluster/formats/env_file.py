@@ -21,17 +21,7 @@ from itertools import pairwise
 
 from dotenv.parser import parse_stream
 
-from cluster.formats.records import (
-    Ambiguity,
-    Doubtful,
-    Entry,
-    FormatError,
-    Omitted,
-    Record,
-    Warn,
-    as_text,
-    put,
-)
+from cluster.formats.records import Ambiguity, Entry, FormatError, Record, Warn, as_text, put
 from raftkv.system.text_files import normalize_newlines
 
 HEADER = "# Environment variables exported from raftkv."
@@ -120,21 +110,13 @@ def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Itera
             continue
         key = keys.get(position, unused.get(entry.key))
         if key is None and isinstance(above, str) and _variable_name(above) not in names:
-            remedy = f"remove the comment, or name the variable {_variable_name(above)}"
-            subject = f"{entry.location}: the comment above {entry.key}"
-            if _is_renamed(entry.key, above):
-                key, warning = above, f"{subject} imports it as the key {above!r}; {remedy}"
-                warn(Doubtful(warning, key))
-                warn(Omitted(warning, entry.key))
-            else:
-                warn(Ambiguity(f"{subject} is ignored, because it names the key {above!r}; {remedy}"))
+            warn(
+                Ambiguity(
+                    f"{entry.location}: the comment above {entry.key} is ignored, because it names the key "
+                    f"{above!r}; remove the comment, or name the variable {_variable_name(above)}"
+                )
+            )
         yield entry if key is None else put(entry.location, key, entry.operation["value"])
-
-
-def _is_renamed(name: str, key: str) -> bool:
-    """Tells a renamed variable, such as PGHOST for db/host, from the one after a deleted line. It keeps the
-    last word of its name, and can't have been the next variable of an export, which is in key order."""
-    return name < key and _variable_name(key).rstrip("_").rpartition("_")[2] in name
 
 
 def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:

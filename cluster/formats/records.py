@@ -69,10 +69,6 @@ class PossiblyStored(Unusable):
     """The input may be an export of a value that was stored like this. A plain import only warns."""
 
 
-class Doubtful(Unusable):
-    """The value is probably intended. Without `--strict`, even a sync only warns."""
-
-
 class Omitted(KeyWarning):
     """The input lacks the key, although its author has not removed it. Only a sync reports this."""
 

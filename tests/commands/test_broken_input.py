@@ -323,24 +323,11 @@ def test_the_comment_of_an_env_export_applies_only_to_its_own_variable(client) -
     assert (load("--prune").returncode, values(client)) == (0, SETTINGS | {"new": "1"})
 
 
-@pytest.mark.parametrize("options", [(), ("--prune",)])
-def test_a_renamed_variable_of_an_env_export_keeps_its_key(client, options) -> None:
+def test_a_leftover_comment_does_not_apply_to_a_similar_variable(client) -> None:
     file = export("env")
-    file.write_text(file.read_text().replace("DB_HOST", "PGHOST"))
-    assert_in_sync()
-    client.put("app/db/host", "other")
-    assert_rejected(client, "PGHOST", "--strict", *options)
-    done = load(*options)
-    assert (done.returncode, "PGHOST" in done.stderr, values(client)) == (0, True, SETTINGS)
-    client.put("app/PGHOST", "db")
-    assert_rejected(client, "would delete 'app/PGHOST'", "--prune")
-
-
-@pytest.mark.parametrize(("key", "name"), [("db/user", "TIMEOUT"), ("DB/HOST", "HOST")])
-def test_another_variable_does_not_pass_for_a_renamed_one(client, key, name) -> None:
-    Path("in").write_text(f'# raftkv key: "{key}"\n{name}=1\n')
-    assert_rejected(client, "is ignored", "--format=env", "--prune")
-    assert (load("--format=env").returncode, values(client)) == (0, SETTINGS | {name: "1"})
+    file.write_text(re.sub("DB_HOST.*", "REDIS_HOST=cache", file.read_text()))
+    assert_rejected(client, "remove the comment", "--prune")
+    assert (load().returncode, values(client)) == (0, SETTINGS | {"REDIS_HOST": "cache"})
 
 
 def test_max_deletes_is_exact_and_ignores_leased_keys(client) -> None:

@@ -36,7 +36,6 @@ from cluster.commands.wording import report, worded
 from cluster.formats.records import (
     Ambiguity,
     Damaged,
-    Doubtful,
     FormatError,
     IncompleteInput,
     KeyWarning,
@@ -456,7 +455,7 @@ class Warnings:
 
     def warn(self, warning: str) -> None:
         """Raises FormatError for the warnings that are errors with the given options."""
-        if isinstance(warning, KeyWarning) and (self._strict or not isinstance(warning, Doubtful)):
+        if isinstance(warning, KeyWarning):
             if self._prunes and warning.key is not None:
                 self.by_key[warning.key] = warning
                 return
