@@ -119,8 +119,7 @@ def _check_titles(text: str, header: Header, warn: Warn) -> None:
     """Sorting a file moves its header down, so the rows above it may be data.
 
     A row that reads like prose, has no value, is wider than the header or is set off by an empty row passes
-    as a title. So does a capitalized word, unless the keys below are such words too. Even then, a sync does
-    not delete a key of that name.
+    as a title. Even then, a sync does not delete a key of that name.
     """
     lines = islice(io.StringIO(text, newline=""), header.line - 1)
     rows = list(csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded))
@@ -137,21 +136,11 @@ def _check_titles(text: str, header: Header, warn: Warn) -> None:
             is_prose = " " in key or key.endswith(":") or value.startswith(" ")
             is_wider = any(map(str.strip, cells[header.width :]))
             is_set_off = not all(map(any, rows[number:]))
-            if is_prose or is_wider or is_set_off or (_is_label(key) and _keys_are_not_labels(text, header)):
+            if is_prose or is_wider or is_set_off:
                 warn(warning)
             else:
                 warn(Unusable(f"{warning}. If it is a title, add an empty line below it"))
         warn(Omitted(warning, key.removeprefix("'") if header.is_exported else key))
-
-
-def _is_label(cell: str) -> bool:
-    return cell.isalpha() and cell.istitle()
-
-
-def _keys_are_not_labels(text: str, header: Header) -> bool:
-    """False without any rows, because sorting puts the header below all capitalized keys."""
-    key_at = header.columns.index(header.key_column)
-    return {_is_label(cells[key_at]) for _, cells in _rows(text, header)} == {False}
 
 
 def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:

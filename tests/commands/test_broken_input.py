@@ -207,8 +207,7 @@ def test_similar_text_is_imported(client, content) -> None:
         ("toml", f'mode = """\n{CONFLICT}"""', "conflict"),
         ("csv", f'key,value\nmode,"a\n{CONFLICT}"', "conflict"),
         ("csv", "api,1\nkey,value\nmode,x\n", "above the CSV header"),
-        ("csv", "Host,db\nKey,Value\nPort,1\n", "above the CSV header"),
-        ("csv", "Host,db\nPort,1\nkey,value\n", "above the CSV header"),
+        ("csv", "Timeout,5\nkey,value\nmode,x\n", "above the CSV header"),
         ("csv", "5432;db/port\nvalue;key\nx;mode\n", "above the CSV header"),
     ],
 )
@@ -236,15 +235,7 @@ def test_a_conflict_within_a_value_of_an_export_is_rejected(client, format, opti
 
 
 @pytest.mark.parametrize(
-    "title",
-    [
-        "Settings,",
-        "Settings, production",
-        "Exported by,ops",
-        "Owner,ops",
-        "owner,ops\n,",
-        "Settings,prod,2026",
-    ],
+    "title", ["Settings,", "Settings, production", "Exported by,ops", "Owner,ops\n,", "Settings,prod,2026"]
 )
 def test_a_csv_title_is_skipped_unless_it_names_a_key(client, title) -> None:
     Path("in").write_text("\n".join([title, "key,value", *map(",".join, SETTINGS.items())]))
