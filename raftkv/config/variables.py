@@ -1,3 +1,7 @@
+"""Finds `RAFTKV_*` environment variables that nothing reads, which are usually typos."""
+
+from __future__ import annotations
+
 import re
 from collections.abc import Iterable
 from typing import Final
