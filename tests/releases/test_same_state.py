@@ -22,3 +22,15 @@ def test_a_random_log_has_the_same_effect_as_in_the_last_release(seeds: range) -
     assert len(expected) > 100 * len(seeds)
     for ours, theirs in zip(transcript(TODAY, (ROOT / PROGRAM).read_text()), expected, strict=True):
         assert ours == theirs
+
+
+@pytest.mark.needs("git history")
+def test_queue_commands_have_the_same_effect_as_in_the_last_release() -> None:
+    program = (ROOT / "tests/releases/random_queues.py").read_text()
+    actual, expected = (
+        subprocess.check_output(build.python("-c", program), text=True)
+        for build in (TODAY, checkout(RELEASES[-1]))
+    )
+    assert all(f"state='{state}'" in expected for state in ("completed", "ready", "delayed", "dead"))
+    for ours, theirs in zip(actual.splitlines(), expected.splitlines(), strict=True):
+        assert ours == theirs
