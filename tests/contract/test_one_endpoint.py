@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from unittest.mock import AsyncMock
 
@@ -17,7 +18,7 @@ from h2.events import PingReceived, ResponseReceived
 
 from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, reads, watching
 from raftkv.client.responses import Problem
-from raftkv.client.transport import requests
+from raftkv.client.transport import requests, sessions
 from raftkv.config.limits import Limits
 from raftkv.http import app, http1, http2
 from raftkv.net.resolver import Address, Resolver
@@ -33,6 +34,7 @@ BLUE, GREEN = "b" * 32, "e" * 32
 NO_BACKEND = Reply(404, b"404 page not found\n")
 MAINTENANCE = [Reply(200, b"<p>Back soon</p>\n"), Reply(200, b'{"status": "maintenance"}\n')]
 OUTAGES = [NO_BACKEND, Reply(429, b""), Reply(302, b"", {"Location": "/later"}), *MAINTENANCE]
+LONG_POLL = requests.Request("POST", "/v1/queues/claim", wait_s=30)
 RENEWED = Reply(200, b'{"ttl_ms": 1}')
 
 
@@ -126,6 +128,56 @@ async def test_a_slow_node_keeps_the_connection_on_which_it_has_responded(monkey
         for _ in range(2):
             await client.keep_lease("1")
     assert node.requests[-1].connection == node.requests[0].connection
+
+
+async def test_a_connection_that_responds_after_another_has_failed_is_kept() -> None:
+    is_waiting, has_failed = asyncio.Event(), asyncio.Event()
+
+    class WaitingNode(FakeNode):
+        async def _respond(self, request, writer) -> bool:
+            if not is_waiting.is_set():
+                is_waiting.set()
+                await has_failed.wait()
+            return await super()._respond(request, writer)
+
+    async with WaitingNode(Reply(504, b""), Reply(200, b"{}")) as node, Client(node.url) as client:
+        poll = partial(requests.requests_of(client).poll, LONG_POLL, asyncio.get_running_loop().time() + 100)
+        waiting = asyncio.create_task(poll())
+        await is_waiting.wait()
+        with pytest.raises(ClientError):
+            await poll()
+        has_failed.set()
+        await waiting
+        await poll()
+    assert [each.connection for each in node.requests] == [1, 2, 1]
+
+
+@pytest.mark.parametrize("is_long_poll", [False, True])
+async def test_the_wait_for_a_turn_to_connect_is_not_blamed_on_the_node(is_long_poll, monkeypatch) -> None:
+    loop, skipped_s = asyncio.get_running_loop(), []
+    clock, connect = loop.time, sessions._Connector._create_connection
+
+    async def connect_late(*arguments, **options):
+        skipped_s.append(30)
+        return await connect(*arguments, **options)
+
+    class SlowNode(FakeNode):
+        async def _respond(self, request, writer) -> bool:
+            skipped_s.append(30)
+            for _ in range(10):  # This lets the client's timers run.
+                await asyncio.sleep(0)
+            return await super()._respond(request, writer)
+
+    monkeypatch.setattr(loop, "time", lambda: clock() + sum(skipped_s))
+    monkeypatch.setattr(sessions._Connector, "_create_connection", connect_late)
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 55)
+    monkeypatch.setattr("raftkv.client.transport.connections.CONNECT_SECONDS", 100)
+    async with SlowNode(Reply(200, b"{}")) as node, Client(node.url) as client:
+        if is_long_poll:
+            await requests.requests_of(client).poll(LONG_POLL, loop.time() + 55)
+        else:
+            await requests.requests_of(client).send_to_leader(requests.Request("POST", LONG_POLL.path), 100)
+    assert len(node.requests) == 1
 
 
 @asynccontextmanager

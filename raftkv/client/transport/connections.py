@@ -218,6 +218,8 @@ class Connections:
             raise
         finally:
             current_link.set(None)
+        if response.status < 500:
+            link.keep()
         if not link.is_reused:
             self._connect_s.pop(url.raw_authority, None)
         if (named := response.headers.get(PREDECESSORS)) and named != self.predecessors:

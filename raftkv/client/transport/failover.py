@@ -164,8 +164,6 @@ class Failover:
             if is_from_proxy or response.is_unavailable:
                 attempt.link.avoid()
             if _is_result(step) and not is_from_proxy:
-                if attempt is not self._newest:  # It was overdue.
-                    attempt.link.keep()
                 self._supersede(earlier, attempt.origin)
             elif step is not REPEAT:
                 self._nodes.skip_node(attempt.origin)

@@ -544,7 +544,14 @@ class Requests:
             policy.deadline = max(policy.deadline, clock() + STALL_SECONDS)
             on_progress()
 
+        def postpone_deadline(queued_s: float) -> None:
+            policy.deadline += queued_s
+
         async def send(origin: str, link: Link) -> Response:
+            if (
+                request.wait_s and not mode.retries
+            ):  # A long poll's wait begins only when it reaches the node.
+                link.on_dequeued = postpone_deadline
             # Later attempts get no extension, or a response that always breaks off would be retried forever.
             if request.on_progress is not None and clock() < deadline:
                 link.on_progress = partial(extend_deadline, request.on_progress)

@@ -163,7 +163,9 @@ class Link:
     is_reused = False  # whether its connection came from the pool
     established = False  # Until it has a connection, no node can have received the request.
     peer: _Peer | None = None
+    connection: tuple[_Connector, Any] | None = None  # its pool, and its asyncio protocol
     on_progress: Callable[[], None] | None = None
+    on_dequeued: Callable[[float], None] | None = None  # It gets the seconds that were spent in the queue.
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         # The token and TLS context that the request was sent with. Before it is sent, these are the
@@ -183,6 +185,13 @@ class Link:
         if self.on_progress is not None:
             self.on_progress()
 
+    def note_dequeued(self) -> None:
+        """Records that its turn to connect has come. If the wait for that counted as silence, each request in
+        a long queue would time out just after its handshake, and join the queue again."""
+        queued_at, self.active_at = self.active_at, self._clock()
+        if self.on_dequeued is not None:
+            self.on_dequeued(self.active_at - queued_at)
+
     def avoid(self) -> None:
         """Steers later requests away from the server that has failed this one.
 
@@ -192,9 +201,11 @@ class Link:
             self.peer.avoid()
 
     def keep(self) -> None:
-        """Keeps the connections to a server that was only slow. New handshakes would slow it down further."""
-        if self.peer is not None:
-            self.peer.is_retired = False
+        """Keeps this connection, which has responded, even if its pool is being replaced. Otherwise one late
+        response would cost a handshake for each long poll, and those would make further responses late."""
+        if self.peer is not None and self.peer.is_retired and self.connection is not None:
+            connector, protocol = self.connection
+            self.peer = connector.assign_peer(protocol, self.peer.address)
 
 
 # The link of the request that this task is making. aiohttp connects within the caller's task.
@@ -278,6 +289,7 @@ class _Connector(aiohttp.TCPConnector):
                 link.avoid()  # The preferred address has not accepted the connection.
         if link is not None:
             link.established, link.is_reused, link.peer = True, is_reused, peer
+            link.connection = self, connection.protocol
         return connection
 
     def _adopt(self, protocol: Any, transport: asyncio.Transport) -> _Peer:
@@ -286,6 +298,10 @@ class _Connector(aiohttp.TCPConnector):
         if hasattr(transport, "max_size"):
             transport.max_size = READ_BYTES_MAX
         address = (transport.get_extra_info("peername") or ("", 0))[:2]  # It has none after a reset.
+        return self.assign_peer(protocol, address)
+
+    def assign_peer(self, protocol: Any, address: tuple[str, int]) -> _Peer:
+        """Groups a working connection with the others to its address that are not retired."""
         peer = self._newest_peers.get(address)
         if peer is None or peer.is_retired:
             kept_until = -math.inf if peer is None else monotonic() + RECONNECT_S
@@ -298,6 +314,8 @@ class _Connector(aiohttp.TCPConnector):
         others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together."""
         async with self._connect_lock:
             await asyncio.sleep(0)
+        if (link := current_link.get()) is not None:
+            link.note_dequeued()
         return await super()._create_connection(*arguments, **options)
 
     async def abort(self) -> None:
