@@ -13,6 +13,7 @@ from functools import partial
 from itertools import product
 from unittest.mock import AsyncMock
 
+import aiohttp
 import pytest
 from h2.events import PingReceived, ResponseReceived
 
@@ -178,6 +179,31 @@ async def test_the_wait_for_a_turn_to_connect_is_not_blamed_on_the_node(is_long_
         else:
             await requests.requests_of(client).send_to_leader(requests.Request("POST", LONG_POLL.path), 100)
     assert len(node.requests) == 1
+
+
+async def test_handshakes_are_limited_from_a_timeout_until_the_backlog_is_gone(monkeypatch) -> None:
+    connect, count = aiohttp.TCPConnector._create_connection, 2 * sessions.CONGESTED_HANDSHAKES
+    running, counts = set(), []
+
+    async def connect_slowly(*arguments):
+        running.add(asyncio.current_task())
+        counts.append(len(running))
+        for _ in range(10 * count):
+            await asyncio.sleep(0)
+        running.remove(asyncio.current_task())
+        return await connect(*arguments)
+
+    monkeypatch.setattr("raftkv.client.transport.connections.CONNECT_SECONDS", 100)
+    monkeypatch.setattr("raftkv.client.transport.connections.CONNECT_SECONDS_MAX", 100)
+    async with FakeNode(Reply(200, b"{}", {"Connection": "close"})) as node, Client(node.url) as client:
+        poll = partial(requests.requests_of(client).poll, LONG_POLL, asyncio.get_running_loop().time() + 100)
+        monkeypatch.setattr(aiohttp.TCPConnector, "_create_connection", AsyncMock(side_effect=TimeoutError))
+        with pytest.raises(ClientError):
+            await poll()
+        monkeypatch.setattr(aiohttp.TCPConnector, "_create_connection", connect_slowly)
+        for expected in (sessions.CONGESTED_HANDSHAKES, count):
+            await asyncio.gather(*(poll() for _ in range(count)))
+            assert max(counts) == expected
 
 
 @asynccontextmanager

@@ -20,7 +20,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
@@ -40,6 +40,7 @@ READ_BYTES_MAX: Final = 96 << 10
 SPARE_FILES_MAX: Final = 64  # the file descriptors that long waits leave to the rest of the process
 SPARE_FILES_DIVISOR: Final = 16  # Under a low limit on open files, they leave this fraction instead.
 RENEWAL_FILES_DIVISOR: Final = 4  # Other calls leave this fraction of the spare descriptors to renewals.
+CONGESTED_HANDSHAKES: Final = 8  # a pool's concurrent handshakes with a server after one has timed out
 RECONNECT_S: Final = 1.0  # During an outage, failures replace a pool's connections at most this often.
 
 
@@ -265,6 +266,7 @@ class _Connector(aiohttp.TCPConnector):
         self._newest_peers: dict[tuple[str, int], _Peer] = {}
         self._own_loop = asyncio.get_running_loop()
         self._connect_lock = asyncio.Lock()
+        self._handshake_limits: dict[str, asyncio.Semaphore] = {}
         _connectors.add(self)
 
     @property
@@ -309,14 +311,27 @@ class _Connector(aiohttp.TCPConnector):
         self._peer_of_protocol[protocol] = peer
         return peer
 
-    async def _create_connection(self, *arguments: Any, **options: Any) -> Any:
+    async def _create_connection(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Any:
         """Starts one connection per loop iteration. If hundreds started at once, each would wait for all the
-        others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together."""
+        others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together.
+
+        The same happens if the server is the slow one. So after a timeout, it gets only a few handshakes at a
+        time, until no request is waiting for one."""
         async with self._connect_lock:
             await asyncio.sleep(0)
-        if (link := current_link.get()) is not None:
-            link.note_dequeued()
-        return await super()._create_connection(*arguments, **options)
+        server = req.url.raw_authority
+        async with (limit := self._handshake_limits.get(server)) or nullcontext():
+            if (link := current_link.get()) is not None:
+                link.note_dequeued()
+            try:
+                protocol = await super()._create_connection(req, *arguments, **options)
+            except TimeoutError:
+                if not self.force_close:  # A write that can't be repeated would not fail over in time.
+                    self._handshake_limits.setdefault(server, asyncio.Semaphore(CONGESTED_HANDSHAKES))
+                raise
+        if limit is not None and not limit.locked():
+            self._handshake_limits.pop(server, None)
+        return protocol
 
     async def abort(self) -> None:
         """Closes all open connections at once. Returns when they are closed."""
