@@ -5,12 +5,13 @@ import os
 import random
 import sys
 import tempfile
+from collections.abc import Callable
 from itertools import product
 from pathlib import Path
 
 from tests.applications.catalog import Application
 from tests.applications.deployment import Deployment, running_examples
-from tests.applications.faults import FAULTS, allowed_s, apply
+from tests.applications.faults import FAULTS, RECOVERY_S, allowed_s, apply
 from tests.applications.network import NETWORK_FAULTS, NODES, examples_behind
 from tests.applications.routes import ROUTES
 
@@ -32,21 +33,27 @@ def main() -> int:
             cases = list(product(names, NODES))
             with examples_behind(arguments.route, Path(directory)) as site:
                 for name, node in order.sample(cases, len(cases)):
-                    is_late |= report(f"{name} {node}", site.apply(by_name[name], node), site.deployment)
+                    took_s = site.apply(by_name[name], node)
+                    is_late |= report(f"{name} {node}", took_s, site.deployment, lambda _: RECOVERY_S)
         else:
             with running_examples(Path(directory)) as deployment:
                 for name in order.sample(names, len(names)):
-                    is_late |= report(name, apply(by_name[name], deployment), deployment)
+                    is_late |= report(name, apply(by_name[name], deployment), deployment, allowed_s)
     return int(is_late)
 
 
-def report(fault: str, took_s: dict[Application, float], deployment: Deployment) -> bool:
+def report(
+    fault: str,
+    took_s: dict[Application, float],
+    deployment: Deployment,
+    limit_s: Callable[[Application], float],
+) -> bool:
     """Prints the recovery times, and returns whether any is too long."""
     # With more runnable processes than cores, everything takes proportionally longer.
     slowdown = max(1, os.getloadavg()[0] / len(os.sched_getaffinity(0)))
     times = ", ".join(f"{each.name} {seconds:.1f} s" for each, seconds in took_s.items())
     print(f"{fault} (load factor {slowdown:.1f}): {times}", flush=True)
-    late = [each for each, seconds in took_s.items() if seconds > allowed_s(each) * slowdown]
+    late = [each for each, seconds in took_s.items() if seconds > limit_s(each) * slowdown]
     for each in late:
         print(deployment.instances[each.name].describe("recovered too slowly"), flush=True)
     return bool(late)
