@@ -58,7 +58,6 @@ from raftkv.api.authorization import (
     permit_lookup,
     permit_renewal,
 )
-from raftkv.api.published import published_url
 from raftkv.api.relay.relay import Relay
 from raftkv.api.request import (
     Lookup,
@@ -643,7 +642,7 @@ async def _relay_to_leader(request: Request, relay: Relay) -> Response | Streame
 
 def _redirect(request: Request, error: NotLeader) -> Response:
     """Redirects to the leader, with the path and query unchanged."""
-    url = _published_url(request, error.leader) or error.leader_url
+    url = request.published_url(error.leader) or error.leader_url
     body = encode_json({"leader": error.leader, "location": url})
     return Response(307, body, JSON, (("Location", url + origin_form(request.target)),))
 
@@ -651,17 +650,12 @@ def _redirect(request: Request, error: NotLeader) -> Response:
 def _publish_location(request: Request, response: Response) -> None:
     """Points the `Location` of an operation on the leader to a URL that this client can reach."""
     leadership = request.service.leadership
-    advertised, published = leadership.leader_url, _published_url(request, leadership.leader or "")
+    advertised, published = leadership.leader_url, request.published_url(leadership.leader or "")
     if advertised and published:
         response.headers = tuple(
             (name, value.replace(f"{advertised}/", f"{published}/") if name == "Location" else value)
             for name, value in response.headers
         )
-
-
-def _published_url(request: Request, leader: str) -> str | None:
-    urls, own = request.pipeline.published_urls, request.service.name
-    return published_url(urls, own, leader, request.head.host, request.connection.who) if urls else None
 
 
 def _begin_span(request: Request, spans: Spans | None) -> None:

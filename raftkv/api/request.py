@@ -34,6 +34,7 @@ from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.accounting import ClientAccounting, WatchCharge
 from raftkv.api.authentication import AccessControl
+from raftkv.api.published import published_url
 from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
@@ -539,6 +540,11 @@ class Request:
     def exclude_from_latency(self, seconds: float) -> None:
         """Leaves a wait that is not the server's fault, such as a long poll, out of the measured duration."""
         self.excluded_s += seconds
+
+    def published_url(self, member: str) -> str | None:
+        """Returns the URL at which this client reaches the member, unless that is the advertised one."""
+        urls, own = self.pipeline.published_urls, self.service.name
+        return published_url(urls, own, member, self.head.host, self.connection.who) if urls else None
 
     def add_header(self, name: str, value: str) -> None:
         """Adds a header to the response, even if that is an error response."""

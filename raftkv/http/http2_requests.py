@@ -106,7 +106,7 @@ class RequestStream(Stream):
         heads = self.server.response_heads
         block = (
             encoded(((":status", str(response.status)),))
-            + _encoded_lines(heads.common(monotonic()))
+            + _encoded_lines(heads.common(request, response, monotonic()))
             + _encoded_lines(heads.own(request, response))
             + _encoded_lines(request.extra_headers + fields)
         )

@@ -20,8 +20,10 @@ class ResponseHeads:
         self._valid_until = 0.0
         self._common = ""
 
-    def common(self, now: float) -> str:
-        """Returns the lines that change only with the leadership or once a second. `now` is monotonic."""
+    def common(self, request: Request, response: Response, now: float) -> str:
+        """Returns the lines that change only with the leadership or once a second. `now` is monotonic.
+
+        A redirect names the leader by the same URL as its `Location`."""
         leadership = self._consensus.leadership
         if leadership is not self._leadership or now >= self._valid_until:
             second, past = divmod(time.time(), 1.0)
@@ -36,6 +38,8 @@ class ResponseHeads:
                 f"Raftkv-Served-By: {self._name}\r\n"
                 f"{predecessors}{leader}Raftkv-Term: {leadership.term}\r\n"
             )
+        if response.status == 307 and (url := request.published_url(leadership.leader or "")):
+            return self._common.replace(f"Leader: {leadership.leader_url}\r", f"Leader: {url}\r")
         return self._common
 
     def own(self, request: Request, response: Response) -> str:
@@ -49,5 +53,6 @@ class ResponseHeads:
     def http1(self, request: Request, response: Response, fields: str, ending: str, now: float) -> bytes:
         """Returns the status line and all headers for HTTP/1.1. `fields` has the response's own header lines,
         and `ending` any Connection header and the final empty line."""
-        status, common, own = STATUS_LINES[response.status], self.common(now), self.own(request, response)
+        status = STATUS_LINES[response.status]
+        common, own = self.common(request, response, now), self.own(request, response)
         return f"{status}{common}{own}{request.extra_headers}{fields}{ending}".encode()

@@ -35,6 +35,7 @@ async def test_a_follower_redirects_each_client_within_its_own_network(limits, m
     for host, url in (("localhost:8400", URLS["n2"]), ("n1:8400", "http://n2:8400")):
         reply = await node.http.raw(f"DELETE /v1/kv/a HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
         assert (reply.status, reply.headers["location"]) == (307, f"{url}/v1/kv/a")
+        assert reply.headers["raftkv-leader"] == url
     await node.close()
 
 
