@@ -16,7 +16,7 @@ from raftkv.rest.admin.snapshots import CHUNKS_SENT_MAX
 from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Chunk, Manifest, decode_manifest
 from raftkv.snapshot.directory import DirectoryStore
-from tests.contract.conftest import Node
+from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, request
 from tests.unit.snapshot_samples import publish, random_machine
 
@@ -83,6 +83,15 @@ async def test_with_a_shared_store_the_operation_url_points_to_the_leader(node: 
     node.consensus.snapshots.publishes = True
     started = await node.http("POST", "/v1/snapshots")
     assert started.headers["location"].startswith("http://127.0.0.1:8400/v1/operations/snapshot-")
+
+
+async def test_a_node_does_not_report_its_own_operation_in_place_of_anothers(node: Node, limits) -> None:
+    other = await start_node(limits)
+    location = (await node.http("POST", "/v1/snapshots")).headers["location"]
+    await other.http("POST", "/v1/snapshots")
+    statuses = [(await each.http("GET", location)).status for each in (node, other)]
+    await other.close()
+    assert statuses == [200, 404]
 
 
 async def test_an_unavailable_store_returns_503_with_the_cause(node: Node) -> None:

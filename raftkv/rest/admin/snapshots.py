@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import itertools
 import re
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -97,7 +98,8 @@ class Operations:
     def __init__(self) -> None:
         self._tasks: dict[str, asyncio.Task[None]] = {}  # the tasks of the running operations, by id
         self._by_id: dict[str, schemas.Operation] = {}  # running and ended ones, oldest first
-        self._numbers = itertools.count(1)
+        # A poll can reach another node, or this one after a restart. It must not find another operation.
+        self._numbers = itertools.count(secrets.randbits(30))
 
     async def create_snapshot(self, request: Request) -> Response:
         await no_body(request)
