@@ -31,7 +31,7 @@ PASSED_MIN = {
     "http": 368,
     "etcd": 107,
     "operating": 206,
-    "failover": 73,
+    "failover": 81,
     "chart": 211,
     "manual": 12,
 }

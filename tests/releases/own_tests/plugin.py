@@ -23,6 +23,7 @@ from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -228,6 +229,13 @@ def _with_moved_private_fields() -> None:
             ),
         },
     )
+
+
+@pytest.fixture(autouse=True)
+def _with_fake_connections(request: pytest.FixtureRequest) -> None:
+    """The tests of watches replace the private transport, which has since gained this field."""
+    if fake := getattr(request.module, "ScriptedClient", None):
+        fake.connections = Mock()
 
 
 def _add_fields(kind: Any, getters: dict[str, Any]) -> None:
