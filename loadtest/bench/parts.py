@@ -285,10 +285,11 @@ def _queue_load(case: QueueLoad, cluster: Cluster, figures: Figures) -> None:
 def command(run: Run, clusters: Sequence[EtcdApi], deadline: float) -> None:
     """Times each system's command-line tool from start to exit."""
     key, value = b"key", b"v" * cases.VALUE_BYTES
+    environment = os.environ | {"PYTHONPATH": "", "PYTHONDONTWRITEBYTECODE": ""}
 
     def get(cluster: EtcdApi, figures: Figures) -> None:
         words, began = cluster.get_command(key.decode()), time.monotonic()
-        result = subprocess.run(words, env={**os.environ, **cluster.environment}, capture_output=True)
+        result = subprocess.run(words, env=environment, capture_output=True)
         if result.returncode or value not in result.stdout:
             raise Failed(f"{words[0]} did not print the value: {result.stderr[-200:]!r}")
         figures[cases.DURATION] = time.monotonic() - began
