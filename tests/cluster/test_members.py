@@ -25,7 +25,6 @@ from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import AdmissionState
 from raftkv.peers.transport import split_address
 from tests.cluster.advice import operating
-from tests.cluster.commands import run_text
 from tests.support.waiting import wait_settled, wait_until
 from tests.unit.raft_port import BarePeer
 
@@ -68,7 +67,9 @@ def nodes(shared: PerNodeSecrets) -> PerNodeSecrets:
 
 
 def member(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return run_text("member", *arguments, "--endpoints", ",".join(cluster.api_urls()))
+    command = [sys.executable, "-m", "raftkv", "member", *arguments]
+    endpoints = ",".join(cluster.api_urls())
+    return subprocess.run([*command, "--endpoints", endpoints], capture_output=True, text=True)
 
 
 def changed(result: subprocess.CompletedProcess[str]) -> dict[str, Any]:
@@ -181,6 +182,7 @@ def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, nodes=4, founders=3, base_port=find_base_port(4)) as cluster:
         cluster.start_all()
         cluster.wait_ready()
+        wait_settled(cluster)
         with SyncClient(cluster.api_urls()) as client:
             client.put("before", b"it came")
             addresses = ("--peer", cluster.raft_address("n4"), "--client-url", cluster.api_url("n4"))
