@@ -81,7 +81,9 @@ def run_workload(build: Build, directory: Path) -> dict[str, Any]:
                 "with a watch": metrics.observe_watch(cluster),
                 "after a snapshot": metrics.observe_snapshot(cluster, client, began_s),
             }
-        observed["refusals"] = rest.observe(cluster, sweeps.refusals())
+            observed["refusals"] = rest.observe(cluster, sweeps.refusals())
+            short = [lease for lease in client.leases() if lease["ttl_ms"] < 3_600_000]
+            assert not short, "an expiry would change the revision at an arbitrary time"
         observed["library"] = run_program(build, "library", cluster, store)
         rest.observe(cluster, HOLD)
         observed["commands"] = run_program(build, "commands", cluster, store, "STEPS")

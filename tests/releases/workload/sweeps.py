@@ -12,6 +12,8 @@ SURFACE = json.loads((RELEASES[-1].golden / "surface.json").read_text())
 ROUTES = {route: operation for route, operation in SURFACE["openapi"].items() if operation}  # without HEAD
 # A token for each built-in role. They may touch no key that the requests name.
 ROLES = {"READER": "read", "WRITER": "write", "ADMIN": "admin"}
+# Any name is valid for a lock or a queue, so some of these requests succeed.
+GRANTS_A_LEASE = ("POST /v1/locks", "POST /v1/elections", "POST /v1/queues/claim")
 
 
 def refusals() -> str:
@@ -29,12 +31,10 @@ def _refusals() -> Iterator[str]:
         yield from (f"{request} | Authorization: Bearer ${name} | no body" for name in ROLES)
         if "header Raftkv-Route" in parameters:
             yield f"{request} | at n2 | Raftkv-Route: redirect | no body"
+        ttl = ' | {"ttl": "1d"}' if route.startswith(GRANTS_A_LEASE) else ""
         for place, name in map(str.split, parameters):
-            # Any name is valid for a lock, and its expiry would change the revision at an arbitrary time.
-            if name == "key" and route.startswith(("POST /v1/locks", "POST /v1/elections")):
-                continue
             if place == "query":
-                yield f"{request}?{name}=-1 | no body"
+                yield f"{request}?{name}=-1{ttl} | no body"
 
 
 def without_leader() -> str:
