@@ -13,6 +13,7 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import permutations
 from typing import NamedTuple
 
 from cluster.backups.branches import find_branches
@@ -73,13 +74,13 @@ def in_backups(
     """
     cluster = disk.recovered.cluster
     recorded = () if disk.stores is None else (disk.stores.primary, *disk.stores.copies)
-    by_location = {location_of(each.url): each.url for each in recorded if each.url.startswith("file:")}
-    by_location |= {location_of(url): new_store_url(url) for url in urls if url}
+    directories = [each.url for each in recorded if each.url.startswith("file:")]
+    locations = {new_store_url(url).rstrip("/"): location_of(url) for url in (*directories, *urls) if url}
     found: list[LaterWrites] = []
     unchecked: dict[str, str] = {}
     compared: set[str] = set()  # locations and store IDs
     expected = {location_of(each.url): each.id for each in recorded}
-    for location, url in by_location.items():
+    for url, location in locations.items():
         try:
             with open_store(url, keys) as store:
                 found += _in_store(disk, store, url, warn, partial(on_unchecked, location))
@@ -96,8 +97,14 @@ def in_backups(
             unchecked[location] = f"it can't be read: {error}"
     for location, expected_id in expected.items():
         if compared.isdisjoint((location, expected_id)):
-            remedy = "mount it" if location in by_location else "specify it with --snapshots or --mirror"
+            remedy = (
+                "mount it" if location in locations.values() else "specify it with --snapshots or --mirror"
+            )
             unchecked.setdefault(location, f"the cluster's backups were not found: {remedy}")
+    for one, other in permutations(recorded, 2):  # Pools of two Ceph clusters can have the same name.
+        if one.url == other.url and one.id not in compared:
+            reason = "it names two stores, and one was not found: specify both with --snapshots and --mirror"
+            unchecked.setdefault(location_of(one.url), reason)
     for location, reason in unchecked.items():
         on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
     return found

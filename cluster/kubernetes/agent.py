@@ -176,8 +176,10 @@ class Agent:
 
     def _describe(self, backup: Timeline, url: str) -> Backup:
         membership, addresses = backup.last_membership(), {each.peer for each in self._members.values()}
+        # Pools of two Ceph clusters can have the same name, and `_url` must tell them apart.
+        is_ambiguous = url != self._store and location_of(url) == location_of(self._store)
         return Backup(
-            url=location_of(url),
+            url=f"{location_of(url)} (mirror)" if is_ambiguous else location_of(url),
             cluster=backup.cluster,
             predecessors=tuple(backup.predecessors()),
             revision=backup.last_revision,

@@ -1,0 +1,57 @@
+"""A backup store and its mirror may be pools of the same name in two Ceph clusters."""
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.backups import restore
+from cluster.backups.later_writes import in_backups
+from cluster.kubernetes import agent
+from cluster.kubernetes.plan import Progress, Request, Situation, Volume, make_plan
+from cluster.kubernetes.workload import Call
+from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.model import StoreIdentity, StoreList
+from raftkv.node.salvage import read_salvaged
+from tests.unit.backup_samples import CLUSTER
+from tests.unit.cluster.commands.test_recover_checks import N1, Survivor
+
+POOL = "rados://raftkv/prod"
+PRIMARY, MIRROR = f"{POOL}?conf=/east.conf", f"{POOL}?conf=/west.conf"
+
+
+@pytest.fixture
+def sites(tmp_path, monkeypatch):
+    paths = {PRIMARY: tmp_path / "east", MIRROR: tmp_path / "west"}
+    monkeypatch.setattr(restore, "open_bucket", lambda url, *_: DirectoryBucket(paths[url] / "store"))
+    return {url: Survivor(path) for url, path in paths.items()}
+
+
+def compare(sites, *urls):
+    """Returns the later writes, and the locations that were not compared."""
+    primary, mirror = (StoreIdentity(POOL, each.source.store.id()) for each in sites.values())
+    disk, unchecked = replace(read_salvaged(sites[PRIMARY].disk), stores=StoreList(primary, (mirror,))), {}
+    return in_backups(disk, urls, (), print, unchecked.setdefault), list(unchecked)
+
+
+@pytest.mark.parametrize("ahead", [PRIMARY, MIRROR])
+def test_a_recovery_finds_later_writes_in_either(sites, ahead):
+    assert compare(sites, PRIMARY, MIRROR) == ([], [])
+    sites[ahead].source.add(sites[ahead].newest, 9)
+    (later,), _ = compare(sites, PRIMARY, ahead, MIRROR)
+    assert ahead in later.advice
+
+
+@pytest.mark.parametrize("url", [PRIMARY, MIRROR])
+def test_comparing_one_does_not_count_for_the_other(sites, url):
+    assert compare(sites, url) == ([], [POOL])
+
+
+@pytest.mark.parametrize("ahead", [PRIMARY, MIRROR])
+def test_pods_are_restored_from_the_one_that_the_plan_chose(sites, ahead, tmp_path, monkeypatch):
+    sites[ahead].source.add(sites[ahead].newest, 9)
+    monkeypatch.setenv("RAFTKV_DATA_DIR", str(tmp_path / "node"))
+    monkeypatch.setenv("RAFTKV_SNAPSHOTS", PRIMARY)
+    monkeypatch.setattr(agent, "_raftkv", lambda *arguments: arguments)
+    stores = agent.Agent(Call("backups", "", (N1,), MIRROR)).run()
+    plan = make_plan(Situation((Volume(pod="n1", state="empty"),), (), stores), Request(CLUSTER), Progress())
+    assert f"--from={ahead}" in agent.Agent(Call("drill", "", (N1,), MIRROR, plan=plan)).run()
