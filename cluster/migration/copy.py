@@ -11,7 +11,7 @@ as long as etcd has it. If it expires on raftkv all the same, as in an outage, i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Final
@@ -19,7 +19,7 @@ from typing import Any, Final
 import aiohttp
 
 from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, Page, Pair
-from raftkv.client import Client, LineResult, NotFound
+from raftkv.client import Client, ClientError, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Headroom, Size
 from raftkv.system.phrases import counted, phrase
@@ -187,7 +187,14 @@ class Copy:
     async def _write(self, pairs: Sequence[Pair]) -> None:
         """Writes the pairs in order. Raises ClientError."""
         ended = await self._leases.copy(pairs)
-        operations = [_operation(pair, ended) for pair in pairs]
+        errors: list[ClientError] = []
+
+        def operations() -> Iterator[dict[str, Any]]:
+            # Lines in flight are applied even after an error, so the undo needs their results.
+            for pair in pairs:
+                if errors:
+                    return
+                yield _operation(pair, ended)
 
         def check(result: LineResult) -> None:
             pair = pairs[result.number - 1]
@@ -195,13 +202,16 @@ class Copy:
             if isinstance(result.error, NotFound) and lease != NO_LEASE:
                 self._leases.note_lost(lease)
             elif result.error is not None:
-                self._report(f"raftkv did not take the key {key_text(pair.key)!r}")
-                raise result.error
+                if not errors:
+                    self._report(f"raftkv did not take the key {key_text(pair.key)!r}")
+                errors.append(result.error)
             elif result.answer.get("deleted") != 0:  # Otherwise the revision belongs to an earlier write.
                 self._on_commit(result.answer["revision"])
 
-        if operations:
-            await self._client.batch(operations, check)
+        if pairs:
+            await self._client.batch(operations(), check)
+        if errors:
+            raise errors[0]
 
     @property
     def _has_lost_keys(self) -> bool:

@@ -72,6 +72,30 @@ def test_a_copy_from_the_wrong_etcd_can_be_undone(monkeypatch, tmp_path):
         assert {item.key: item.value for item in node.client.list()} == {"a": b"ours", "b": b"ours"}
 
 
+def copy_and_undo(monkeypatch, tmp_path, keys):
+    """Returns the result of a copy that stops early, after checking that its undo is exact."""
+
+    class OnePage(TwoPages):
+        async def pages(self, start, end, revision):
+            yield Page(b"", None, [Pair(key, b"theirs", 0) for key in keys])
+
+    monkeypatch.setattr("cluster.commands.keys.import_etcd.Etcd", lambda *_, **__: OnePage())
+    with Node(data_dir=tmp_path) as node:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", node.url)
+        node.client.put("z", "ours")
+        done = run_text("kv", "import", "--from-etcd", node.url, "--once", "--yes")
+        [undo] = [line for line in done.stderr.splitlines() if "--undo" in line]
+        monkeypatch.undo()
+        assert run_text(*shlex.split(undo)[1:], "--endpoints", node.url).returncode == 0
+        assert {item.key: item.value for item in node.client.list()} == {"z": b"ours"}
+    return done
+
+
+def test_the_undo_includes_the_writes_after_a_rejected_key(monkeypatch, tmp_path):
+    done = copy_and_undo(monkeypatch, tmp_path, [b"a", b"b" * 5000, b"z"])
+    assert (done.returncode, "key_too_large" in done.stderr) == (2, True)
+
+
 async def test_a_copy_frees_room_first_or_changes_nothing(client):
     for key in ("x", "y"):
         await client.put(key, "extra")
