@@ -56,6 +56,7 @@ class Copy:
         end: bytes | None,
         report: Callable[[str], None],
         on_commit: Callable[[int], None] = lambda revision: None,
+        check_interrupt: Callable[[], None] = lambda: None,
     ) -> None:
         self._etcd = etcd
         self._client = client
@@ -63,6 +64,7 @@ class Copy:
         self._end = end
         self._report = report
         self._on_commit = on_commit
+        self._check_interrupt = check_interrupt
         self._leases = _Leases(etcd, client)
         self._repaired_losses = 0  # `_leases.losses` when `sync` last began to compare
         self._stopping = asyncio.Event()
@@ -136,6 +138,7 @@ class Copy:
     async def _differences(self, page: Page) -> list[tuple[Pair, Size]]:
         """Returns the writes that make raftkv match this page, including deletions of extra keys, and by how
         much each grows its key."""
+        self._check_interrupt()
         end = None if page.end is None else key_text(page.end)
         existing, sizes = {}, {}
         async for item in self._client.list(start=key_text(page.start), end=end):
@@ -194,6 +197,7 @@ class Copy:
             for pair in pairs:
                 if errors:
                     return
+                self._check_interrupt()
                 yield _operation(pair, ended)
 
         def check(result: LineResult) -> None:

@@ -3,11 +3,13 @@
 import asyncio
 import json
 import shlex
+import signal
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from cluster.commands.keys.undo_command import UndoReport
 from cluster.migration import copy
 from cluster.migration.copy import Copy
 from cluster.migration.etcd import Etcd, EtcdFailed, Page, Pair
@@ -94,6 +96,25 @@ def copy_and_undo(monkeypatch, tmp_path, keys):
 def test_the_undo_includes_the_writes_after_a_rejected_key(monkeypatch, tmp_path):
     done = copy_and_undo(monkeypatch, tmp_path, [b"a", b"b" * 5000, b"z"])
     assert (done.returncode, "key_too_large" in done.stderr) == (2, True)
+
+
+def test_the_undo_includes_the_writes_in_flight_at_an_interrupt(monkeypatch, tmp_path):
+    record, revisions = UndoReport.__call__, []
+
+    def interrupt_once(undo, revision):
+        if not revisions:
+            signal.raise_signal(signal.SIGINT)
+        revisions.append(revision)
+        record(undo, revision)
+
+    monkeypatch.setattr(UndoReport, "__call__", interrupt_once)
+    monkeypatch.setattr("cluster.commands.keys.interrupts.GRACE_S", 60)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
+    try:
+        done = copy_and_undo(monkeypatch, tmp_path, [b"%04d" % number for number in range(1000)])
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert (done.returncode, len(revisions) < 1000) == (1, True)
 
 
 async def test_a_copy_frees_room_first_or_changes_nothing(client):

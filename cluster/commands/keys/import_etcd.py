@@ -7,6 +7,7 @@ import os
 import signal
 import ssl
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
@@ -15,6 +16,7 @@ from cluster.commands.confirmation import confirm, is_unattended
 from cluster.commands.connection import client_settings
 from cluster.commands.exit_codes import EXIT_UNAVAILABLE
 from cluster.commands.failures import exit_on_error
+from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport, suggesting_undo
 from cluster.commands.output import print_json
@@ -69,14 +71,17 @@ async def _copy(
     async for item in client.list(prefix, limit=1, keys_only=True):
         _confirm_replace(item.key, yes=yes)
     start = os.fsencode(prefix)
-    mirror = Copy(etcd, client, start, prefix_end(start), lambda text: report(text, err=True), undo)
+    mirror = Copy(
+        etcd, client, start, prefix_end(start), lambda text: report(text, err=True), undo, check_interrupt
+    )
     if not once:
         # Ctrl-C is the normal way to end the replication. It must only stop following etcd's changes, so that
         # the final comparison of the two clusters still runs.
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, mirror.stop)
-    return await mirror.run(once=once)
+    with deferring_interrupt() if once else nullcontext():
+        return await mirror.run(once=once)
 
 
 def _confirm_replace(key: str, *, yes: bool) -> None:
