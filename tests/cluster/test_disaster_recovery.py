@@ -77,6 +77,23 @@ def test_up_warns_if_it_has_lost_its_backup_key(port, flags, result):  # noqa: F
     assert f"will {result}. Pass --backup-key-file" in warnings_of(*flags)
 
 
+@pytest.mark.slow
+def test_up_remembers_the_key_of_restored_offloaded_values(port):  # noqa: F811
+    url, value = f"http://127.0.0.1:{port}", os.urandom(2 << 20)
+    (DATA.parent / "keys").write_text("ab" * 32)
+    detach("--snapshots=kept", "--values-in-store", "--backup-key-file=keys")
+    with SyncClient(url) as client:
+        client.put("large", value)
+        client.create_snapshot()
+    down()
+    shutil.rmtree(DATA)
+    detach("--nodes=1", f"--base-port={port}", "--restore-from=kept", "--backup-key-file=keys")
+    down()
+    detach()
+    with SyncClient(url) as client:
+        assert client.get("large").value == value
+
+
 def test_a_local_restore_says_that_it_is_open_and_accepts_auth(port):  # noqa: F811
     url = f"http://127.0.0.1:{port}"
     detach("--auth")

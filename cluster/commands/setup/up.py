@@ -232,6 +232,10 @@ def up(
             )
             if has_tokens and auth is None:
                 leave_auth_undecided(data_dir)
+            # The restore has created the default store, so later runs need its key.
+            if backups is None and "--snapshots" not in passed_on and has_offloaded_values(data_dir):
+                save = partial(save_backups, data_dir, BackupSettings.of(store, backup_key_file))
+                save()
         warn_if_auth_is_undecided(data_dir)
         options = _store_options(store if backups else None, backup_key_file, values_in_store)
         warn_of_dropped_flags(data_dir, passed_on.union(*options))
