@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, Page, Pair
+from cluster.migration.etcd import NO_LEASE, Compacted, Etcd, EtcdFailed, Page, Pair
 from raftkv.client import Client, ClientError, LineResult, NotFound
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Headroom, Size
@@ -68,6 +68,7 @@ class Copy:
         self._leases = _Leases(etcd, client)
         self._repaired_losses = 0  # `_leases.losses` when `sync` last began to compare
         self._stopping = asyncio.Event()
+        self._writing = asyncio.Lock()
 
     def stop(self) -> None:
         """Stops `follow` once it has written the changes it has read."""
@@ -75,8 +76,15 @@ class Copy:
 
     async def run(self, *, once: bool) -> SyncResult:
         """Copies etcd and, unless `once`, follows it until `stop`. Raises EtcdFailed and ClientError."""
-        synced: SyncResult = await _race(self._copy(once=once), self._leases.keep_alive())
+        synced: SyncResult = await _race(self._copy(once=once), self._keep_leases())
         return synced
+
+    async def _keep_leases(self) -> None:
+        try:
+            await self._leases.keep_alive()
+        except (EtcdFailed, ClientError):
+            await self._writing.acquire()  # The error cancels the copy, which must not have writes in flight.
+            raise
 
     async def _copy(self, *, once: bool) -> SyncResult:
         synced = await self.sync()
@@ -213,7 +221,8 @@ class Copy:
                 self._on_commit(result.answer["revision"])
 
         if pairs:
-            await self._client.batch(operations(), check)
+            async with self._writing:
+                await self._client.batch(operations(), check)
         if errors:
             raise errors[0]
 

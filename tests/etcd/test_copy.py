@@ -117,6 +117,23 @@ def test_the_undo_includes_the_writes_in_flight_at_an_interrupt(monkeypatch, tmp
     assert (done.returncode, len(revisions) < 1000) == (1, True)
 
 
+def test_the_undo_includes_the_writes_in_flight_when_a_renewal_fails(monkeypatch, tmp_path):
+    record, has_written = UndoReport.__call__, asyncio.Event()
+
+    def record_and_notify(undo, revision):
+        record(undo, revision)
+        has_written.set()
+
+    async def fail_to_renew(*_):
+        await has_written.wait()
+        raise EtcdFailed("etcd is gone")
+
+    monkeypatch.setattr(UndoReport, "__call__", record_and_notify)
+    monkeypatch.setattr(copy._Leases, "_renew", fail_to_renew)
+    done = copy_and_undo(monkeypatch, tmp_path, [b"%04d" % number for number in range(1000)])
+    assert "etcd is gone" in done.stderr
+
+
 async def test_a_copy_frees_room_first_or_changes_nothing(client):
     for key in ("x", "y"):
         await client.put(key, "extra")
