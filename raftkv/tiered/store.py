@@ -170,7 +170,8 @@ class ValueStore:
         """Returns the cluster's objects, for use in a thread."""
 
         def on_lost(error: ValueLost) -> None:
-            if error.reason == "missing":  # In a directory that is not mounted, everything seems missing.
+            # Everything seems missing in a directory that is not mounted, and damaged without the backup key.
+            if error.reason in ("missing", "damaged"):
                 self.stores.check_recorded(membership)
             self.suspects.add(error.number)
 

@@ -7,7 +7,8 @@ import json
 import os
 import shutil
 import subprocess
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 
 import pytest
 from click.testing import CliRunner
@@ -92,6 +93,21 @@ def test_up_remembers_the_key_of_restored_offloaded_values(port):  # noqa: F811
     detach()
     with SyncClient(url) as client:
         assert client.get("large").value == value
+
+
+@pytest.mark.slow
+def test_a_node_without_its_backup_key_reports_no_value_as_lost(port, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("RAFTKV_BACKUP_KEY", "ab" * 32)
+    detach("--snapshots=kept", "--values-in-store")
+    with SyncClient(f"http://127.0.0.1:{port}", timeout_s=100) as client:
+        client.put("large", os.urandom(2 << 20))
+    down()
+    monkeypatch.delenv("RAFTKV_BACKUP_KEY")
+    detach()
+    with closing(HTTPConnection("127.0.0.1", port)) as connection:
+        connection.request("GET", "/v1/kv/large?timeout=60")
+        problem = json.load(connection.getresponse())
+    assert (problem["code"], "--backup-key-file" in problem["detail"]) == ("store_unavailable", True), problem
 
 
 def test_a_local_restore_says_that_it_is_open_and_accepts_auth(port):  # noqa: F811
