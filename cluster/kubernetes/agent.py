@@ -69,6 +69,7 @@ class Agent:
             each.name: each for each in SETTING_BY_NAME["member"].parse(call.members)
         }
         self._store = os.environ.get("RAFTKV_SNAPSHOTS", "")
+        self._mirror = call.mirror or os.environ.get("RAFTKV_MIRROR", "")
         self._keys, _ = read_backup_keys(_file("BACKUP_KEY"), os.environ)
 
     def run(self) -> object:
@@ -160,7 +161,7 @@ class Agent:
 
     def _backups(self) -> Stores:
         backups, unreadable = [], {}
-        for url in filter(None, (self._store, self._call.mirror)):
+        for url in filter(None, (self._store, self._mirror)):
             try:
                 with open_store(url, self._keys) as store:
                     if not (clusters := store.clusters()) and store.id() is None:
@@ -210,7 +211,7 @@ class Agent:
         else:
             options += [f"--lost-store={each}" for each in plan.request.lost_stores]
             options += [f"--values-from={self._url(plan)}"] if plan.store else []
-            options += [f"--from={self._files.data}", f"--mirror={self._call.mirror}"]
+            options += [f"--from={self._files.data}", f"--mirror={self._mirror}"]
             output = _raftkv("cluster", "recover", "--unsafe", *options)
         if load_original(directory) is not None:  # `cluster recover` has made only a copy.
             raise Rejected(f"{output}\na cluster is still serving at the address of an old member")
@@ -221,7 +222,7 @@ class Agent:
 
     def _url(self, plan: RecoveryPlan) -> str:
         """Adds the connection options, which plans omit because they are printed."""
-        return self._store if location_of(self._store) == plan.store else self._call.mirror
+        return self._store if location_of(self._store) == plan.store else self._mirror
 
     def _source(self, plan: RecoveryPlan) -> list[str]:
         return [f"--from={self._url(plan)}", f"--cluster={plan.cluster}", *plan.request.point]

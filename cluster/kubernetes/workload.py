@@ -93,7 +93,7 @@ class Workload:
             variables
         )
         mirrors = (each.removeprefix("--mirror=") for each in arguments if each.startswith("--mirror="))
-        self.mirror: str = next(mirrors, variables.get("RAFTKV_MIRROR", {}).get("value", ""))
+        self.mirror: str = next(mirrors, "")  # The agent inherits variables, but not flags.
         self._selector: dict[str, str] = statefulset["spec"]["selector"]["matchLabels"]
         # Labels only narrow a search, because other objects may have them too. Names and owners decide.
         self.labels = {name: value for name, value in self._selector.items() if name != _COMPONENT}

@@ -47,11 +47,13 @@ def test_comparing_one_does_not_count_for_the_other(sites, url):
 
 
 @pytest.mark.parametrize("ahead", [PRIMARY, MIRROR])
-def test_pods_are_restored_from_the_one_that_the_plan_chose(sites, ahead, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("flag", "variable"), [(MIRROR, "overridden"), ("", MIRROR)])
+def test_pods_are_restored_from_the_chosen_one(sites, ahead, flag, variable, tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTKV_MIRROR", variable)
     sites[ahead].source.add(sites[ahead].newest, 9)
     monkeypatch.setenv("RAFTKV_DATA_DIR", str(tmp_path / "node"))
     monkeypatch.setenv("RAFTKV_SNAPSHOTS", PRIMARY)
     monkeypatch.setattr(agent, "_raftkv", lambda *arguments: arguments)
-    stores = agent.Agent(Call("backups", "", (N1,), MIRROR)).run()
+    stores = agent.Agent(Call("backups", "", (N1,), flag)).run()
     plan = make_plan(Situation((Volume(pod="n1", state="empty"),), (), stores), Request(CLUSTER), Progress())
-    assert f"--from={ahead}" in agent.Agent(Call("drill", "", (N1,), MIRROR, plan=plan)).run()
+    assert f"--from={ahead}" in agent.Agent(Call("drill", "", (N1,), flag, plan=plan)).run()
