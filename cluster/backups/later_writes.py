@@ -79,6 +79,7 @@ def in_backups(
     found: list[LaterWrites] = []
     unchecked: dict[str, str] = {}
     compared: set[str] = set()  # locations and store IDs
+    identified: set[str] = set()  # locations with backups of the cluster, and a store ID
     expected = {location_of(each.url): each.id for each in recorded}
     for url, location in locations.items():
         try:
@@ -87,24 +88,33 @@ def in_backups(
                 if store_id := store.id():
                     compared.add(store_id)
                 if cluster in store.clusters():
-                    compared.add(location)
+                    if store_id:
+                        identified.add(location)
                     if moved_to := successor_of(store, cluster):
                         expected.setdefault(location_of(moved_to), "")
+                    if moved_to and location_of(moved_to) == location:
+                        expected[location] = ""  # Only another store with this name can be the successor.
+                    else:
+                        compared.add(location)
                 # If the disk records other stores, an empty location is meant for the new cluster.
                 elif store_id is None and not recorded:
                     expected[location] = ""
         except RaftkvError as error:
             unchecked[location] = f"it can't be read: {error}"
-    for location, expected_id in expected.items():
-        if compared.isdisjoint((location, expected_id)):
-            remedy = (
-                "mount it" if location in locations.values() else "specify it with --snapshots or --mirror"
-            )
-            unchecked.setdefault(location, f"the cluster's backups were not found: {remedy}")
-    for one, other in permutations(recorded, 2):  # Pools of two Ceph clusters can have the same name.
-        if one.url == other.url and one.id not in compared:
+    # Pools of two Ceph clusters can have the same name.
+    ambiguous = identified | {one.url for one, other in permutations(recorded, 2) if one.url == other.url}
+    missing = [
+        location for location, store_id in expected.items() if compared.isdisjoint((location, store_id))
+    ]
+    missing += [each.url for each in recorded if each.url in ambiguous and each.id not in compared]
+    for location in map(location_of, missing):
+        if location in ambiguous:
             reason = "it names two stores, and one was not found: specify both with --snapshots and --mirror"
-            unchecked.setdefault(location_of(one.url), reason)
+        elif location in locations.values():
+            reason = "the cluster's backups were not found: mount it"
+        else:
+            reason = "the cluster's backups were not found: specify it with --snapshots or --mirror"
+        unchecked.setdefault(location, reason)
     for location, reason in unchecked.items():
         on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
     return found

@@ -10,6 +10,7 @@ from cluster.kubernetes import agent
 from cluster.kubernetes.plan import Progress, Request, Situation, Volume, make_plan
 from cluster.kubernetes.workload import Call
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup.older.markers import mark_superseded
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.node.salvage import read_salvaged
 from tests.unit.backup_samples import CLUSTER
@@ -57,3 +58,16 @@ def test_pods_are_restored_from_the_chosen_one(sites, ahead, flag, variable, tmp
     stores = agent.Agent(Call("backups", "", (N1,), flag)).run()
     plan = make_plan(Situation((Volume(pod="n1", state="empty"),), (), stores), Request(CLUSTER), Progress())
     assert f"--from={ahead}" in agent.Agent(Call("drill", "", (N1,), flag, plan=plan)).run()
+
+
+@pytest.mark.parametrize(("recorded", "is_marked"), [(PRIMARY, True), (MIRROR, True), (MIRROR, False)])
+def test_the_old_store_does_not_count_for_the_one_that_the_cluster_moved_to(sites, recorded, is_marked):
+    old, new = PRIMARY, MIRROR
+    if is_marked:  # A store that was down during the move has no marker.
+        mark_superseded(sites[old].source.store, CLUSTER, POOL)
+    stores = StoreList(StoreIdentity(POOL, sites[recorded].source.store.id()))
+    disk = replace(read_salvaged(sites[old].disk), stores=stores)
+    for urls, expected in (([old], [POOL]), ([old, new], []), ([new, old], []), ([new, recorded], [])):
+        unchecked = {}
+        in_backups(disk, urls, (), print, unchecked.setdefault)
+        assert list(unchecked) == expected, urls
