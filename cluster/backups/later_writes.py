@@ -115,6 +115,9 @@ def in_backups(
         else:
             reason = "the cluster's backups were not found: specify it with --snapshots or --mirror"
         unchecked.setdefault(location, reason)
+    for mirror in recorded[1:]:  # One --lost-store must not give up both.
+        if mirror.url == recorded[0].url and compared.isdisjoint((mirror.id, recorded[0].id)):
+            unchecked[f"{mirror.url} (mirror)"] = "neither store with this name could be read"
     for location, reason in unchecked.items():
         on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
     return found

@@ -160,19 +160,22 @@ class Agent:
         return Volume(pod=self._call.pod, is_held=self._files.is_held, **fields)
 
     def _backups(self) -> Stores:
-        backups, unreadable = [], {}
+        backups = []
+        unreadable: dict[str, str] = {}
         for url in filter(None, (self._store, self._mirror)):
+            if (name := location_of(url)) in unreadable:  # One --lost-store must not give up both.
+                name += " (mirror)"
             try:
                 with open_store(url, self._keys) as store:
                     if not (clusters := store.clusters()) and store.id() is None:
-                        unreadable[location_of(url)] = "backup store not found. Is it mounted?"
+                        unreadable[name] = "backup store not found. Is it mounted?"
                     for cluster in clusters:
                         try:
                             backups.append(self._describe(Timeline(store, cluster), url))
                         except RaftkvError as error:  # The other clusters may still be restorable.
-                            unreadable[location_of(url)] = f"cluster {cluster}: {error}"
+                            unreadable[name] = f"cluster {cluster}: {error}"
             except RaftkvError as error:
-                unreadable[location_of(url)] = str(error)
+                unreadable[name] = str(error)
         return Stores(tuple(backups), unreadable)
 
     def _describe(self, backup: Timeline, url: str) -> Backup:

@@ -1,16 +1,18 @@
 """A backup store and its mirror may be pools of the same name in two Ceph clusters."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from cluster.backups import restore
-from cluster.backups.later_writes import in_backups
+from cluster.backups.later_writes import in_backups, location_of
 from cluster.kubernetes import agent
 from cluster.kubernetes.plan import Progress, Request, Situation, Volume, make_plan
 from cluster.kubernetes.workload import Call
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.older.markers import mark_superseded
+from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.node.salvage import read_salvaged
 from tests.unit.backup_samples import CLUSTER
@@ -71,3 +73,13 @@ def test_the_old_store_does_not_count_for_the_one_that_the_cluster_moved_to(site
         unchecked = {}
         in_backups(disk, urls, (), print, unchecked.setdefault)
         assert list(unchecked) == expected, urls
+
+
+def test_each_must_be_declared_lost_if_neither_can_be_read(sites, tmp_path, monkeypatch):
+    monkeypatch.setattr(restore, "open_bucket", Mock(side_effect=StoreUnavailable("no reply", reason="io")))
+    monkeypatch.setenv("RAFTKV_DATA_DIR", str(tmp_path / "node"))
+    monkeypatch.setenv("RAFTKV_SNAPSHOTS", PRIMARY)
+    in_pods = list(agent.Agent(Call("backups", "", (N1,), MIRROR)).run().unreadable)
+    names = [POOL, f"{POOL} (mirror)"]
+    assert (compare(sites, PRIMARY, MIRROR)[1], in_pods) == (names, names)
+    assert list(map(location_of, names)) == names  # as --lost-store reads them
