@@ -10,7 +10,7 @@ entries raise its revision.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import permutations
@@ -22,6 +22,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError
+from raftkv.model import StoreIdentity
 from raftkv.node.salvage import LogEnd, Salvaged
 
 
@@ -101,26 +102,38 @@ def in_backups(
                     expected[location] = ""
         except RaftkvError as error:
             unchecked[location] = f"it can't be read: {error}"
-    # Pools of two Ceph clusters can have the same name.
+    for location, reason in _not_found(recorded, expected, compared, identified, locations.values()):
+        unchecked.setdefault(location, reason)
+    for location, reason in unchecked.items():
+        on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
+    return found
+
+
+def _not_found(
+    recorded: Sequence[StoreIdentity],
+    expected: Mapping[str, str],
+    compared: set[str],
+    identified: set[str],
+    searched: Collection[str],
+) -> Iterator[tuple[str, str]]:
+    """Yields the location of each store that `in_backups` has missed, and the reason.
+
+    Pools of two Ceph clusters can have the same location. Only their store IDs then tell them apart.
+    """
     ambiguous = identified | {one.url for one, other in permutations(recorded, 2) if one.url == other.url}
-    missing = [
-        location for location, store_id in expected.items() if compared.isdisjoint((location, store_id))
-    ]
+    missing = [url for url, store_id in expected.items() if compared.isdisjoint((url, store_id))]
     missing += [each.url for each in recorded if each.url in ambiguous and each.id not in compared]
     for location in map(location_of, missing):
         if location in ambiguous:
             reason = "it names two stores, and one was not found: specify both with --snapshots and --mirror"
-        elif location in locations.values():
+        elif location in searched:
             reason = "the cluster's backups were not found: mount it"
         else:
             reason = "the cluster's backups were not found: specify it with --snapshots or --mirror"
-        unchecked.setdefault(location, reason)
+        yield location, reason
     for mirror in recorded[1:]:  # One --lost-store must not give up both.
         if mirror.url == recorded[0].url and compared.isdisjoint((mirror.id, recorded[0].id)):
-            unchecked[f"{mirror.url} (mirror)"] = "neither store with this name could be read"
-    for location, reason in unchecked.items():
-        on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
-    return found
+            yield f"{mirror.url} (mirror)", "neither store with this name could be read"
 
 
 def location_of(url: str) -> str:
