@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tarfile
@@ -333,3 +334,19 @@ def cluster_get(cluster: LocalCluster, name: str, path: str, headers: dict[str, 
     connection.request("GET", path, headers=headers)
     assert connection.getresponse().status == 401
     connection.close()
+
+
+def test_a_terminated_command_leaves_no_empty_token_file(tmp_path):
+    out = tmp_path / "token"
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        flags = (
+            "--read=a",
+            f"--out={out}",
+            f"--endpoints=127.0.0.1:{silent.getsockname()[1]}",
+            "--timeout=60",
+        )
+        command = [sys.executable, "-m", "raftkv", "token", "create", "ci", *flags]
+        with subprocess.Popen(command) as process, silent.accept()[0]:
+            assert out.exists()
+            process.terminate()
+    assert (process.returncode, out.exists()) == (-signal.SIGTERM, False)

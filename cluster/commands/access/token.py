@@ -23,6 +23,7 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_OTHER
 from cluster.commands.group import Group
+from cluster.commands.keys.interrupts import before_termination
 from cluster.commands.output import STDOUT, output_option, print_done, print_json, print_table
 from cluster.private_files import create_private
 from raftkv.access.secret import new_token
@@ -169,7 +170,8 @@ def _create_into(path: Path, create_token: Callable[[], dict[str, Any]]) -> dict
         raise click.UsageError(f"--out {path}: {error.strerror}") from None
     with file:
         try:
-            created = create_token()
+            with before_termination(path.unlink):
+                created = create_token()
         except BaseException:
             path.unlink(missing_ok=True)
             raise
