@@ -191,7 +191,7 @@ class _Restore:
             if plan.target == recovered.target:  # Otherwise another machine has stored its plan meanwhile.
                 return recovered
         self.bar.report("another machine is also restoring this cluster: reading the state that it found")
-        recovered = _read(source, plan.target, self.bar)
+        recovered = _read(source, plan.target, self.bar, new_cluster=cluster)
         restore_plan.check_matches_plan(plan, recovered)
         return recovered
 
@@ -288,9 +288,14 @@ def _check_id_is_unused(store: BackupStore, cluster: str) -> None:
         )
 
 
-def _read(store: BackupStore, target: Target, bar: ProgressBar, check: Check | None = None) -> Recovered:
+def _read(
+    store: BackupStore, target: Target, bar: ProgressBar, check: Check | None = None, new_cluster: str = ""
+) -> Recovered:
     started_at = time.monotonic()
-    recovered = recover(store, target, bar.report, bar.show) if check is None else check.state(target)
+    if check is None:
+        recovered = recover(store, target, bar.report, bar.show, new_cluster=new_cluster)
+    else:
+        recovered = check.state(target)
     machine = recovered.machine
     if recovered.entries:
         bar.report(

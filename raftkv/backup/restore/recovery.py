@@ -86,6 +86,8 @@ def recover(
     report: Reporter = lambda _: None,
     progress: Progress = lambda *_: None,
     on_unreadable: Callable[[tuple[str, int]], None] = lambda _: None,
+    *,
+    new_cluster: str = "",
 ) -> Recovered:
     """`on_unreadable` gets the cluster and the index of each snapshot or entry that could not be read. Raises
     NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
@@ -99,7 +101,7 @@ def recover(
             for index in history.unreadable:
                 on_unreadable((history.cluster, index))
 
-    recovered = read_history(store, target.cluster, attempt, report, progress)
+    recovered = read_history(store, target.cluster, attempt, report, progress, new_cluster=new_cluster)
     return replace(recovered, damage=tuple(damage))
 
 
@@ -109,12 +111,14 @@ def read_history(
     read: Callable[[History], _Result],
     report: Reporter = lambda _: None,
     progress: Progress = lambda *_: None,
+    *,
+    new_cluster: str = "",
 ) -> _Result:
     """Calls `read` with the cluster's history, and retries if retention removed data meanwhile. Raises
     whatever `read` and `choose_cluster` raise.
     """
     cluster = choose_cluster(store, cluster, only_reads=True)
-    warn_if_superseded(store, cluster, report)
+    warn_if_superseded(store, cluster, report, new_cluster)
     for retries_left in reversed(range(READS_MAX)):
         history = History(store, cluster, report, progress)
         try:
@@ -179,9 +183,12 @@ def _has_outlived(store: BackupStore, copy: str, originals: Sequence[str]) -> bo
     return False
 
 
-def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter) -> None:
+def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter, new_cluster: str = "") -> None:
     """Reports each sign that the data in use is elsewhere. Otherwise, a scheduled drill that still names the
-    old store or cluster after a recovery would keep passing silently."""
+    old store or cluster after a recovery would keep passing silently.
+
+    `new_cluster` is the one being restored. It is no such sign, although its first members may be running.
+    """
     if url := successor_of(store.for_restore(), cluster):
         report(f"WARNING: the cluster has moved to {url}, and only that store has later changes")
     for other in store.clusters():
@@ -190,9 +197,11 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter) -> No
             if other == cluster:
                 if original:
                     report(f"note: cluster {cluster} is a copy of {original}")
-            elif original == cluster:
+            elif original == cluster and other != new_cluster:
                 report(f"note: reading cluster {cluster}. For its copy, pass --cluster {other}")
     for other in successors_of(store, cluster):
+        if other == new_cluster:
+            continue
         report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
         with suppress(RaftkvError):
             own_ms, other_ms = (Timeline(store, each).last_time_ms for each in (cluster, other))

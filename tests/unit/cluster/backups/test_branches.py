@@ -146,7 +146,7 @@ def test_the_last_machine_is_restored_after_the_others_have_begun_to_back_up(bac
     backups.add(A)
     backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n1")
     backups.add(B, A)
-    backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n2")
+    assert "successor" not in backups.restore(A, "--strict", f"--new-cluster-id={B}", "--only=n2")
     backups.restore(A, f"--new-cluster-id={C}", "--only=n2", rejected=True)
 
 

@@ -126,7 +126,7 @@ def test_only_a_later_machine_follows_a_plan_and_only_to_the_same_state(backup: 
 
     other = backup.source.machine(backup.last - 1)
     other.apply(backup.last, 0, Put(b"key", b"other"))
-    monkeypatch.setattr(restore, "recover", lambda *_: replace(recovered, machine=other))
+    monkeypatch.setattr(restore, "recover", lambda *_, **__: replace(recovered, machine=other))
     with pytest.raises(RaftkvError, match="state"):
         backup.restore("n2", shared_id=NEW)
     assert backup.has_said("another machine")
@@ -137,7 +137,7 @@ def test_only_a_later_machine_follows_a_plan_and_only_to_the_same_state(backup: 
 def test_short_revisions_are_refused_if_the_old_cluster_had_long_ones(backup, monkeypatch, shared_id) -> None:
     backup.publish()
     recovered = replace(backup.source.recover(), source_revision=LONG_REVISION)
-    monkeypatch.setattr(restore, "recover", lambda *_: recovered)
+    monkeypatch.setattr(restore, "recover", lambda *_, **__: recovered)
 
     backup.restore(shared_id=shared_id, revisions="short")
 
@@ -236,7 +236,7 @@ def test_up_makes_a_copy_only_beside_the_originals_ports(backup: Backup, monkeyp
     backup.publish()
     original = (Member("old", "127.0.0.1:2001", "http://127.0.0.1:2000"),)
     recovered = replace(backup.source.recover(), source_members=original)
-    monkeypatch.setattr(restore, "recover", lambda *_: recovered)
+    monkeypatch.setattr(restore, "recover", lambda *_, **__: recovered)
     monkeypatch.setattr(up, "check_ports_are_free", lambda *_: None)
     monkeypatch.setattr(up, "LocalCluster", lambda *_, **__: sys.exit(0))
 
@@ -263,7 +263,7 @@ def test_repeated_restores_remember_the_latest_predecessors(backup: Backup) -> N
 def test_a_copy_names_no_predecessor_and_is_declared_on_all_machines(backup: Backup, monkeypatch) -> None:
     backup.publish()
     recovered = replace(backup.source.recover(), source_level=WITH_PREDECESSORS)
-    monkeypatch.setattr(restore, "recover", lambda *_: recovered)
+    monkeypatch.setattr(restore, "recover", lambda *_, **__: recovered)
     backup.restore("n1", shared_id=NEW, is_copy=True)
     with pytest.raises(BadRequest, match="pass --copy on every machine"):
         backup.restore("n2", shared_id=NEW)
