@@ -47,6 +47,13 @@ def test_an_episode_loses_nothing(episode: str) -> None:
     assert f"1 {episode.replace('_', ' ')}" in result.stdout
 
 
+def test_the_advice_after_a_loss_works_for_an_encrypted_store() -> None:
+    stories = enumerate(map(Story.of, itertools.count()))
+    seed = next(seed for seed, each in stories if each.is_encrypted and each.episodes == ("lose_the_store",))
+    result = simulate("--program", "--stores", "--seed", str(seed))
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_every_bug_can_be_planted(mutant) -> None:
     with planted(mutant):

@@ -155,6 +155,7 @@ class StoreOperator(User):
                 self.command(f"unpin {snapshot} --from {place.address} --cluster {world.cluster}")
 
     def _run_commands_in(self, text: str) -> None:
+        text = text.replace(" --backup-key-file FILE", "")  # The operator has the keys in a variable.
         for line in dict.fromkeys(_COMMAND.findall(text)):
             for place in self.cluster.places.values():  # An operator adds the options of the newer Ceph.
                 line = line.replace(f"{place.url} ", f"{place.address} ")
