@@ -143,6 +143,7 @@ def when_read(read: Read, done: Callable[[Values | Exception], None], deadline: 
         report()
 
     def expired() -> None:
+        timer.cancel()  # It refers to this function, and that cycle would keep `done` in memory.
         if not read.done():
             read.remove_done_callback(finished)
             done(store_timed_out())

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import random
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from raftkv.tiered import cache
 from raftkv.tiered.cache import ENTRY_BYTES, GAP_BYTES_MAX, READ_BYTES_MAX, READS_AT_ONCE, Cache, when_read
 from raftkv.tiered.resolver import Resolver, batches, blank
 from raftkv.tiered.status import CacheStatus, ValuesStatus, values_samples, values_status
+from tests.contract.garbage import assert_freed
 from tests.support.waiting import HANG_S, until
 from tests.unit.kv.test_stored_objects import Log
 
@@ -140,6 +142,13 @@ async def test_a_failed_read_is_reported_once_and_is_not_remembered():
 
     assert [outcome.reason for outcome in outcomes] == ["timed_out", "unreachable", "unreachable"]
     await store.fetch(reference(1))
+
+
+async def test_a_read_that_times_out_frees_its_request():
+    read, outcomes = asyncio.get_running_loop().create_future(), []
+    with assert_freed(b"the request"):
+        when_read(read, partial(lambda _, outcome: outcomes.append(outcome), b"the request"), deadline_in(0))
+        await until(lambda: outcomes)
 
 
 COLD = record.with_reference(record.pack(1, 1, 1, "a/b", b""), reference(1))
