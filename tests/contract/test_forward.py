@@ -6,6 +6,7 @@ The follower is a real node. The leader is scripted, so that responses can be dr
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import socket
 import threading
@@ -119,6 +120,30 @@ async def test_a_definite_rejection_is_relayed_immediately(follower: Node) -> No
             reply = await follower.http("PUT", "/v1/kv/a", b"v")
             assert (reply.json["code"], reply.json["outcome"]) == (code, "not_applied")
             assert len(leader.requests) == 1
+
+
+FULL = replace(
+    REJECTIONS["overloaded"],
+    body=json.dumps(json.loads(REJECTIONS["overloaded"].body) | {"cause": "idempotency_full"}).encode(),
+)
+
+
+@pytest.mark.parametrize(
+    ("headers", "replies", "status", "keyed"),
+    [
+        ({}, (FULL, written()), 201, [True, False]),
+        ({}, (FULL, LOST, written()), 504, [True, False]),
+        ({}, (LOST, FULL, REPLAYED), 201, [True, True, True]),
+        ({"Idempotency-Key": "mine"}, (FULL, written()), 429, [True]),
+    ],
+)
+async def test_only_an_unused_generated_key_is_dropped_for_lack_of_space(
+    follower, headers, replies, status, keyed
+):
+    async with FakeNode(written(), *replies) as leader:
+        await warm_up(follower, leader)
+        assert (await follower.http(*WRITES["other"], headers)).status == status
+        assert list(map(bool, idempotency_keys(leader))) == keyed
 
 
 async def test_the_clients_idempotency_key_is_preserved(follower: Node) -> None:

@@ -343,6 +343,7 @@ async def test_idempotent_writes_are_rejected_if_their_outcomes_would_not_fit(no
     reply = await node.http("PUT", "/v1/kv/a", b"1", {"Idempotency-Key": "k2"})
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (429, "overloaded", "not_applied")
     assert "--idempotency-bytes-max" in reply.json["detail"]
+    assert reply.json["cause"] == "idempotency_full"
     assert (await node.http("PUT", "/v1/kv/a", b"1")).status == 200
 
 

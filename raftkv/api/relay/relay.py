@@ -4,7 +4,7 @@
   lost response, even at a new leader, and is still applied once.
 - The node acts as a client of the leader. `client/retry.py` decides on retries and on the final response.
 - Some requests, such as membership changes, take no idempotency key. They are retried only if they certainly
-  were not applied.
+  were not applied. The same goes for a write if the leader has no space for its generated key.
 - The number of relayed requests is limited, and clients share those slots fairly (`raftkv/budget.py`). A
   request that loses its slot to another client is retried.
 
@@ -88,11 +88,15 @@ class Relay:
         body = await request.body.read(*self._body_limit(request))
         began = monotonic()
         try:
-            if "Idempotency-Key" in request.headers or not _takes_idempotency_key(request):
-                return await self._retry_until_settled(request, body)
-            with self._keys.new_key() as key:
-                request.head = request.head.with_idempotency_key(key)
-                return await self._retry_until_settled(request, body)
+            if _takes_idempotency_key(request) and not _is_keyed(request):
+                original = request.head
+                with self._keys.new_key() as key:
+                    request.head = original.with_idempotency_key(key)
+                    response = await self._retry_until_settled(request, body)
+                if not _has_no_space_for_key(response):
+                    return response
+                request.head = original
+            return await self._retry_until_settled(request, body)
         finally:
             if _may_wait_for_lock(request) and request.went_to_leader:
                 request.exclude_from_latency(monotonic() - began)  # Waiting for a lock is not latency.
@@ -125,7 +129,7 @@ class Relay:
         ends the retries.
         """
         write = request.route.effect != "read"
-        attempts = Attempts(write=write, keyed=_takes_idempotency_key(request), random=self._random)
+        attempts = Attempts(write=write, keyed=_is_keyed(request), random=self._random)
         cause: str | None = None  # why the last attempt without a response had none
         while True:
             attempt = _Attempt(request, self.leader)
@@ -213,7 +217,7 @@ class _Attempt:
 
     @property
     def repeatable(self) -> bool:
-        return _takes_idempotency_key(self.request) or self.request.route.effect == "read"
+        return _is_keyed(self.request) or self.request.route.effect == "read"
 
     @property
     def is_abandoned(self) -> bool:
@@ -289,6 +293,17 @@ def _may_wait_for_lock(request: Request) -> bool:
 
 def _takes_idempotency_key(request: Request) -> bool:
     return "Idempotency-Key" in request.route.headers
+
+
+def _is_keyed(request: Request) -> bool:
+    return _takes_idempotency_key(request) and "Idempotency-Key" in request.headers
+
+
+def _has_no_space_for_key(response: Response | Streamed) -> bool:
+    if isinstance(response, Streamed) or response.status != 429:
+        return False
+    problem = problem_of(_received(response), write=True)
+    return problem.outcome == "not_applied" and problem.fields.get("cause") == "idempotency_full"
 
 
 def _received(response: Response) -> Received:

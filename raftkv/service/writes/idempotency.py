@@ -360,7 +360,7 @@ class IdempotencyKeys:
         machine = self._consensus.machine
         held = readable_size(machine.idempotency.held_bytes.get(owner, 0))
         share = f"This token uses {held}, and is limited to the amount that remains free. " if owner else ""
-        return Overloaded(
+        error = Overloaded(
             f"the responses to {machine.idempotency.records} writes with an idempotency key use "
             f"{readable_size(machine.idempotency.memory_bytes)} (--idempotency-bytes-max "
             f"{self.outcome_bytes_max}{self._where}), so there is no capacity to store another for 2 "
@@ -368,6 +368,8 @@ class IdempotencyKeys:
             "idempotency key. If this recurs, raise the limit, upgrade Python clients to 0.7.0, or read "
             "large values outside of transactions that write"
         )
+        error.cause = "idempotency_full"
+        return error
 
 
 class OutcomeExpiry:
