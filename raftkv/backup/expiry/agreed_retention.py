@@ -55,7 +55,10 @@ class AgreedRetention:
         if all_agree or time.monotonic() < self._changed_at + SETTLE_S:
             return ""
         settings = ", ".join(f"{member} keeps {keep}" for member, keep in sorted(self._by_member.items()))
-        return f"{settings}. The longest retention applies: restart the members with the same --backup-window"
+        return (
+            f"{settings}. The longest retention applies: restart the members with the same --backup-window. "
+            "The default is assumed for a voter that stopped before reporting its setting: start or remove it"
+        )
 
 
 def _announced_by(member: str, table: ObjectTable) -> Retention | None:

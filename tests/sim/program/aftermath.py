@@ -64,7 +64,16 @@ class Returner(Writer):
             while alarms := await self._alarms(url):
                 if self.history.now() > deadline:
                     raise Violation("alarm", f"all is well again, but {url} raises {alarms}")
+                if any("start or remove it" in alarm["detail"] for alarm in alarms):
+                    await self._remove_lost_members(url)
                 await asyncio.sleep(self._world.pace)
+
+    async def _remove_lost_members(self, url: str) -> None:
+        """Follows the advice of `retention_mismatch`, since a run can end halfway through a replacement."""
+        world = self._world
+        for name in world.committed.voters:
+            if not world.is_member(world.nodes[name]):
+                await self.rest.http(Attempt(url, 0.0, 5.0), "DELETE", f"/v1/cluster/members/{name}", {})
 
     async def _expect_service(self) -> None:
         for url in self._world.endpoints:
