@@ -593,8 +593,12 @@ class RaftNode:
         return self.engine is None or self.engine.core.expects_leader
 
     @property
+    def ready(self) -> bool:
+        return not self._why_not_ready()
+
+    @property
     def keeps_up(self) -> bool:
-        return self._has_read and not self._why_not_ready()
+        return self._has_read and self.ready
 
     def staleness_ms(self) -> float:
         return math.inf if self._staleness is None else self._staleness.seconds() * 1000

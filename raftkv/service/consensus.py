@@ -155,6 +155,11 @@ class Consensus(Protocol):
         ...
 
     @property
+    def ready(self) -> bool:
+        """The same as `status().ready`, without the cost of a whole status."""
+        ...
+
+    @property
     def keeps_up(self) -> bool:
         """Whether this node has caught up since it started, and is ready. Unlike a read barrier, this does
         not prove that it has every acknowledged write."""

@@ -77,6 +77,15 @@ async def test_only_a_node_that_stays_unready_asks_its_clients_to_reconnect(node
             assert await grpc.closed() == 0
 
 
+async def test_a_ready_node_keeps_its_clients_before_its_first_read(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(type(node.consensus), "keeps_up", False)
+    async with node.http.connect() as connection:
+        for _ in range(app.UNREADY_CHECKS + 1):
+            connection.send(request("PUT", "/v1/kv/k", body=b"v"))
+            assert "connection" not in (await connection.reply()).headers
+            node.api.check_timeouts()
+
+
 async def test_a_node_that_has_recovered_drops_no_pipelined_write(node: Node) -> None:
     write, count = request("PUT", "/v1/kv/k", body=b"v"), 2 * http1.PENDING_MAX
     async with node.http.connect() as connection:
