@@ -415,7 +415,7 @@ class ApiServer:
 
         A load balancer that has noticed only redirects new connections. The request is repeated every few
         seconds rather than in every response, so that stale reads stay cheap if the whole cluster is down."""
-        self._unready_checks = 0 if self.service.consensus.ready else self._unready_checks + 1
+        self._unready_checks = 0 if self.service.consensus.can_serve else self._unready_checks + 1
         if self._unready_checks == UNREADY_CHECKS:
             self._unready_checks = 0
             for connection in list(self.connections):

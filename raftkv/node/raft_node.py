@@ -593,12 +593,15 @@ class RaftNode:
         return self.engine is None or self.engine.core.expects_leader
 
     @property
-    def ready(self) -> bool:
-        return not self._why_not_ready()
+    def can_serve(self) -> bool:
+        if self.engine is None or self._why_not_ready():
+            return False
+        core = self.engine.core
+        return core.is_leader or core.leader in core.connected
 
     @property
     def keeps_up(self) -> bool:
-        return self._has_read and self.ready
+        return self._has_read and not self._why_not_ready()
 
     def staleness_ms(self) -> float:
         return math.inf if self._staleness is None else self._staleness.seconds() * 1000

@@ -155,8 +155,8 @@ class Consensus(Protocol):
         ...
 
     @property
-    def ready(self) -> bool:
-        """The same as `status().ready`, without the cost of a whole status."""
+    def can_serve(self) -> bool:
+        """Whether this node is ready, and can send to its leader. A firewall may block one direction."""
         ...
 
     @property

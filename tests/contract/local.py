@@ -310,6 +310,7 @@ class LocalConsensus:
     def keeps_up(self) -> bool:
         return self.ready and self.leadership.leader is not None
 
+    can_serve = keeps_up
     leadership_moves = False
 
     async def wait_for_leader(self, *, deadline: float) -> None:

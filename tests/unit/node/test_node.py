@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cluster.local import find_base_port
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember
 from raftkv.journal.disk import OsDisk
@@ -145,6 +148,33 @@ async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) ->
         assert [(request.method, request.target) for request in n2.requests] == [
             ("DELETE", "/v1/cluster/members/n1?dry_run=true")
         ]
+
+
+async def test_a_follower_that_hears_its_leader_but_cannot_dial_it_cannot_serve(tmp_path, monkeypatch):
+    ports = dict(zip(("n1", "n2", "n3"), itertools.count(find_base_port(), 10), strict=False))
+    members = tuple(Member(name, f"127.0.0.1:{port}", f"http://{name}") for name, port in ports.items())
+    nodes, is_open = [], asyncio.Event()
+
+    async def dial_when_open(dial):
+        await is_open.wait()
+        return await dial()
+
+    async with asyncio.timeout(100), AsyncExitStack() as stack:
+        for name, port in ports.items():
+            settings = NodeSettings(name, tmp_path / name, members, (SECRET,), ("127.0.0.1", port))
+            nodes.append(node := RaftNode(settings, on_fatal=pytest.fail))
+            stack.push_async_callback(node.stop)
+            await node.start()
+        await until(lambda: all(each.can_serve for each in nodes))
+        follower = next(each for each in nodes if not each.engine.core.is_leader)
+        connectors = follower._links.transport._connectors.values()
+        await until(lambda: all(each.link for each in connectors))
+        for connector in connectors:
+            monkeypatch.setattr(connector, "_find_peer", partial(dial_when_open, connector._find_peer))
+            connector.link.end("closed")
+        await until(lambda: follower.status().ready and not follower.can_serve)
+        is_open.set()
+        await until(lambda: follower.can_serve)
 
 
 async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
