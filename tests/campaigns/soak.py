@@ -252,6 +252,7 @@ def campaigns() -> list[Campaign]:
             "fast-tests",
             0.005,
             lambda *_: ["scripts/test", "--all", "-m", "not slow and not soak"],
+            overrun_s=3600,
             is_random=False,
         ),
         Campaign(
@@ -303,7 +304,7 @@ def campaigns() -> list[Campaign]:
             pytest("-m", "soak", "tests/campaigns/test_dependencies.py"),
             is_random=False,
         ),
-        Campaign("platforms", 0.005, platforms, modes=len(PLATFORMS), is_random=False),
+        Campaign("platforms", 0.005, platforms, overrun_s=3600, modes=len(PLATFORMS), is_random=False),
         Campaign(
             "docker-build",
             0.005,
