@@ -128,6 +128,13 @@ def test_deleting_keys_is_enough_on_full_volumes() -> None:
     assert "1 full volume" in result.stdout
 
 
+def test_removing_a_lost_voter_ends_the_retention_alarm() -> None:
+    result = simulate("--program", "--seed", "3090029")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "lost voters removed" in result.stdout, "find a new seed"
+
+
 def test_same_seed_gives_the_same_run() -> None:
     seed = first_seed(lambda shape: shape.busy and shape.scenario == "faults")
     first, second = (simulate("--program", "--seed", str(seed), "--hashes").stdout for _ in range(2))

@@ -74,6 +74,7 @@ class Returner(Writer):
         for name in world.committed.voters:
             if not world.is_member(world.nodes[name]):
                 await self.rest.http(Attempt(url, 0.0, 5.0), "DELETE", f"/v1/cluster/members/{name}", {})
+                world.counts["lost voters removed"] += 1
 
     async def _expect_service(self) -> None:
         for url in self._world.endpoints:
