@@ -221,7 +221,7 @@ def _results(
         "members": options.members or (mutant is not None and mutant.members),
         "read-lease": options.read_lease or (mutant is not None and mutant.read_lease),
         "large-state": options.large_state,
-        "backups": options.backups,
+        "backups": options.backups or (mutant is not None and mutant.backups),
     }
     kind = next((name for name, chosen in kinds.items() if chosen), "nodes")
     jobs = [(seed, nodes, kind, mutant and mutant.name, options.trace) for seed in seeds]

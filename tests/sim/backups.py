@@ -143,6 +143,7 @@ class Link:
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
+            self._world.check_removal(name)
             self._call(lambda name=name: self._store.remove([name]))  # type: ignore[misc]
 
     def names(self, prefix: str) -> list[str]:
@@ -222,6 +223,7 @@ class BackupProcess(NodeProcess):
             engine.machine.revision,
             engine.proposals.log_time_ms if leading else 0,
         )
+        self._world.log_time_ms = max(self._world.log_time_ms, position.log_time_ms)
         remembered = engine.core.committed_membership.store
         if (
             self.backup.advance(position, engine.compaction.manifest, remembered)
@@ -304,6 +306,7 @@ class Neighbour:
 class BackupWorld(World):
     def __init__(self, seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> None:
         self.claimed = 0  # the highest index that a leader reported as archived
+        self.log_time_ms = 0  # the highest that a leader has reached; it also advances between entries
         self.created_ms: dict[tuple[int, int], int] = {}  # (index, term) -> the leader's wall clock
         self.ahead_ms: dict[tuple[int, int], int] = {}  # (index, term) -> the error of that clock
         self.acknowledged_ms: dict[int, int] = {}
@@ -427,6 +430,21 @@ class BackupWorld(World):
                 break
             self.acknowledged_ms[index] = wall_ms
 
+    def _last_before_window(self) -> int:
+        """Returns the index of the state with which the window begins now."""
+        horizon_ms = self.log_time_ms - int(WINDOW_S * 1000)
+        for index, entry in enumerate(self.invariants.committed, 1):
+            if entry.payload[:1] == b"\0" and log_time_of(entry.payload[1:]) > horizon_ms:
+                return index - 1
+        return self.invariants.last_committed
+
+    def check_removal(self, name: str) -> None:
+        """Checks that a range of the log has expired. By the end of the run, it might have done so anyway."""
+        if name.endswith(".range") and name in self.store.objects and name not in self.damaged:
+            last, expired = decode_range(self.store.objects[name]).head.last, self._last_before_window()
+            self._require(last <= expired, f"entry {last} was removed, but the window begins at {expired}")
+            self.counts["ranges expired"] += 1
+
     def state_at(self, index: int, revision: int | None = None) -> Machine:
         machine = Machine()
         for at, entry in enumerate(self.invariants.committed[:index], 1):
@@ -547,13 +565,7 @@ class BackupWorld(World):
             raise Violation("restore", f"entry {self.claimed} was reported as archived: {spans}")
         if self.had_gap:  # Part of the window is legitimately lost.
             return
-        times = [
-            (log_time_of(entry.payload[1:]), index)
-            for index, entry in enumerate(self.invariants.committed, 1)
-            if entry.payload[:1] == b"\0"
-        ]
-        horizon_ms = times[-1][0] - int(WINDOW_S * 1000) if times else 0
-        due = next((index for log_time_ms, index in times if log_time_ms > horizon_ms), 0)
+        due = self._last_before_window()
         self._require(
             span.begin.index <= max(due, BOOTSTRAP_INDEX, self.overflowed_index),
             f"entries from {due} on should be restorable: {spans}",

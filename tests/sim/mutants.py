@@ -23,6 +23,7 @@ from unittest import mock
 
 from pysyncobj import SyncObj
 
+from raftkv.backup.expiry import retention
 from raftkv.journal import scan, wal, writer
 from raftkv.kv import machine
 from raftkv.node import startup
@@ -52,6 +53,7 @@ class Mutant:
     nodes: int = 3
     members: bool = False  # needs a run with membership changes
     read_lease: bool = False  # needs a run with read leases
+    backups: bool = False  # needs a run with a backup store
     seed: int = 0  # a seed that finds the bug, if the first few don't; short searches start there
 
 
@@ -67,6 +69,13 @@ def _mutant(
 
 
 MUTANTS: tuple[Mutant, ...] = (
+    # --- backups ---
+    Mutant(
+        "backups-expire-early",
+        "restore points are removed a second before they leave the window",
+        (Edit(retention, "horizon_ms", "keep.seconds * 1000", "(keep.seconds - 1) * 1000"),),
+        backups=True,
+    ),
     # --- read leases ---
     _mutant(
         "lease-outlives-handover",

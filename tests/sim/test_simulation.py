@@ -81,6 +81,14 @@ def test_a_gap_that_an_earlier_snapshot_covers_costs_only_its_own_restore_points
     assert "1 windows checked" in result.stdout, "find a new seed"
 
 
+def test_restore_points_expire_while_no_entry_is_committed() -> None:
+    result = simulate("--backups", "--seed", "4099060")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "ranges expired" in result.stdout, "find a new seed"
+    assert "1 windows checked" in result.stdout, "find a new seed"
+
+
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
     """Every disk is lost after a run in which the store had faults too."""
     result = simulate("--backups", "--start", "16", "--seeds", "24")
