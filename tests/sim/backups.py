@@ -267,6 +267,12 @@ class BackupProcess(NodeProcess):
             return
         self._world.scheduler.after(shared.rng.uniform(*shared.delay_s), self.owner, self._end_job, lane)
 
+    def _end_job(self, lane: str) -> None:
+        stored = set(self._world.store.objects)
+        super()._end_job(lane)
+        if stored - self._world.store.objects.keys():
+            self._world.check_window()
+
     def crash_jobs(self, disks: Any) -> None:
         self.link.crash_in = self._rng.randint(0, 6)
         super().crash_jobs(disks)
@@ -495,7 +501,7 @@ class BackupWorld(World):
     # --- restoring ------------------------------------------------------------------------------------
 
     def restore_all(self, rng: random.Random) -> None:
-        self._check_window()
+        self.check_window()
         reported: list[str] = []
         restored = self._restore(Target(cluster=CLUSTER), reported.append)
         if restored is not None:
@@ -554,7 +560,7 @@ class BackupWorld(World):
         history = History(BackupStore(self.store), CLUSTER)
         return history.spans(list(history.blocks()))
 
-    def _check_window(self) -> None:
+    def check_window(self) -> None:
         """Checks that the whole window is restorable, unless the log has a gap or an object was damaged."""
         spans = self.spans()
         log = BackupStore(self.store).catalogue(CLUSTER).log
