@@ -103,7 +103,9 @@ def _run(directory: Path, case: Case, variables: dict[str, str], log: Path) -> O
             check=False,
         )
     text = log.read_text(errors="replace")
-    if test.returncode:
+    # After a test has passed, etcd's check for leaked goroutines can mistake Go's garbage collector for one.
+    is_false_leak = "\nPASS\nUnexpected goroutines" in text and "runtime.runCleanups" in text
+    if test.returncode and not is_false_leak:
         return Outcome.FAILED
     is_left_out = "outside member " not in text or f"--- SKIP: {case.name} " in text
     return Outcome.LEFT_OUT if is_left_out else Outcome.PASSED
