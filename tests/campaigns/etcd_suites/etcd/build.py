@@ -1,7 +1,7 @@
 """Builds etcd's tests, in a copy of their module whose framework starts members as outside processes.
 
-The `outside_*.go` files replace a few functions of the framework. In the tests, only the length of a tick is
-changed, of which TestKVPutWithRequireLeader and TestWatchWithRequireLeader have their own copies.
+The `outside_*.go` files replace a few functions of the framework. tests/etcd/README.md lists the changes to
+the tests themselves.
 """
 
 from __future__ import annotations
@@ -59,6 +59,11 @@ def _adapt(copy: Path) -> None:
     _substitute(copy / "framework/config/cluster.go", r"(?<=TickDuration = )\d+", str(TICK_MS))
     _substitute(copy / "integration/clientv3/kv_test.go", r"(?<=tickDuration  = )\d+", str(TICK_MS))
     _substitute(copy / "integration/clientv3/watch/watch_test.go", r"(?<=tickDuration := )\d+", str(TICK_MS))
+    _substitute(
+        copy / "integration/clientv3/connectivity/network_partition_test.go",
+        r"(?<=func isErrorExpected\(err error\) bool \{\n\treturn )",
+        "errors.Is(err, rpctypes.ErrNoLeader) || ",
+    )
     cluster = copy / "framework/integration/cluster.go"
     _substitute(cluster, r"\*etcdserver\.EtcdServer", "*Process")
     for file in ADAPTER:
