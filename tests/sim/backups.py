@@ -271,7 +271,7 @@ class BackupProcess(NodeProcess):
         stored = set(self._world.store.objects)
         super()._end_job(lane)
         if stored - self._world.store.objects.keys():
-            self._world.check_window()
+            self._world.check_window(count_as="deletions checked")
 
     def crash_jobs(self, disks: Any) -> None:
         self.link.crash_in = self._rng.randint(0, 6)
@@ -560,7 +560,7 @@ class BackupWorld(World):
         history = History(BackupStore(self.store), CLUSTER)
         return history.spans(list(history.blocks()))
 
-    def check_window(self) -> None:
+    def check_window(self, count_as: str = "windows checked") -> None:
         """Checks that the whole window is restorable, unless the log has a gap or an object was damaged."""
         spans = self.spans()
         log = BackupStore(self.store).catalogue(CLUSTER).log
@@ -576,7 +576,7 @@ class BackupWorld(World):
             span.begin.index <= max(due, BOOTSTRAP_INDEX, self.overflowed_index),
             f"entries from {due} on should be restorable: {spans}",
         )
-        self.counts["windows checked"] += 1
+        self.counts[count_as] += 1
 
     def _has_any(self) -> bool:
         """Returns whether any state can be restored."""

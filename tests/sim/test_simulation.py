@@ -78,7 +78,7 @@ def test_a_gap_that_an_earlier_snapshot_covers_costs_only_its_own_restore_points
     result = simulate("--backups", "--start", "810131", "--seeds", "1")
 
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "windows checked" in result.stdout, "find a new seed"
+    assert "1 windows checked" in result.stdout, "find a new seed"
 
 
 def test_restore_points_expire_while_no_entry_is_committed() -> None:
@@ -86,7 +86,7 @@ def test_restore_points_expire_while_no_entry_is_committed() -> None:
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert "ranges expired" in result.stdout, "find a new seed"
-    assert "windows checked" in result.stdout, "find a new seed"
+    assert "1 windows checked" in result.stdout, "find a new seed"
 
 
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
