@@ -86,6 +86,12 @@ def _launcher(etcd: str | None) -> Iterator[str]:
                 process.terminate()
 
 
+def is_false_leak(output: str) -> bool:
+    """Returns whether the test passed, and etcd then took only Go's own cleanups for leaked goroutines."""
+    stacks = output.partition("\nPASS\nUnexpected goroutines")[2].split(" instances of:\n")[1:]
+    return bool(stacks) and all("runtime.runCleanups" in stack for stack in stacks)
+
+
 def _run(directory: Path, case: Case, variables: dict[str, str], log: Path) -> Outcome:
     program = build.program(directory, case.package)
     command = [program, "-test.v", f"-test.run=^{case.name}$", f"-test.timeout={TIMEOUT_SECONDS}s"]
@@ -103,9 +109,7 @@ def _run(directory: Path, case: Case, variables: dict[str, str], log: Path) -> O
             check=False,
         )
     text = log.read_text(errors="replace")
-    # After a test has passed, etcd's check for leaked goroutines can mistake Go's garbage collector for one.
-    is_false_leak = "\nPASS\nUnexpected goroutines" in text and "runtime.runCleanups" in text
-    if test.returncode and not is_false_leak:
+    if test.returncode and not (test.returncode == 1 and is_false_leak(text)):
         return Outcome.FAILED
     is_left_out = "outside member " not in text or f"--- SKIP: {case.name} " in text
     return Outcome.LEFT_OUT if is_left_out else Outcome.PASSED
