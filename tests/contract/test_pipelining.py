@@ -26,6 +26,7 @@ from tests.contract.test_audit import start, stop_and_read_log
 from tests.contract.test_narrow_tokens import client_with
 from tests.contract.tokens import install_token, make_token
 from tests.support.seeds import seeds
+from tests.support.waiting import HANG_S
 
 GET = {"method": "GET", "target": "/v1/kv/a"}
 PUT = {"method": "PUT", "target": "/v1/kv/a"}
@@ -49,7 +50,10 @@ async def statuses(http: Http, *requests: dict, **headers: str) -> list[int | No
 
 @pytest.mark.parametrize("cancels", [False, True])
 @pytest.mark.parametrize("seed", seeds(5))
-async def test_a_program_gets_the_same_results(tmp_path: Path, seed: int, cancels: bool) -> None:
+async def test_a_program_gets_the_same_results(tmp_path: Path, monkeypatch, seed: int, cancels: bool) -> None:
+    # On a busy machine, the client would otherwise hedge, and the node would count some requests twice.
+    monkeypatch.setattr("raftkv.client.transport.requests.ATTEMPT_SECONDS_FIRST", HANG_S)
+
     async def observe(*, pipelining: bool) -> list[object]:
         node = await start(tmp_path / f"audit-{pipelining}")
         async with client_with(node, ("admin", b"")) as admin:
