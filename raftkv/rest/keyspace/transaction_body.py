@@ -210,6 +210,14 @@ def _range(body: _RangeBody, at: str, limits: Limits, *, narrows: bool = True) -
     `start` and `end` narrow a prefix, as in a list. Without `narrows`, they raise BadRequest instead, as in
     `DELETE /v1/kv`. So does a `key` that another member excludes. A redundant member is always accepted.
     """
+    # Most bodies name only a key. Decoding their absent members would slow down small transactions.
+    if (
+        body.key is not UNSET
+        and body.prefix is body.start is body.end is UNSET
+        and body.prefix_base64 is body.start_base64 is body.end_base64 is UNSET
+    ):
+        key = parse_key(body, at, limits)
+        return key, key + b"\0"
     prefix = optional_bytes(body, "prefix", at)
     lower, upper = optional_bytes(body, "start", at), optional_bytes(body, "end", at) or None
     end: bytes | None
