@@ -1,4 +1,4 @@
-# A three-node cluster on this machine, for evaluation and development. See docs/containers.md.
+# A three-node cluster on this machine, for evaluation and development. See docs/deploy/docker.md.
 #
 #   docker compose -f docker-compose.cluster.yml up -d --wait      (docker-compose 1.29: without --wait)
 #

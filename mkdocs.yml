@@ -44,120 +44,122 @@ validation:
   nav: {omitted_files: warn, not_found: warn, absolute_links: warn}
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 
+# Released alerts, errors and charts link to the pages outside the folders. Except for the runbook, they only forward.
+not_in_nav: /*.md
+
 # Pages go by their own titles, and each section starts with those that most users need.
-# `scripts/docs write` generates docs/contents.md from this list.
+# `scripts/docs write` generates docs/README.md from this list.
 nav:
-  - Overview: index.md
-  - All pages: contents.md
+  - Overview: README.md
   - Getting started:
-      - installing.md
-      - tutorial.md
-      - concepts.md
-      - faq.md
-      - compare.md
+      - getting-started/install.md
+      - getting-started/tutorial.md
+      - getting-started/concepts.md
+      - getting-started/faq.md
+      - getting-started/comparison.md
   - User guide:
-      - http.md
-      - client.md
-      - coordination.md
-      - console.md
+      - guide/http-api.md
+      - guide/python-client.md
+      - guide/watches-leases-locks.md
+      - guide/web-console.md
       - Build applications:
-          - recipes.md
-          - queues.md
-          - queues-http.md
-          - client-production.md
-          - client-testing.md
-          - long-running-commands.md
-          - javascript.md
-          - http-tools.md
-          - embedded.md
-          - objects.md
+          - guide/recipes.md
+          - guide/work-queues.md
+          - guide/queue-over-http.md
+          - guide/client-in-production.md
+          - guide/client-testing.md
+          - guide/long-running-commands.md
+          - guide/javascript.md
+          - guide/openapi-and-postman.md
+          - guide/embed-in-python.md
+          - guide/replicated-objects.md
       - Manage data:
-          - copy-rename-undo.md
-          - import-export.md
-          - sync-from-git.md
-      - console-proxy.md
+          - guide/copy-rename-undo.md
+          - guide/import-export.md
+          - guide/sync-from-git.md
+      - guide/console-behind-proxy.md
   - Deployment:
-      - production.md
-      - kubernetes.md
-      - security.md
-      - backup-and-restore.md
-      - ceph.md
-      - production-checklist.md
+      - deploy/systemd.md
+      - deploy/kubernetes-helm.md
+      - deploy/tls-and-tokens.md
+      - deploy/backup-and-restore.md
+      - deploy/ceph.md
+      - deploy/production-checklist.md
       - Planning:
-          - sizing.md
-          - failover.md
-          - sites.md
-          - load-balancers.md
+          - deploy/sizing.md
+          - deploy/high-availability.md
+          - deploy/multi-zone.md
+          - deploy/load-balancers.md
       - Other deployment methods:
-          - running.md
-          - containers.md
+          - deploy/run-manually.md
+          - deploy/docker.md
       - Security:
-          - tokens.md
-          - external-authentication.md
-          - teams.md
-          - audit-logging.md
-          - encryption.md
+          - deploy/tokens-and-roles.md
+          - deploy/oidc-and-etcd-users.md
+          - deploy/multi-tenancy.md
+          - deploy/audit-logging.md
+          - deploy/encryption.md
       - Storage:
-          - s3.md
-          - backup-stores.md
-          - values-in-store.md
+          - deploy/s3.md
+          - deploy/mirror-or-migrate-store.md
+          - deploy/tiered-storage.md
   - Operations:
-      - monitoring.md
-      - troubleshooting.md
-      - membership.md
-      - upgrading.md
-      - disaster-recovery.md
+      - operate/monitoring.md
+      - operate/troubleshooting.md
+      - operate/membership.md
+      - operate/upgrade.md
+      - operate/disaster-recovery.md
       - Maintenance:
-          - systemd-maintenance.md
-          - kubernetes-maintenance.md
-          - credential-rotation.md
-          - logging.md
+          - operate/systemd-maintenance.md
+          - operate/kubernetes-maintenance.md
+          - operate/credential-rotation.md
+          - operate/logging.md
+          - operate/compatibility.md
+          - operate/upgrade-earlier-releases.md
       - Runbooks:
           - operations.md
-          - recovery-systemd.md
-          - recovery-kubernetes.md
-          - recovery-manual.md
-          - restore.md
+          - operate/recovery-systemd.md
+          - operate/recovery-kubernetes.md
+          - operate/recovery-other-deployments.md
+          - operate/restore.md
   - etcd compatibility:
-      - etcd.md
-      - moving-from-etcd.md
-      - replacing-etcd.md
-      - patroni.md
-      - kubernetes-on-raftkv.md
-      - etcd-differences.md
+      - etcd/compatibility.md
+      - etcd/migrate.md
+      - etcd/replace-in-place.md
+      - etcd/patroni.md
+      - etcd/kubernetes-on-raftkv.md
+      - etcd/differences.md
   - Reference:
-      - guarantees.md
-      - api.md
-      - cli.md
-      - client-reference.md
-      - configuration.md
-      - limits.md
-      - monitoring-reference.md
-      - glossary.md
+      - reference/guarantees.md
+      - reference/http-api.md
+      - reference/command-line.md
+      - reference/python-client.md
+      - reference/configuration.md
+      - reference/limits.md
+      - reference/monitoring.md
+      - reference/glossary.md
       - Details for users:
-          - installing-reference.md
-          - http-reference.md
-          - client-behavior.md
-          - coordination-reference.md
-          - queues-reference.md
-          - objects-reference.md
-          - copy-rename-undo-reference.md
-          - import-export-reference.md
-          - console-reference.md
+          - reference/installation.md
+          - reference/http-api-behavior.md
+          - reference/python-client-behavior.md
+          - reference/watches-leases-locks.md
+          - reference/work-queues.md
+          - reference/replicated-objects.md
+          - reference/copy-rename-undo.md
+          - reference/import-export.md
+          - reference/web-console.md
       - Details for operators:
-          - deployment-reference.md
-          - cluster-reference.md
-          - security-reference.md
-          - teams-reference.md
-          - backup-reference.md
-          - ceph-reference.md
-          - recovery-reference.md
-          - compatibility.md
-          - older-releases.md
+          - reference/deployment.md
+          - reference/cluster.md
+          - reference/security.md
+          - reference/multi-tenancy.md
+          - reference/backup.md
+          - reference/ceph.md
+          - reference/disaster-recovery.md
   - Performance:
-      - benchmarks.md
-      - load-testing.md
+      - performance/benchmarks.md
+      - performance/load-testing.md
   - Internals:
-      - architecture.md
-      - pysyncobj.md
-      - testing.md
+      - internals/architecture.md
+      - internals/pysyncobj.md
+      - internals/testing.md

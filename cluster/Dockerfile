@@ -27,7 +27,7 @@ COPY raftkv raftkv
 COPY cluster cluster
 COPY scripts/image_build scripts/image_build
 COPY scripts/wheel_build scripts/wheel_build
-# Set this to --newest for Debian's current packages, or to --debian=testing for Ceph 20 (docs/ceph-reference.md).
+# Set this to --newest for Debian's current packages, or to --debian=testing for Ceph 20 (docs/reference/ceph.md).
 ARG PACKAGES=
 RUN python3 -m scripts.image_build $PACKAGES --files /image
 

@@ -1,4 +1,4 @@
-// Shared setup and requests for the k6 scripts. docs/load-testing.md describes their variables.
+// Shared setup and requests for the k6 scripts. docs/performance/load-testing.md describes their variables.
 import http from 'k6/http';
 import { check, fail, sleep } from 'k6';
 

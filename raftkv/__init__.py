@@ -1,7 +1,7 @@
 """raftkv: one node of a replicated key-value store, and the client to it. This is the map of the code.
 
 Each package's `__init__.py` explains its purpose, its design, and where to start reading.
-`docs/architecture.md` has diagrams, and `tests/stories` teaches consensus by example.
+`docs/internals/architecture.md` has diagrams, and `tests/stories` teaches consensus by example.
 
     server/               starts a node, wires its objects together, and stops them in order
     config/               every setting and limit, read from flags, the environment and TOML
@@ -88,7 +88,7 @@ Life of a restart
     3. It connects, learns what is committed, and is ready once a linearizable read succeeds.
 
 Terms
-    `docs/glossary.md` has the terms that users see. In the code, the module that owns a term defines it:
+    `docs/reference/glossary.md` has the users' terms. In the code, the module that owns a term defines it:
 
     level, `WITH_*`, `rules_level`   levels.py
     item, reference                  model.py

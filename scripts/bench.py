@@ -21,7 +21,7 @@ These checks publish nothing, and fail beyond a limit:
 
 It starts and stops every system itself, on loopback, and saves each turn as soon as it has ended. The exit
 code is 1 if a check or a turn of raftkv fails, if a whole run can't be published, or if two runs disagree. It
-is 2 if a program is missing. docs/benchmarks.md explains the method.
+is 2 if a program is missing. docs/performance/benchmarks.md explains the method.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ MESSAGE_BYTES_MAX: Final = 256 << 20  # a watch sends all changes of a transacti
 ERROR_BYTES_MAX: Final = 1000  # An error message quotes at most this much of a response.
 GATEWAY_ADVICE: Final = (
     "The copy uses etcd's JSON gateway, which does not work with these certificates: migrate with a "
-    "snapshot instead, as docs/moving-from-etcd.md describes"
+    "snapshot instead, as docs/etcd/migrate.md describes"
 )
 NO_LEASE: Final = 0
 _LEASE_IDS: Final = 1 << 64  # Lease IDs are 64-bit integers, signed in etcd and unsigned in raftkv.

@@ -93,7 +93,7 @@ gateway:
 
 persistence:
   # Volume size for each member. Allow three times the data size, plus 1Gi for the journal. The size, class and
-  # annotations apply only when a volume is created. To expand an existing volume, see docs/kubernetes-maintenance.md.
+  # annotations apply only when a volume is created. To expand an existing volume, see docs/operate/kubernetes-maintenance.md.
   size: 10Gi
   # StorageClass for the volumes. If empty, the default class is used. Local SSDs are recommended, because every write
   # waits for an fsync.

@@ -71,7 +71,8 @@ def _default_build(results: Results) -> str:
     if not (shares := [ratio.median for ratio in ratios if ratio]):
         return ""
     return (
-        "The figures are for the [compiled build](docs/installing.md#the-compiled-build). The interpreted\n"
+        "The figures are for the [compiled build](docs/getting-started/install.md#the-compiled-build). "
+        "The interpreted\n"
         f"build that `scripts/up` runs reaches {min(shares):.0%} to {max(shares):.0%} of its throughput."
     )
 

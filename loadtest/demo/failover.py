@@ -140,7 +140,7 @@ def compose_command(environment: Mapping[str, str]) -> list[str]:
             return ["docker", "compose"]
     if shutil.which("docker-compose"):
         return ["docker-compose"]
-    raise DemoFailed("neither `docker compose` nor docker-compose is installed: see docs/containers.md")
+    raise DemoFailed("neither `docker compose` nor docker-compose is installed: see docs/deploy/docker.md")
 
 
 def demonstrate(compose: Compose, duration_s: int, rate: int) -> bool:

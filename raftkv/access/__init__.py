@@ -22,7 +22,7 @@ token once and caches the result until the token's record in the replicated stat
     redaction.py       removes secrets from log lines
 
 A **grant** is a role (read, write, admin) with a key prefix, or another role alone. A token permits what any
-of its grants permits; everything else is denied. `docs/tokens.md` has the table.
+of its grants permits; everything else is denied. `docs/deploy/tokens-and-roles.md` has the table.
 
 All state here belongs to the event loop. Threads only compute slow hashes, fetch keys and write the
 audit file.

@@ -35,5 +35,5 @@ says otherwise.
 - Large snapshots are **rare**, because the log after the last one has the same changes and costs less.
 - A snapshot is deleted only after its replacement has been read back completely.
 
-`docs/backup-and-restore.md` describes the commands.
+`docs/deploy/backup-and-restore.md` describes the commands.
 """

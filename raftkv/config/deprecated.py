@@ -1,7 +1,7 @@
 """Settings that an earlier release had. They still work, with a warning, but `--help` does not list them.
 
-Nothing may be removed from here: see docs/compatibility.md. `client/deprecated.py` does the same for the
-client.
+Nothing may be removed from here: see docs/operate/compatibility.md. `client/deprecated.py` does the same for
+the client.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Consensus: the members agree on one log, and an acknowledged write is never lost.
 
 PySyncObj's Raft elects the leader, replicates the log and decides what is committed. This package guards it
-against its known bugs (`docs/pysyncobj.md`) and adds what it lacks. To learn the protocol, read the stories
-in `tests/stories/` first; each one shows the messages that this code sends.
+against its known bugs (`docs/internals/pysyncobj.md`) and adds what it lacks. To learn the protocol, read the
+stories in `tests/stories/` first; each one shows the messages that this code sends.
 
 **The problem.** Most consensus bugs need rare timing, such as a crash between two disk writes or a late
 message from an old leader. Real threads, sockets and clocks cannot repeat that, so this package does no

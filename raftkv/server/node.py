@@ -232,7 +232,7 @@ class NodeServer:
 
     def warn_if_insecure(self) -> None:
         if self.security.off:
-            log.warning("security_off what=%s see=docs/security.md", ",".join(self.security.off))
+            log.warning("security_off what=%s see=docs/deploy/tls-and-tokens.md", ",".join(self.security.off))
 
     def _watch_files(self, stack: AsyncExitStack) -> None:
         """Reloads certificates and secrets when they change, and keeps new secrets out of the log."""

@@ -31,8 +31,8 @@ def _has_printed(app: Instance) -> bool:
     return app.marker in app.read("output")
 
 
-_PRODUCTION = "client-production.md"
-_COMMANDS = "long-running-commands.md"
+_PRODUCTION = "guide/client-in-production.md"
+_COMMANDS = "guide/long-running-commands.md"
 EMBEDDED_MEMBERS = ("a", "b", "c")
 QUEUES = ("shop/letters", "shop/mail", "shop/sms")  # On a shared queue, one worker could take every job.
 
@@ -88,26 +88,26 @@ APPLICATIONS = (
     ),
     Application(
         "register",
-        "recipes.md",
+        "guide/recipes.md",
         "sh register.sh shop/services/web/host-a 10.0.0.7:80",
         ("register.sh",),
         lambda app: app.has_written("shop/services/web/host-a"),
     ),
     Application(
         "greeter",
-        "tutorial.md",
+        "getting-started/tutorial.md",
         "python greeter.py 127.0.0.1:8430",
         ("greeter.py",),
         lambda app: app.has_written("greeter/worker") and _serves(app),
         holds_lock=True,
     ),
-    Application("python-worker", "queues.md", "python worker.py", ("worker.py",), _has_printed),
-    Application("curl-worker", "queues-http.md", "sh worker.sh", ("worker.sh",), _has_printed),
+    Application("python-worker", "guide/work-queues.md", "python worker.py", ("worker.py",), _has_printed),
+    Application("curl-worker", "guide/queue-over-http.md", "sh worker.sh", ("worker.sh",), _has_printed),
     # These form a cluster of their own, which has no tokens, certificates or backups.
     *(
         Application(
             name,
-            "embedded.md",
+            "guide/embed-in-python.md",
             "python app.py $name",
             ("app.py",),
             lambda app: '"leader": "' in app.request("/"),

@@ -162,7 +162,7 @@ def reinstall(kv: Release) -> None:
 
 def manual(kubernetes: Machines) -> None:
     programs: dict[str, Callable[..., str]] = {"helm": kubernetes.helm, "kubectl": kubernetes.kubectl}
-    for example in examples(section("docs/kubernetes.md", "Install")):
+    for example in examples(section("docs/deploy/kubernetes-helm.md", "Install")):
         log(example.text)
         name, *arguments = shlex.split(example.text)
         with contextlib.chdir(ROOT):

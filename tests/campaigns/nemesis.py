@@ -346,7 +346,7 @@ class Campaign:
         self._log(f"renew {name}")
 
     async def _turn_on_tls(self, fault: Fault) -> None:
-        """Follows docs/security.md: stops all nodes, and starts them with certificates and https:// URLs."""
+        """Follows docs/deploy/tls-and-tokens.md: stops all nodes, and starts them with TLS."""
         cluster = self._cluster
         await self._ready()
         self._count(fault.kind, *self._members)

@@ -1,9 +1,9 @@
 """Runs a rolling restart under load and reports any effect on clients.
 
 Each node in turn gets SIGTERM and is restarted once it has exited. The leader goes next unless it has been
-restarted already, so that leadership moves as often as possible. The clients follow `docs/running.md`: they
-retry requests that were not applied, and retry unknown outcomes under an idempotency key. A request that
-still gets no response is the cluster's failure.
+restarted already, so that leadership moves as often as possible. The clients follow
+`docs/deploy/run-manually.md`: they retry requests that were not applied, and retry unknown outcomes under an
+idempotency key. A request that still gets no response is the cluster's failure.
 """
 
 from __future__ import annotations

@@ -263,7 +263,7 @@ class PodOperator(Operator):
         self.note_cluster()
         self.run("original=$lost store=$mirror clone_store=file:///stores/clone")
         for title in ("Download a backup", "Clone a cluster from a backup"):
-            for step in examples(section("docs/kubernetes-maintenance.md", title)):
+            for step in examples(section("docs/operate/kubernetes-maintenance.md", title)):
                 self.run(step.text)
         key = 'RAFTKV_BACKUP_KEY="$(kubectl exec kv-raftkv-0 -- cat /etc/raftkv/backup-keys)"'
         self.run(f"{key} {sys.executable} -m raftkv backup drill --nodes 1 --from saved")

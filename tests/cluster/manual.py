@@ -14,17 +14,17 @@ from tests.documentation.examples import blocks
 DOCS = Path(__file__).parents[2] / "docs"
 # page -> which of its headings are about stores
 PAGES = {
-    "values-in-store.md": "",
-    "backup-and-restore.md": "",
-    "backup-reference.md": "",
-    "backup-stores.md": "",
-    "restore.md": "",
-    "s3.md": "",
-    "encryption.md": "",
-    "ceph.md": "",
-    "ceph-reference.md": "",
+    "deploy/tiered-storage.md": "",
+    "deploy/backup-and-restore.md": "",
+    "reference/backup.md": "",
+    "deploy/mirror-or-migrate-store.md": "",
+    "operate/restore.md": "",
+    "deploy/s3.md": "",
+    "deploy/encryption.md": "",
+    "deploy/ceph.md": "",
+    "reference/ceph.md": "",
     "operations.md": "Alert: Raftkv(Backup|Drill|Values|Store)",
-    "recovery-reference.md": "Recover from a .* backup store|Nodes started from outdated disks",
+    "reference/disaster-recovery.md": "Recover from a .* backup store|Nodes started from outdated disks",
 }
 
 

@@ -1,4 +1,4 @@
-"""The procedures of `docs/backup-and-restore.md` and of its runbooks, on real nodes under writes."""
+"""The procedures of `docs/deploy/backup-and-restore.md` and of its runbooks, on real nodes under writes."""
 
 from __future__ import annotations
 

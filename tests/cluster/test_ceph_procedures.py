@@ -1,4 +1,4 @@
-"""The procedures of `docs/ceph.md`, on a real Ceph and real nodes under writes."""
+"""The procedures of `docs/deploy/ceph.md`, on a real Ceph and real nodes under writes."""
 
 from __future__ import annotations
 

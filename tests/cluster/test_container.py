@@ -284,7 +284,9 @@ def test_the_manual_works_with_compose_v2(docker: Docker, image: str, tmp_path: 
     environment = docker.environment | compose.environment
     try:
         with Walk(tmp_path, environment=environment, base_port=compose.ports["n1"]) as walk:
-            assert walk.run_page(section("docs/containers.md", "Run a three-node cluster with Compose")) > 0
+            assert (
+                walk.run_page(section("docs/deploy/docker.md", "Run a three-node cluster with Compose")) > 0
+            )
     finally:
         compose.run("down", "--volumes")
 
@@ -330,7 +332,7 @@ def test_redirects_can_be_followed_from_the_host_and_from_a_container(backed_up:
 @pytest.mark.needs("compose v2")
 @pytest.mark.parametrize("lost", [1, 2, 3])
 def test_a_recovery_procedure_works_and_can_be_repeated(backed_up: Compose, lost: int) -> None:
-    compose, page = backed_up, section("docs/containers.md", "Recover a Compose cluster")
+    compose, page = backed_up, section("docs/deploy/docker.md", "Recover a Compose cluster")
     block = re.findall(r"(?s)```sh\n(.*?)```", page)[lost - 1]
 
     def follow(script: str) -> str:

@@ -22,40 +22,44 @@ DOCS = Path(__file__).parents[2] / "docs"
 # (tests/embedded/test_page.py). The production page needs several hosts (test_init_hosts.py), Compose needs
 # Docker (test_container.py), and Helm a whole Kubernetes (scripts/campaigns/kubernetes.py).
 ELSEWHERE = {
-    "api.md",  # test_api_examples.py
-    "ceph.md",
-    "containers.md",
-    "embedded.md",
-    "kubernetes.md",
-    "kubernetes-maintenance.md",  # tests/campaigns/test_runbook_pods.py
-    "kubernetes-on-raftkv.md",
-    "load-testing.md",
-    "moving-from-etcd.md",
-    "objects.md",
-    "objects-reference.md",
-    "patroni.md",
-    "production.md",
-    "recovery-kubernetes.md",  # tests/campaigns/test_runbook_pods.py
-    "recovery-systemd.md",
-    "systemd-maintenance.md",
-    "tutorial.md",
+    "reference/http-api.md",  # test_api_examples.py
+    "deploy/ceph.md",
+    "deploy/docker.md",
+    "guide/embed-in-python.md",
+    "deploy/kubernetes-helm.md",
+    "operate/kubernetes-maintenance.md",  # tests/campaigns/test_runbook_pods.py
+    "etcd/kubernetes-on-raftkv.md",
+    "performance/load-testing.md",
+    "etcd/migrate.md",
+    "guide/replicated-objects.md",
+    "reference/replicated-objects.md",
+    "etcd/patroni.md",
+    "deploy/systemd.md",
+    "operate/recovery-kubernetes.md",  # tests/campaigns/test_runbook_pods.py
+    "operate/recovery-systemd.md",
+    "operate/systemd-maintenance.md",
+    "getting-started/tutorial.md",
 }
 # To save starting a cluster for a few examples, these pages run after a related one, in its cluster.
 FOLLOWED_BY = {
-    "client.md": ("client-production.md", "client-testing.md", "http-reference.md"),
-    "import-export.md": ("sync-from-git.md",),
-    "monitoring.md": ("credential-rotation.md",),
-    "queues.md": ("queues-http.md",),
+    "guide/python-client.md": (
+        "guide/client-in-production.md",
+        "guide/client-testing.md",
+        "reference/http-api-behavior.md",
+    ),
+    "guide/import-export.md": ("guide/sync-from-git.md",),
+    "operate/monitoring.md": ("operate/credential-rotation.md",),
+    "guide/work-queues.md": ("guide/queue-over-http.md",),
 }
 PAGES = [
     page
-    for page in sorted(DOCS.glob("*.md"))
-    if page.name not in ELSEWHERE.union(*FOLLOWED_BY.values()) and any(examples(page.read_text()))
+    for page in sorted(str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md"))
+    if page not in ELSEWHERE.union(*FOLLOWED_BY.values()) and any(examples((DOCS / page).read_text()))
 ]
 
 
 def test_pages_with_examples_exist() -> None:
-    assert {"coordination.md", "http.md", *FOLLOWED_BY} <= {page.name for page in PAGES}
+    assert {"guide/watches-leases-locks.md", "guide/http-api.md", *FOLLOWED_BY} <= set(PAGES)
 
 
 @pytest.fixture(scope="module")
@@ -67,18 +71,18 @@ def after_readme(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
     return directory / "raftkv-data", walk.base_port
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES)
 def test_every_example_prints_its_documented_output(
-    page: Path, after_readme: tuple[Path, int], tmp_path: Path
+    page: str, after_readme: tuple[Path, int], tmp_path: Path
 ) -> None:
-    text = page.read_text()
+    text = (DOCS / page).read_text()
     data, base_port = after_readme
     shutil.copytree(data, tmp_path / data.name, ignore=shutil.ignore_patterns("reserve"))
     with Walk(tmp_path, environment={"PATH": PATH}, base_port=base_port) as walk:
         if next(examples(text)).text != "raftkv down":  # Starting it only for that would be wasted time.
             walk.run_page(START_CLUSTER)
         assert walk.run_page(text) > 0
-        for name in FOLLOWED_BY.get(page.name, ()):
+        for name in FOLLOWED_BY.get(page, ()):
             assert walk.run_page((DOCS / name).read_text()) > 0
         running = {folder.name for folder in tmp_path.iterdir() if supervisors_in(folder)}
         assert running <= {data.name}, "the page must stop its own clusters, or the next one lacks the ports"

@@ -25,7 +25,10 @@ from tests.support.waiting import HANG_S, wait_until
 pytestmark = pytest.mark.needs("namespaces", "systemd-nspawn", "curl")
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = [(DOCS / name).read_text() for name in ("production.md", "systemd-maintenance.md", "ceph.md")]
+PAGES = [
+    (DOCS / name).read_text()
+    for name in ("deploy/systemd.md", "operate/systemd-maintenance.md", "deploy/ceph.md")
+]
 SECTIONS = {title: text for page in PAGES for title, text in sections(page).items()}
 NAMES = ("kv1", "kv2", "kv3", "kv4", "kv5")
 FOUNDERS = NAMES[:3]

@@ -31,7 +31,7 @@ def run(program: str, second: str | None) -> list[str]:
 
 
 def test_the_example_resumes_only_in_the_same_cluster(second: str | None, resumes: bool) -> None:
-    guide = (ROOT / "docs/javascript.md").read_text()
+    guide = (ROOT / "docs/guide/javascript.md").read_text()
     program = re.search(r'(?s)title="example.mjs"(.*?)const revision =', guide)[1]
     program += """try { for await (const _ of watch("", 0)) onChange(); }
         catch (error) { console.log(error.message.split(";")[0]); }"""

@@ -327,7 +327,7 @@ def write_until(port: int, ended: threading.Event) -> list[int]:
 
 
 def change_secret(nodes: PerNodeSecrets, old: str, new: str) -> None:
-    """Rotates the secret as described in `docs/credential-rotation.md`."""
+    """Rotates the secret as described in `docs/operate/credential-rotation.md`."""
 
     def with_old(name: str) -> set[str]:
         return {peer["name"] for peer in (nodes.status(name) or {})["peers"] if peer["old_secret"]}

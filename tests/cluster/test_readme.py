@@ -43,7 +43,7 @@ def test_the_tutorial_works_in_zsh(tmp_path: Path) -> None:
     """Its service runs in a folder beside the checkout."""
     (checkout := tmp_path / "a checkout").mkdir()
     with walk_in_checkout(checkout, "zsh") as walk:
-        assert walk.run_page((ROOT / "docs/tutorial.md").read_text()) > 0
+        assert walk.run_page((ROOT / "docs/getting-started/tutorial.md").read_text()) > 0
 
 
 @pytest.mark.needs("curl", "git history", "chromium", "ceph", "zsh")
@@ -62,7 +62,7 @@ def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) 
     directory = tmp_path / ("longer-than-the-path-of-a-socket" * 3)
     directory.mkdir()
     with walk_in_checkout(directory) as walk:
-        walk.run_page(section("docs/ceph.md", "Try Ceph locally"))
+        walk.run_page(section("docs/deploy/ceph.md", "Try Ceph locally"))
         assert (directory / "raftkv-ceph/created").exists()
         without_the_flag = page(
             "unset RAFTKV_CEPH_CONF RAFTKV_CEPH_KEYRING",
@@ -92,7 +92,9 @@ def test_k6_loads_a_cluster_of_ones_own_with_tls_and_a_token(tmp_path: Path) -> 
         " --endpoints $URLS --ca-file $SSL_CERT_FILE --token-file raftkv-data/admin-token",
         "export RAFTKV_TOKEN=$(cat token)",
     )
-    text = section("docs/load-testing.md", "Test an existing cluster").replace("http://", "https://")
+    text = section("docs/performance/load-testing.md", "Test an existing cluster").replace(
+        "http://", "https://"
+    )
     with walk_in_checkout(tmp_path) as walk:
         walk.run_page(secured)
         assert walk.run_page(text) > 0

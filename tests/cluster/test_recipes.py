@@ -17,7 +17,7 @@ from tests.deployed.cluster import DeployedCluster, Team, deployed
 from tests.documentation.examples import Example, Shell, examples, output_matches, sections
 from tests.support.waiting import wait_settled
 
-PAGE = (Path(__file__).parents[2] / "docs/recipes.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guide/recipes.md").read_text()
 SETUP = list(examples(PAGE.partition("\n## ")[0]))
 RECIPES = sections(PAGE)
 del RECIPES["Service discovery"]  # tests/applications runs it through a leader kill and other faults.
@@ -143,7 +143,7 @@ def test_an_error_is_not_reported_as_a_skipped_job(cluster: DeployedCluster) -> 
     ],
 )
 def test_the_javascript_example_remembers_an_unknown_outcome(first, settled: bool, outcome: str) -> None:
-    guide = (Path(__file__).parents[2] / "docs/javascript.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/guide/javascript.md").read_text()
     responses = [first, (403, json.dumps({"outcome": "not_applied", "settled": settled}))]
     program = f"""{re.search(r'(?s)title="example.mjs"(.*?)const revision =', guide)[1]}
         const headers = (body) => (body.startsWith("{{") ? {{ "Raftkv-Served-By": "n1" }} : {{}});

@@ -129,7 +129,7 @@ def test_client_only_install_has_few_dependencies_and_works_as_documented(
     assert len(packages) <= CLIENT_PACKAGES_MAX, packages
     path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     with Walk(tmp_path, environment=path, base_port=find_base_port(NODES)) as walk:
-        page = (ROOT / "docs" / "client.md").read_text()
+        page = (ROOT / "docs/guide/python-client.md").read_text()
         assert walk.run_page("```sh\nraftkv up --detach\n```\n" + page) > 5
 
 

@@ -1,4 +1,4 @@
-"""Follows docs/sites.md on a deployed cluster. The page's commands run in order, with local addresses."""
+"""Follows docs/deploy/multi-zone.md on a deployed cluster, command by command, with local addresses."""
 
 import asyncio
 import re
@@ -16,14 +16,15 @@ from raftkv.node.copies import Original, load_original, mark_as_copy
 from tests.deployed.cluster import STEADY, DeployedCluster, deployed
 from tests.support.waiting import wait_settled, wait_until
 
-PAGE = Path(__file__).parents[2] / "docs/sites.md"
+DOCS = Path(__file__).parents[2] / "docs"
+PAGES = ("deploy/multi-zone.md", "operate/recovery-other-deployments.md")
 MAIN_SITE = ("n1", "n2", "n3")
 
 
 class Sites(DeployedCluster):
     def __init__(self, directory):
         super().__init__(directory, STEADY, nodes=4, base_port=find_base_port(4))
-        text = PAGE.read_text() + PAGE.with_name("recovery-manual.md").read_text()
+        text = "".join((DOCS / page).read_text() for page in PAGES)
         blocks = re.findall(r"```sh\n(.*?)```", text.replace("\\\n", ""), re.DOTALL)
         self.lines = re.sub(r"\s*&&\s*", "\n", "".join(blocks)).splitlines()
         self.serving = {}  # the page's flags for each node

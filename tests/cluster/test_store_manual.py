@@ -13,8 +13,8 @@ NEEDS_OTHER_MACHINES = {
     "sudo apt-get install --no-install-recommends ceph-mon ceph-osd python3-rados",
     "ceph orch host label add HOST raftkv",
     "ceph orch client-keyring set client.raftkv label:raftkv --owner UID:GID --mode 600",
-    *commands_in(SECTIONS["ceph.md: With Helm"]),
-    *commands_in(SECTIONS["ceph-reference.md: With Rook"]),
+    *commands_in(SECTIONS["deploy/ceph.md: With Helm"]),
+    *commands_in(SECTIONS["reference/ceph.md: With Rook"]),
 }
 
 

@@ -1,4 +1,4 @@
-"""The procedures of `docs/values-in-store.md`, and the advice of the alarms about stores, on real nodes.
+"""The procedures of `docs/deploy/tiered-storage.md`, and the advice of the store alarms, on real nodes.
 
 Commands are taken from the manual or from the alarm as they stand. Each test ends by checking that no alarm
 is left, and that every acknowledged value can be read.

@@ -17,7 +17,7 @@ from tests.deployed.proxy import nginx
 
 pytestmark = pytest.mark.needs("nginx")
 
-MANUAL = (Path(__file__).parents[2] / "docs/console-proxy.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs/guide/console-behind-proxy.md").read_text()
 SITE, BASIC = re.findall(r"```nginx\n(.*?)```", MANUAL, re.DOTALL)
 # A login service that admits everyone, and a page of another origin.
 NEIGHBOURS = """

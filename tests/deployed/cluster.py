@@ -99,7 +99,7 @@ class DeployedCluster(LocalCluster):
         return int(status[status.index("VmHWM:" if peak else "VmRSS:") + 1]) * 1024
 
     def add_team(self, name: str, *prefixes: str, roles: Sequence[str] = ("read", "write")) -> Team:
-        """Follows docs/teams.md: a role, a token, and quotas. The default prefix is `NAME/`."""
+        """Follows docs/deploy/multi-tenancy.md: a role, a token, and quotas, by default for `NAME/`."""
         prefixes = prefixes or (f"{name}/",)
         grants = [(role, prefix) for prefix in prefixes for role in roles]
         with self.client() as admin:

@@ -3,7 +3,10 @@
 from tests.documentation.examples import Example, examples
 from tests.documentation.walk import section
 
-PAGES = {"With systemd": "docs/recovery-systemd.md", "On Kubernetes": "docs/recovery-kubernetes.md"}
+PAGES = {
+    "With systemd": "docs/operate/recovery-systemd.md",
+    "On Kubernetes": "docs/operate/recovery-kubernetes.md",
+}
 
 
 def steps(scenario: str, deployment: str) -> list[Example]:

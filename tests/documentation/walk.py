@@ -215,9 +215,9 @@ def run_readme(directory: Path, echo: Callable[[str], None]) -> None:
     """Runs README in a fresh clone, and the trials of k6 and, if it is installed, Ceph. Raises Failed."""
     with clone_and_walk(directory, echo) as walk:
         count = run_first_steps(walk, echo)
-        count += walk.run_page(section("docs/load-testing.md", "Test a temporary cluster"))
+        count += walk.run_page(section("docs/performance/load-testing.md", "Test a temporary cluster"))
         if needs.has("ceph"):
-            count += walk.run_page(section("docs/ceph.md", "Try Ceph locally"))
+            count += walk.run_page(section("docs/deploy/ceph.md", "Try Ceph locally"))
         echo(f"{count} examples passed")
 
 

@@ -14,7 +14,9 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["embedded.md", "objects.md", "objects-reference.md"])
+@pytest.mark.parametrize(
+    "name", ["guide/embed-in-python.md", "guide/replicated-objects.md", "reference/replicated-objects.md"]
+)
 def test_examples_match_their_documented_output(name: str, tmp_path: Path) -> None:
     base_port = find_base_port(3)
     page = re.sub(r"\b84([0-2]\d)\b", lambda port: str(base_port + int(port[1])), (DOCS / name).read_text())

@@ -1,4 +1,4 @@
-"""Programs of the four kinds that PySyncObj has as examples, ported by the table in docs/objects.md."""
+"""PySyncObj's four kinds of example programs, ported by the table in docs/guide/replicated-objects.md."""
 
 from __future__ import annotations
 

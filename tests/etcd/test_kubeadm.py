@@ -1,4 +1,4 @@
-"""A cluster with kubeadm's certificates and flags moves to raftkv, as `docs/replacing-etcd.md` says."""
+"""A cluster with kubeadm's certificates and flags moves to raftkv: see `docs/etcd/replace-in-place.md`."""
 
 import asyncio
 import json

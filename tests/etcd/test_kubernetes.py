@@ -20,7 +20,7 @@ from tests.documentation.walk import START_CLUSTER, Walk
 from tests.kubernetes import SEARCH_PATH
 from tests.kubernetes.control_plane import ADMIN, ControlPlane
 
-PAGE = Path(__file__).parents[2] / "docs" / "kubernetes-on-raftkv.md"
+PAGE = Path(__file__).parents[2] / "docs/etcd/kubernetes-on-raftkv.md"
 
 PODS_MAX = 500
 MACHINES = 5

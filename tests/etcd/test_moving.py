@@ -19,7 +19,7 @@ from tests.campaigns.network import Network
 from tests.documentation.walk import PATH, Walk
 from tests.etcd.peers import Caller, real_etcd
 
-PAGE = Path(__file__).parents[2] / "docs" / "moving-from-etcd.md"
+PAGE = Path(__file__).parents[2] / "docs/etcd/migrate.md"
 TIMEOUT_S = 60.0
 KEYS = 1500  # more than fit in a page
 WRITES = 600

@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.needs("etcd", "etcdctl", "coredns", "traefik")]
 
-MANUAL = Path(__file__).parents[2] / "docs" / "etcd.md"
+MANUAL = Path(__file__).parents[2] / "docs/etcd/compatibility.md"
 ADDRESS = "192.0.2.7"
 
 

@@ -18,7 +18,7 @@ from tests.campaigns.network import Network
 from tests.contract.conftest import start_node
 from tests.documentation.walk import PATH, START_CLUSTER, Walk
 
-PAGE = Path(__file__).parents[2] / "docs" / "patroni.md"
+PAGE = Path(__file__).parents[2] / "docs/etcd/patroni.md"
 SKIPPED_COMMANDS = {"^sudo apt-get install": "scripts/test has installed them"}
 # PostgreSQL refuses to run as root, and the tests run as root.
 PATRONI = """#!/bin/sh

@@ -1,4 +1,4 @@
-"""How the campaign of etcd's own tests compares its outcomes with the reasons in `docs/README.md`."""
+"""How the campaign of etcd's own tests compares its outcomes with the reasons in `tests/etcd/README.md`."""
 
 from tests.campaigns.etcd_suites.etcd import REASONS, explained, surprises
 from tests.campaigns.etcd_suites.etcd.runner import Outcome, is_false_leak

@@ -263,7 +263,7 @@ def _metrics(root: Path) -> dict[str, Any]:
         if served.keys() >= set(os.environ["EXPECTED_METRICS"].split()):
             break
         time.sleep(1)
-    manual = "".join(page.read_text() for page in (root / "docs").glob("*.md"))
+    manual = "".join(page.read_text() for page in (root / "docs").rglob("*.md"))
     documented = re.findall(r"(?<=`)raftkv_[a-z_]+[a-z](?=[`{])", manual)
     names = {*served, *(name.removesuffix("_total") for name in documented)}
     return {"served": {name: sorted(facts) for name, facts in served.items()}, "names": sorted(names)}

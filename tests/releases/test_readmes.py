@@ -1,4 +1,4 @@
-"""The README of each release works with today's nodes, except as noted in docs/older-releases.md."""
+"""The README of each release works with today's nodes, except as the upgrade notes say."""
 
 from __future__ import annotations
 

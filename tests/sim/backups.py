@@ -628,7 +628,7 @@ class BackupWorld(World):
 
     def _last_with_same_keys(self, history: History, last: int, time_ms: int) -> int:
         """Returns the last position that an ambiguous time may mean, after checking that it has the restored
-        revision, as docs/guarantees.md requires. Returns `last` for any other time."""
+        revision, as docs/reference/guarantees.md requires. Returns `last` for any other time."""
         try:
             history.index_at(time_ms)
         except AmbiguousTime as error:
@@ -645,8 +645,8 @@ class BackupWorld(World):
         }
 
     def _names_a_restore_point(self, history: History, last: int, time_ms: int) -> bool:
-        """An exception in docs/guarantees.md: the clocks went back across this time, and the status lists
-        exactly this time for the restored state."""
+        """An exception in docs/reference/guarantees.md: the clocks went back across this time, and the status
+        lists exactly this time for the restored state."""
         dates_ms = self._dates_ms().values()
         went_back = any(before > time_ms >= after for before, after in pairwise(dates_ms))
         return went_back and any(
@@ -670,7 +670,7 @@ class BackupWorld(World):
 
     def _permitted_dates_ms(self, index: int, term: int) -> set[int]:
         """Returns the times that the store may give an entry. That is its leader's time, with one exception,
-        which docs/guarantees.md states: if the clock changed after the last entry that this leader
+        which docs/reference/guarantees.md states: if the clock changed after the last entry that this leader
         sent, the store may date the later entries by the earlier clock."""
         true_ms = self.created_ms[index, term] - self.ahead_ms[index, term]
         since = min(index, self.last_sent[term])

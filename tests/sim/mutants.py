@@ -6,7 +6,7 @@ correct code. Nothing in `raftkv` knows about mutants.
 
 Some mutants edit PySyncObj's source. Detecting them shows that PySyncObj's rules are the ones in use.
 
-Numbers in brackets refer to rows of docs/pysyncobj.md.
+Numbers in brackets refer to rows of docs/internals/pysyncobj.md.
 """
 
 from __future__ import annotations

@@ -25,10 +25,10 @@ def test_type_checker_accepts_a_program_that_uses_the_client():
 @pytest.mark.slow
 def test_type_checker_accepts_the_examples_of_the_manual(tmp_path):
     root = Path(__file__).parents[2]
-    for page in (root / "docs").glob("*.md"):
+    for page in (root / "docs").rglob("*.md"):
         for block in blocks(page.read_text()):
             if block.language == "python":
-                name = block.file or f"{page.stem.replace('-', '_')}_line_{block.line}.py"
+                name = block.file or f"{page.parent.name}_{page.stem}_line_{block.line}.py".replace("-", "_")
                 (tmp_path / name).write_text(WITHOUT_ANNOTATIONS + block.text)
     result = subprocess.run(
         [sys.executable, "-m", "mypy", tmp_path], cwd=root, capture_output=True, text=True

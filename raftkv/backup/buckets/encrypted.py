@@ -2,7 +2,7 @@
 
 Without a key, objects can't be read or modified undetected. Each is a file in the format of
 `raftkv/encryption.py`. Names and sizes are not hidden, and the store can still delete an object or serve an
-older version. `docs/security-reference.md` explains what that means for a restore.
+older version. `docs/reference/security.md` explains what that means for a restore.
 
 The first key encrypts and any key decrypts, so keys can be rotated while the cluster runs. A store in format
 1 is never encrypted.

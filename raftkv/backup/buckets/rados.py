@@ -148,7 +148,7 @@ def load_binding() -> Any:
             f"({error}). On Debian: apt-get install {PACKAGE}, which works only with the minor version of "
             "/usr/bin/python3. Then install raftkv with pipx's --python /usr/bin/python3 "
             "--system-site-packages, or in a checkout run scripts/venv again. For pyenv and uv, see "
-            "docs/installing-reference.md"
+            "docs/reference/installation.md"
         ) from error
     return rados
 
@@ -685,7 +685,7 @@ _NEW_KEY_TYPE: Final = Handling(
     "bad_keyring",
     "the key in {keyring} has the key type aes256k, which this librados is too old to read. Install "
     "python3-rados 19.2.6, 20.2.4 or later, or build the image with `scripts/image --debian testing`: see "
-    "docs/ceph-reference.md#support-for-aes256k-keys",
+    "docs/reference/ceph.md#support-for-aes256k-keys",
 )
 _BARE_NEW_KEY: Final = (
     "the key in {keyring} has the key type aes256k, which needs python3-rados 19.2.6, 20.2.4 or later. If "

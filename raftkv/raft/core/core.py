@@ -5,7 +5,7 @@ It passes each input to the part that handles it: `election.py`, `follower.py` o
 The parts make three kinds of call:
 
     raft.pysyncobj_*()   PySyncObj decides: elections, votes, replication, commits, the order of applying
-    guards.*()           one of its bugs is kept from firing; `docs/pysyncobj.md` has the table
+    guards.*()           one of its bugs is kept from firing; `docs/internals/pysyncobj.md` has the table
     everything else      raftkv's additions: pre-vote, flow control, ReadIndex, learners and snapshots
 
 "§" cites the Raft paper (Ongaro and Ousterhout, 2014), and "thesis §" cites Ongaro's dissertation.

@@ -4,7 +4,7 @@ Most of PySyncObj's rules are right, and those that are not go wrong only on cer
 what PySyncObj sees or sends, so that such an input never reaches it. `tests/unit/raft/core/test_guards.py`
 removes each guard in turn and requires a test to fail.
 
-The bugs are numbered as in `docs/pysyncobj.md`, which also lists the parts that are replaced instead:
+The bugs are numbered as in `docs/internals/pysyncobj.md`, which also lists the parts that are replaced:
 
      1  A follower commits whatever it holds up to the leader's commit index, without comparing logs.
      2  Every append truncates the log after its position, even if the message is a late duplicate.

@@ -134,7 +134,7 @@ def _expiry_warning(token: Token, creator: Caller) -> str:
     proof = "sign-in" if creator.is_sign_in else "token or certificate"
     return (
         f"this token expires at {_time_text(token.expires_ms)}, with the {proof} that created it; for a "
-        'longer-lived token, see "Create a token for the command line" in docs/external-authentication.md'
+        'longer-lived token, see "Create a token for the command line" in docs/deploy/oidc-and-etcd-users.md'
     )
 
 

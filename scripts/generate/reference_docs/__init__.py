@@ -40,15 +40,15 @@ MARK = "<!-- `scripts/docs write` generates the rest of this page from the code.
 
 
 def pages() -> dict[str, str]:
-    """Returns the generated pages by file name."""
+    """Returns the generated pages by their paths in `docs/`."""
     return {
-        "api.md": api_page(),
-        "cli.md": _below_mark("cli.md", _command_line()),
-        "client-reference.md": _below_mark("client-reference.md", client_reference()),
-        "configuration.md": _below_mark("configuration.md", _settings()),
-        "contents.md": _contents(),
-        "limits.md": _below_mark("limits.md", _limits()),
-        "monitoring-reference.md": _below_mark("monitoring-reference.md", [*_status(), *_metrics()]),
+        "reference/http-api.md": api_page(),
+        "reference/command-line.md": _below_mark("reference/command-line.md", _command_line()),
+        "reference/python-client.md": _below_mark("reference/python-client.md", client_reference()),
+        "reference/configuration.md": _below_mark("reference/configuration.md", _settings()),
+        "README.md": _contents(),
+        "reference/limits.md": _below_mark("reference/limits.md", _limits()),
+        "reference/monitoring.md": _below_mark("reference/monitoring.md", [*_status(), *_metrics()]),
     }
 
 
@@ -65,7 +65,11 @@ def _below_mark(name: str, parts: Iterable[str]) -> str:
 
 def _contents() -> str:
     """Returns the navigation of the site as a page, for those who read the manual on a Git host."""
-    lines = ["# All pages", "", "<!-- Generated from mkdocs.yml by `scripts/docs write`. -->"]
+    lines = [
+        "# raftkv manual\n",
+        "<!-- Generated from mkdocs.yml by `scripts/docs write`. -->\n",
+        "If you are new to raftkv, begin with the [quick start](../README.md#quick-start).",
+    ]
     for entry in yaml.safe_load((DOCS.parent / "mkdocs.yml").read_text())["nav"]:
         [(title, section)] = entry.items()
         if isinstance(section, list):
@@ -74,7 +78,7 @@ def _contents() -> str:
 
 
 def _page_list(entries: Sequence[Any]) -> Iterator[str]:
-    """An entry is the file name of a page, or maps a title to a list of entries."""
+    """An entry is the path of a page, or maps a title to a list of entries."""
     for entry in entries:
         if isinstance(entry, str):
             title = re.findall(r"(?m)^# (.+)", (DOCS / entry).read_text())[0]
@@ -123,7 +127,7 @@ def _metrics() -> list[str]:
         "Each node exposes the following metrics at `GET /metrics`, in the Prometheus text format. Metrics "
         "that do not apply to the role or configuration of a node are omitted.",
         _table(("name", "type", "labels", "description"), rows),
-        "Nodes also export a subset of the [etcd metrics](etcd-differences.md#monitoring) and the "
+        "Nodes also export a subset of the [etcd metrics](../etcd/differences.md#monitoring) and the "
         "standard process metrics: " + ", ".join(f"`{name}`" for name in PROCESS_METRICS) + ".",
     ]
 
@@ -146,7 +150,7 @@ def _status() -> Iterator[str]:
     yield "## Alarms"
     yield (
         "Active alarms are reported in the `alarms` status field and the `raftkv_alarm` metric. See the "
-        "[runbook](operations.md) for how to resolve each alarm."
+        "[runbook](../operations.md) for how to resolve each alarm."
     )
     yield _table(("alarm", "description"), ((f"`{name}`", text) for name, text in ALARMS.items()))
 
@@ -236,8 +240,8 @@ def api_page() -> str:
     parts = [
         "# HTTP API reference",
         NOTE,
-        "For an introduction, see the [HTTP API guide](http.md). Each node also serves an OpenAPI document "
-        "at `/openapi.json` and an interactive reference at `/docs`.",
+        "For an introduction, see the [HTTP API guide](../guide/http-api.md). Each node also serves an "
+        "OpenAPI document at `/openapi.json` and an interactive reference at `/docs`.",
         "Every `GET` endpoint also supports `HEAD`. The following response headers are common to all "
         "endpoints: " + ", ".join(f"`{name}`" for name in _common_headers(spec)) + ".",
         "In addition to the [error codes](#error-codes) listed for each endpoint, any request can fail with "
@@ -361,9 +365,9 @@ def _problems_table(spec: Mapping[str, Any]) -> list[str]:
     return [
         '<a id="problems"></a>',
         "## Error codes",
-        "Errors are returned as `application/problem+json`. See the [HTTP API guide](http.md#errors) for the "
-        "response fields, and [Troubleshooting](troubleshooting.md#request-errors) for how to resolve "
-        "each error.",
+        "Errors are returned as `application/problem+json`. See the "
+        "[HTTP API guide](../guide/http-api.md#errors) for the response fields, and "
+        "[Troubleshooting](../operate/troubleshooting.md#request-errors) for how to resolve each error.",
         _table(("code", "status", "outcome", "description"), rows),
     ]
 

@@ -103,8 +103,8 @@ SECTIONS = {
         "A node attributes a memory shortage to other processes if its own usage is below both "
         "`--memory-bytes-max` and roughly half of the host or container memory. The page cache is counted "
         "as free memory.\n\n"
-        "As free [disk space](troubleshooting.md#disk-full) decreases, a node responds in stages. The "
-        "minimum is `--disk-free-bytes-min`.\n\n"
+        "As free [disk space](../operate/troubleshooting.md#disk-full) decreases, a node responds in "
+        "stages. The minimum is `--disk-free-bytes-min`.\n\n"
         "| Free space after the next snapshot | Node behavior |\n"
         "|---|---|\n"
         "| Less than 256 MiB or 64 inodes | Raises the `disk_low` alarm. |\n"
@@ -124,9 +124,10 @@ SECTIONS = {
             ("Existing leases counted when a quota is first set on a token.", HELD_LEASES_MAX),
         ],
         "### Queues under a quota\n\n"
-        "Claiming a job writes up to three small keys. So that workers can drain a [queue](queues.md) when a "
-        "[quota](teams.md#quotas) is exhausted, or when disk space or memory is low, these keys can exceed "
-        f"the limit by an allowance of {queue_allowance.ALLOWANCE_KEYS} keys, or less than 40 KiB. A key "
+        "Claiming a job writes up to three small keys. So that workers can drain a "
+        "[queue](../guide/work-queues.md) when a [quota](../deploy/multi-tenancy.md#quotas) is exhausted, "
+        "or when disk space or memory is low, these keys can exceed the limit by an allowance of "
+        f"{queue_allowance.ALLOWANCE_KEYS} keys, or less than 40 KiB. A key "
         f"counts once for every {queue_allowance.KEY_BYTES} bytes of its name, rounded up. A queue uses the "
         "allowance of the innermost quota that contains it, and all queues without a quota share one.\n\n"
         "The allowance cannot store data. It covers neither new jobs nor error messages, which are dropped, "
@@ -145,17 +146,17 @@ SECTIONS = {
     ),
     "History": Section(
         ["history_changes_max", "history_bytes_max", "history_seconds_max"],
-        "When the [revision history](coordination.md#revision-history-and-compaction) "
+        "When the [revision history](../guide/watches-leases-locks.md#revision-history-and-compaction) "
         "exceeds any of these limits, the oldest "
         "changes are discarded. In both the HTTP API and the etcd API, a watch, cursor or historical "
         "read remains valid if none of the discarded changes affect its keys.\n\n"
         f"To determine which readers are affected, the cluster tracks the last {summaries.INTERVAL_KEYS_MAX} "
         "keys whose changes were discarded. It keeps a separate list for each prefix that has a quota "
         f"and for each key range between those prefixes, up to a total of {summaries.ALL_KEYS_MAX:,} keys. "
-        "This is how quotas [isolate teams](teams-reference.md#shared-resources) from each other's "
+        "This is how quotas [isolate teams](multi-tenancy.md#shared-resources) from each other's "
         "writes. If "
         "other keys under your own prefix change frequently, also [save the progress of your "
-        "watch](client.md#watches).\n\n"
+        "watch](../guide/python-client.md#watches).\n\n"
         "An explicit compaction invalidates all watches at earlier revisions, regardless of their keys. "
         "After a restore, a cursor is valid only if its revision is within the retained cluster-wide "
         "history.",
@@ -188,7 +189,8 @@ SECTIONS = {
             ("Sequence numbers retained per sequence, counting back from the highest.", idempotency.WINDOW),
             "idempotency_bytes_max",
         ],
-        "Unless `idempotency_ttl` is set, an [idempotency key](http.md#idempotency-keys-and-safe-retries) "
+        "Unless `idempotency_ttl` is set, an "
+        "[idempotency key](../guide/http-api.md#idempotency-keys-and-safe-retries) "
         "of the form `NAME/NUMBER` is treated as part of a *sequence* if `NAME` consists of up to 64 "
         "letters, digits, hyphens and underscores. The Python client generates keys "
         f"in this form. A sequence expires {idempotency.KEEP_MS // 60_000} to "
@@ -208,7 +210,7 @@ SECTIONS = {
         "a single token can use at most half of the limit. "
         "If several tokens each fill their share with unacknowledged responses, the remainder can be too "
         "small for another team's large response, such as a 900 KB job. In that case, [upgrade those "
-        "clients](older-releases.md#from-060) or raise `--idempotency-bytes-max`.\n\n"
+        "clients](../operate/upgrade-earlier-releases.md#from-060) or raise `--idempotency-bytes-max`.\n\n"
         "A long-lived key (one with an `idempotency_ttl`) uses about 330 bytes on every node, plus the "
         "size of any values in its response. The key is retained until it expires, even if its token is "
         "revoked. To see which tokens have long-lived keys, run `raftkv usage`.\n\n"

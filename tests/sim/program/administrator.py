@@ -1,4 +1,4 @@
-"""An operator who follows docs/membership.md and docs/backup-and-restore.md while the cluster is under load.
+"""An operator who follows docs/operate/membership.md and docs/deploy/backup-and-restore.md under load.
 
 Actions run one at a time through the Python client, and each is retried until it completes. Disk loss stays
 within the fault model: one disk at a time, and the voters with intact disks form a majority.

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 2.0
 ALARM_S = 65.0  # The longest back-off is that of a failed backup, a minute.
-# These report what has happened, and docs/guarantees.md says when they end.
+# These report what has happened, and docs/reference/guarantees.md says when they end.
 LASTING_ALARMS = {"history_cut", "idempotency_full"}
 CONNECTIONS = {Http1Connection, Http2Connection, WatchStream, InboundConnection, OutboundConnection}
 

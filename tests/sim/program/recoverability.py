@@ -1,7 +1,7 @@
 """The recoverability oracle: what could once be had can still be had, unless the docs say otherwise.
 
 It notes moments that a store offers to restore, and later restores them from the stores that are left. The
-exceptions are those of `docs/values-in-store.md`:
+exceptions are those of `docs/deploy/tiered-storage.md`:
 
 - A moment expires with the backup window, unless it is a pinned snapshot.
 - With a value that both stores have lost, the moments that need it are lost, and are no longer offered.

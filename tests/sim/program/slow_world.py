@@ -1,7 +1,7 @@
 """Runs in which slowness never heals: `scripts/campaigns/simulate.py --program --slow`.
 
 A run whose faults heal can't find a livelock, because the healing ends it. Here each seed draws conditions
-from the range that docs/cluster-reference.md promises, and keeps them to the end. The nodes have the default
+from the range that docs/reference/cluster.md promises, and keeps them to the end. The nodes have the default
 settings. `slow_operator.py` has what happens to them, and the oracles.
 """
 

@@ -37,7 +37,7 @@ DEFECTS = {
     "blocked_raft": "",  # It can send but not receive, so it loses its leader or its followers.
 }
 # A leader with one of these fails requests. If all nodes have it, they all stay ready.
-# See docs/cluster-reference.md.
+# See docs/reference/cluster.md.
 HARMFUL = ("low_disk", "full_disk", "slow_disk")
 
 
@@ -100,7 +100,7 @@ class Affliction(Writer):
         world.record_fault(lasts_s)
         if DEFECTS[ailment] == "no_room":
             world.history.lacks_room_since = world.scheduler.now
-        if ailment == "low_memory" and len(victims) > 1:  # The data stops growing: docs/running.md.
+        if ailment == "low_memory" and len(victims) > 1:  # The data stops growing, as documented.
             world.promises.excuse(lasts_s)
         elif ailment in HARMFUL and strikes_leader:
             world.promises.excuse(STEP_ASIDE_S if len(victims) == 1 else lasts_s)

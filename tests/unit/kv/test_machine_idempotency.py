@@ -149,7 +149,7 @@ def test_plain_keys_expire_after_two_minutes_of_log_time(log: Log) -> None:
 
 
 def test_a_window_holds_the_last_outcomes_of_its_client(log: Log) -> None:
-    assert WINDOW == 1_024, "as docs/guarantees.md promises"
+    assert WINDOW == 1_024, "as docs/reference/guarantees.md promises"
     for n in range(1, WINDOW + 1):
         log.increment(f"c/{n}")
     assert log.increment("c/1") == Applied(WINDOW + 1, Incremented(1, 1), replayed=True)

@@ -28,7 +28,7 @@ from tests.unit.snapshot_samples import reloaded
 
 KEYS = 30_000
 VALUE_BYTES = 128
-MEMORY_FACTOR_MAX = 2.5  # as docs/sizing.md plans
+MEMORY_FACTOR_MAX = 2.5  # as docs/deploy/sizing.md plans
 
 
 def filled(keys: int = KEYS) -> Machine:

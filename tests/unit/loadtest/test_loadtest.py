@@ -57,5 +57,5 @@ def test_every_script_has_thresholds_and_a_duration_of_its_own() -> None:
 
 
 def test_the_manual_names_every_script() -> None:
-    page = (SCRIPTS.parent / "docs" / "load-testing.md").read_text()
+    page = (SCRIPTS.parent / "docs/performance/load-testing.md").read_text()
     assert [name for name in DURATIONS if f"| `{name}` |" not in page] == []

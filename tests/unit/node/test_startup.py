@@ -1,4 +1,7 @@
-"""Startup reconciles the journal with the newest snapshot, or fails (docs/pysyncobj.md, rows 3 and 5)."""
+"""Startup reconciles the journal with the newest snapshot, or fails.
+
+See docs/internals/pysyncobj.md, rows 3 and 5.
+"""
 
 from __future__ import annotations
 

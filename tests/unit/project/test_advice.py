@@ -57,7 +57,7 @@ def refusal_codes() -> set[str]:
 
 def request_codes() -> set[str]:
     """Returns the codes in the manual's table of remedies."""
-    page = (TESTS.parent / "docs" / "troubleshooting.md").read_text()
+    page = (TESTS.parent / "docs/operate/troubleshooting.md").read_text()
     table = page.partition("## Request errors")[2].partition("\n## ")[0]
     return {code for cell in re.findall(r"(?m)^\| (`.*?) \|", table) for code in re.findall(r"`(\w+)`", cell)}
 

@@ -16,13 +16,17 @@ from scripts.generate.reference_docs.metrics import metrics
 from scripts.generate.reference_docs.status import fields
 
 ROOT = Path(__file__).parents[3]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 STORIES = sorted((ROOT / "tests" / "stories").glob("*.md"))
 PACKAGES = [path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py") if path.parent.name != "tls"]
-TROUBLESHOOTING = (ROOT / "docs" / "troubleshooting.md").read_text()
-GUARANTEES = ROOT / "docs" / "guarantees.md"
+TROUBLESHOOTING = (ROOT / "docs/operate/troubleshooting.md").read_text()
+GUARANTEES = ROOT / "docs/reference/guarantees.md"
 TESTS_OF_GUARANTEES = ROOT / "tests" / "guarantees.md"
-MONITORING = (ROOT / "docs" / "monitoring-reference.md").read_text()
+MONITORING = (ROOT / "docs/reference/monitoring.md").read_text()
+
+
+def from_root(page: Path) -> str:
+    return str(page.relative_to(ROOT))
 
 
 def handshake_refusals() -> set[str]:
@@ -138,13 +142,13 @@ def test_every_test_cited_by_the_guarantees_exists() -> None:
             assert defined, f"{file} has no {function}, which tests/guarantees.md names"
 
 
-@pytest.mark.parametrize("page", [*PAGES, *STORIES, TESTS_OF_GUARANTEES], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, *STORIES, TESTS_OF_GUARANTEES], ids=from_root)
 def test_internal_links_resolve(page: Path) -> None:
     links = re.findall(r"\]\((?!https?:)([^)#]+)(?:#[^)]*)?\)", page.read_text())
     assert [link for link in links if not (page.parent / link).exists()] == []
 
 
-@pytest.mark.parametrize("page", [*PAGES, *STORIES, TESTS_OF_GUARANTEES], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, *STORIES, TESTS_OF_GUARANTEES], ids=from_root)
 def test_files_named_in_the_docs_exist(page: Path) -> None:
     folders = "cluster|docs|helm|loadtest|raftkv|scripts|tests"
     named = re.findall(rf"`((?:{folders})/[\w./-]+)`", page.read_text())
@@ -152,7 +156,7 @@ def test_files_named_in_the_docs_exist(page: Path) -> None:
 
 
 def test_every_page_is_reachable_from_the_first_one() -> None:
-    assert "](docs/contents.md)" in (ROOT / "README.md").read_text()
-    listed = re.findall(r"\]\(([\w-]+\.md)\)", (ROOT / "docs" / "contents.md").read_text())
-    pages = sorted(page.name for page in (ROOT / "docs").glob("*.md"))
-    assert sorted([*listed, "contents.md", "index.md"]) == pages, "edit mkdocs.yml and run scripts/docs write"
+    assert "](docs/README.md)" in (ROOT / "README.md").read_text()
+    listed = re.findall(r"\]\(([\w/-]+\.md)\)", (ROOT / "docs" / "README.md").read_text())
+    pages = [f"{page.parent.name}/{page.name}" for page in ROOT.glob("docs/*/*.md")]
+    assert sorted(listed) == sorted([*pages, "operations.md"]), "edit mkdocs.yml and run scripts/docs write"

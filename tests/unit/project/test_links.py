@@ -1,17 +1,18 @@
-"""Links into the manual resolve: those in pages, messages and alerts, and those that users have saved."""
+"""Links into the manual resolve: those in pages, and in the messages, alerts and chart of every release."""
 
 from __future__ import annotations
 
+import ast
 import re
+import subprocess
 from collections import Counter
 from functools import cache
 
 import pytest
 
-from tests.releases.history import RELEASES, ROOT, Release, files_of, source_of
+from tests.releases.history import RELEASES, ROOT, Release, source_of
 
-# The manual was reorganized in 0.7.0, and its addresses have been stable since.
-STABLE_RELEASES = RELEASES[[release.version for release in RELEASES].index("0.7.0") :]
+LINK = re.compile(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?")
 SHIPPED_SUFFIXES = {".py", ".js", ".json", ".md", ".sh", ".tpl", ".txt", ".yaml", ".yml"}
 
 pytestmark = pytest.mark.parametrize("on_site", [True, False], ids=["site", "repository"])
@@ -50,26 +51,44 @@ def test_anchors_come_from_headings_and_explicit_ids(on_site: bool) -> None:
 
 
 def test_a_missing_page_or_anchor_is_detected(on_site: bool) -> None:
-    missing = ["docs/gone.md", "docs/http.md#gone"]
-    assert broken({"docs/http.md", "docs/http.md#errors", *missing}, on_site) == missing
+    missing = ["docs/gone.md", "docs/guide/http-api.md#gone"]
+    assert broken({"docs/guide/http-api.md", "docs/guide/http-api.md#errors", *missing}, on_site) == missing
+
+
+def messages(source: str) -> str:
+    """Returns the strings of a module, without the docstrings, which only readers of that source see."""
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    return "\n".join(str(node.value) for node in set(nodes) - docstrings if isinstance(node, ast.Constant))
+
+
+@cache
+def links_shown_by(release: Release) -> set[str]:
+    command = ["git", "grep", "-l", r"docs/.*\.md", release.commit, "--", "raftkv", "cluster", "helm"]
+    links = set[str]()
+    for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines():
+        text = source_of(release, path := line.partition(":")[2])
+        # The docstring of a command is its help text.
+        is_all_shown = not path.endswith(".py") or path.startswith("cluster/commands/")
+        links.update(LINK.findall(text if is_all_shown else messages(text)))
+    return links
 
 
 @pytest.mark.slow  # The fast tests must work without the Git history.
-@pytest.mark.parametrize("release", STABLE_RELEASES, ids=str)
-def test_released_pages_and_anchors_resolve(release: Release, on_site: bool) -> None:
-    """Leave `<a id="old-anchor"></a>` above a renamed section, or beside a link to a moved one."""
-    pages = {path for path in files_of(release) if re.fullmatch(r"README\.md|docs/.*\.md", path)}
-    links = {f"{page}#{anchor}" for page in pages for anchor in anchors(source_of(release, page), on_site)}
-    assert "docs/http.md#errors" in links
-    assert broken(pages | links, on_site) == []
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_links_from_released_messages_alerts_and_charts_resolve(release: Release, on_site: bool) -> None:
+    """If such a page moves, leave a link to it at the old path, with `<a id="old-anchor"></a>` if needed."""
+    links = links_shown_by(release)
+    assert {"docs/security.md", "docs/operations.md#alert-raftkvbackupold"} <= links
+    assert broken(links, on_site) == []
 
 
 def test_links_from_messages_alerts_and_other_documents_resolve(on_site: bool) -> None:
     shipped = [path for folder in ("raftkv", "cluster", "helm") for path in (ROOT / folder).rglob("*")]
     files = [*shipped, *ROOT.glob("*.md"), *ROOT.glob("tests/**/*.md")]
     text = "\n".join(path.read_text() for path in files if path.suffix in SHIPPED_SUFFIXES)
-    links = set(re.findall(r"\bdocs/[\w-]+\.md(?:#[\w-]+)?", text))
-    for heading, page in re.findall(r'"([\w ]+)" in (docs/[\w-]+\.md)', text):
+    links = set(LINK.findall(text))
+    for heading, page in re.findall(r'"([\w ]+)" in (docs/[\w/-]+\.md)', text):
         links |= {f"{page}#{anchor}" for anchor in anchors(f"# {heading}", on_site)}
     assert "docs/operations.md#alert-raftkvbackupold" in links
     assert broken(links, on_site) == []

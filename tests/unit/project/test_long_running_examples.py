@@ -39,8 +39,9 @@ def uncovered(page: str, markdown: str) -> list[str]:
 
 
 def test_every_long_running_example_is_in_the_catalog() -> None:
-    for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")):
-        assert not uncovered(page.name, page.read_text()), f"add it to tests/applications/catalog.py: {page}"
+    for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
+        name = f"{page.parent.name}/{page.name}"
+        assert not uncovered(name, page.read_text()), f"add it to tests/applications/catalog.py: {page}"
 
 
 def test_the_catalog_uses_the_commands_of_the_manual() -> None:
@@ -60,4 +61,4 @@ def test_the_catalog_uses_the_commands_of_the_manual() -> None:
     ],
 )
 def test_a_new_example_is_noticed(markdown: str) -> None:
-    assert uncovered("recipes.md", markdown)
+    assert uncovered("guide/recipes.md", markdown)

@@ -12,7 +12,9 @@ from tests.documentation.examples import blocks
 
 ROOT = Path(__file__).parents[3]
 PAGES = sorted(
-    page for pattern in ("*.md", "docs/*.md", "helm/*/*.md", "loadtest/*.md") for page in ROOT.glob(pattern)
+    page
+    for pattern in ("*.md", "docs/**/*.md", "helm/*/*.md", "loadtest/*.md")
+    for page in ROOT.glob(pattern)
 )
 QUOTED = re.compile(r"""\\.|\$'(?:\\.|[^'])*'|'[^']*'|"(?:\\.|[^"])*\"""", re.DOTALL)
 OUTSIDE_QUOTES = {

@@ -37,6 +37,10 @@ def build(config: Path, site: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
+def names_in(folder: Path, suffix: str) -> set[str]:
+    return {str(path.relative_to(folder).with_suffix("")) for path in folder.rglob(f"*{suffix}")}
+
+
 @pytest.mark.parametrize("name", pages())
 def test_generated_pages_match_the_code(name: str) -> None:
     assert (ROOT / "docs" / name).read_text() == pages()[name], "run scripts/docs write"
@@ -45,10 +49,10 @@ def test_generated_pages_match_the_code(name: str) -> None:
 def test_the_site_builds_and_fetches_nothing(tmp_path: Path) -> None:
     result = build(ROOT / "mkdocs.yml", tmp_path)
     assert result.returncode == 0, result.stdout + result.stderr
-    names = {path.stem for path in (ROOT / "docs").glob("*.md")}
-    assert {path.stem for path in tmp_path.glob("*.html")} == names | {"404"}
+    names = names_in(ROOT / "docs", ".md") - {"README"}
+    assert names_in(tmp_path, ".html") == names | {"404", "index"}
     assert "no production track record" in (tmp_path / "index.html").read_text(), "the first page is README"
-    for name in names - {"index"}:
+    for name in names:
         written = re.findall(r"> \*\*(note|warning)", (ROOT / "docs" / f"{name}.md").read_text().lower())
         assert re.findall(r'class="admonition (\w+)"', (tmp_path / f"{name}.html").read_text()) == written
     for path in [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]:
@@ -70,7 +74,7 @@ def test_a_planted_dead_link_is_detected(planted: str, tmp_path: Path) -> None:
 def test_a_page_outside_the_navigation_is_detected(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs", tmp_path / "docs")
     shutil.copy(ROOT / "mkdocs.yml", tmp_path)
-    (tmp_path / "docs" / "lost.md").write_text("# Lost\n")
+    (tmp_path / "docs/guide/lost.md").write_text("# Lost\n")
     result = build(tmp_path / "mkdocs.yml", tmp_path / "site")
     assert result.returncode != 0
     assert "lost.md" in result.stdout + result.stderr

@@ -1,7 +1,7 @@
 """Each bug of PySyncObj 0.3.17, reproduced in the stock class and shown to be absent from our core.
 
 The stock half of a test asserts the bug. That proves that the scenario is the right one, and it fails once an
-upgrade fixes the bug. Numbers are the rows of docs/pysyncobj.md.
+upgrade fixes the bug. Numbers are the rows of docs/internals/pysyncobj.md.
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ def test_every_guard_is_removed_here_and_listed_in_the_docs() -> None:
     defined = {
         name for name, value in vars(guards).items() if getattr(value, "__module__", "") == guards.__name__
     }
-    page = (Path(__file__).parents[4] / "docs" / "pysyncobj.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/internals/pysyncobj.md").read_text()
 
     assert set(GUARDS) == defined
     assert defined <= set(re.findall(r"`(\w+)`", page))
