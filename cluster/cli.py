@@ -19,6 +19,7 @@ import click
 
 from cluster.commands.group import SHARED_OPTIONS, Group
 from cluster.commands.guesses import option_advice
+from raftkv.errors import without_credentials
 
 # The lines of `raftkv --help`, by heading. They are here so that the help imports no command.
 _SECTIONS = {
@@ -133,11 +134,11 @@ class _Commands(Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_ARGUMENTS] = list(args)
-        with _usage_advice(ctx):
+        with _hiding_credentials(), _usage_advice(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        with _usage_advice(ctx):
+        with _hiding_credentials(), _usage_advice(ctx):
             return super().invoke(ctx)
 
 
@@ -155,6 +156,16 @@ def _without_system_authorities() -> Iterator[None]:
             del os.environ[_CA_FILE_VARIABLE]
         else:
             os.environ[_CA_FILE_VARIABLE] = original
+
+
+@contextmanager
+def _hiding_credentials() -> Iterator[None]:
+    """An error may quote any argument, such as a URL that was given to the wrong option."""
+    try:
+        yield
+    except click.ClickException as error:
+        error.message = without_credentials(error.message)  # type: ignore[misc]  # keeps its class
+        raise
 
 
 @contextmanager

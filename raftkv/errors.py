@@ -23,6 +23,7 @@ The client has errors of its own (`client/responses.py`), and tells these apart 
 
 from __future__ import annotations
 
+import re
 from typing import ClassVar, Literal, Self
 
 Outcome = Literal["not_applied", "unknown"]
@@ -540,3 +541,24 @@ def _rebuild_error(kind: type[BaseException], args: tuple[object, ...]) -> BaseE
     error = kind.__new__(kind)
     error.args = args
     return error
+
+
+_CREDENTIALS = re.compile(
+    r"""://
+    # A password with an unescaped / ? or # makes a URL invalid, so an error quotes it. Digits are a port.
+    (?: [\w.%+~-]+ : (?!\d+\b) [^\s"@]{0,256} @ )?
+    # Otherwise the credentials end at the last @ before the path.
+    (?: [^\s"/?#]* @ )?
+    (?<=@)
+    """,
+    re.VERBOSE,
+)
+
+
+def without_credentials(text: str, placeholder: str = "") -> str:
+    """Removes the credentials from each `scheme://user:password@host` in a text that is printed or logged.
+    White space or a double quote ends a URL.
+
+    The user name goes too, because some proxies take a token in its place. Don't pass stored keys or values,
+    which are the user's data."""
+    return _CREDENTIALS.sub(f"://{placeholder}@" if placeholder else "://", text) if "@" in text else text

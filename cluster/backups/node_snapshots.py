@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
 from raftkv.client import ClientError, NotFound, SyncClient
-from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable, without_credentials
 from raftkv.snapshot.codec import Manifest, decode_manifest
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class NodeReader:
         self._chunk: _Chunk | None = None
 
     def location(self, name: str) -> str:
-        return f"{name} of {self._node or self._client.node}"
+        return f"{name} of {without_credentials(self._node or self._client.node)}"
 
     def manifest(self, snapshot: str) -> Manifest:
         if self._manifest is not None and self._manifest.id == snapshot:  # Another node might answer now.

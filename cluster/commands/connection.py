@@ -29,7 +29,7 @@ from raftkv.client import (
     tls_context,
 )
 from raftkv.client.environment import DEFAULT_HOSTS, ignored_token_warning, in_context, token_of
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, without_credentials
 
 # All options share it, because each new `click.Path` searches the disk for a translation of its name.
 _FILE = click.Path(dir_okay=False, path_type=Path)
@@ -98,8 +98,11 @@ def connection_options(command: _Command) -> _Command:
 
 
 def given_connection_options() -> list[str]:
-    """Returns the options that a suggested command needs to reach the same cluster as the running one."""
-    options = _parsed_options(click.get_current_context()).options
+    """Returns the options that a suggested command needs to reach the same cluster as the running one.
+    A proxy's credentials are left out, and the suggested command says how to add them."""
+    options = dict(_parsed_options(click.get_current_context()).options)
+    if "@" in options.get("endpoints", ""):
+        options["endpoints"] = without_credentials(",".join(click.get_current_context().params["endpoints"]))
     return [word for name, text in options.items() for word in (f"--{name.replace('_', '-')}", text)]
 
 

@@ -80,6 +80,7 @@ _ADVICE_BY_TEXT = (
 )
 _ADVICE_BY_CODE = {
     "unauthenticated": "specify a valid token file with --token-file or RAFTKV_TOKEN_FILE",
+    "http_401": "if a proxy needs a password, use --endpoints http(s)://USER:PASSWORD@HOST:PORT",
     "unreachable": (
         "is this the right address? Select the nodes with --endpoints, RAFTKV_ENDPOINTS or `raftkv "
         "context`, or start a local cluster with `raftkv up`"

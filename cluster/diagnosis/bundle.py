@@ -30,6 +30,7 @@ from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client, ClientError
 from raftkv.config import ENVIRONMENT_PREFIX
 from raftkv.config.settings import SETTING_BY_NAME
+from raftkv.errors import without_credentials
 from raftkv.system.text_files import read_text
 
 LOG_BYTES_MAX = 4 << 20  # Only the end of a longer log is included.
@@ -65,7 +66,6 @@ _PATTERNS = (
         ),
         rf"\1{REDACTED}",
     ),
-    (re.compile(r"://[^/@\s\"']*@"), f"://{REDACTED}@"),
     # Keys: in an audit file, in a metric's label, as a quota's prefix, in paths and in queries.
     (re.compile(r"^.*\bdata_access\b.*$", re.MULTILINE), f"data_access {REDACTED}"),
     (re.compile(r"(\bprefix=\")(?:[^\"\\]|\\.)+"), rf"\1{REDACTED}"),
@@ -111,11 +111,12 @@ async def _node_files(client: Client, node: Node) -> dict[str, bytes]:
     node_files["clock.json"] = _json({"offset_s": node.offset_s, "answered_s": node.latency_s})
     for file, call in (("cluster.json", client.cluster), ("limits.json", client.limits)):
         try:
-            node_files[file] = _json(await call(node.url, timeout_s=NODE_SECONDS))
+            node_files[file] = _json(await call(node.endpoint, timeout_s=NODE_SECONDS))
         except ClientError as error:
             node_files[file] = _json({"error": str(error)})
     try:
-        node_files["metrics.txt"] = redact(await client.metrics(node.url, timeout_s=NODE_SECONDS)).encode()
+        metrics = await client.metrics(node.endpoint, timeout_s=NODE_SECONDS)
+        node_files["metrics.txt"] = redact(metrics).encode()
     except ClientError as error:
         node_files["metrics.txt"] = f"# {error}\n".encode()
     return node_files
@@ -175,6 +176,7 @@ def _json(document: Any) -> bytes:
 
 def redact(text: str) -> str:
     """Redacts anything that looks like a secret or a key, erring on the side of removing too much."""
+    text = without_credentials(text, REDACTED)
     for pattern, replacement in _PATTERNS:
         text = pattern.sub(replacement, text)
     return text
@@ -188,11 +190,11 @@ def redact_settings(document: Mapping[str, Any]) -> dict[str, Any]:
         if name not in SETTING_BY_NAME:
             redacted[name] = REDACTED
         elif name in ("snapshots", "mirror"):
-            redacted[name] = str(value).partition("?")[0]
+            redacted[name] = without_credentials(str(value), REDACTED).partition("?")[0]
         elif isinstance(value, list):
-            redacted[name] = [_without_user(str(element)) for element in value]
+            redacted[name] = [without_credentials(str(element), REDACTED) for element in value]
         else:
-            redacted[name] = _without_user(value) if isinstance(value, str) else value
+            redacted[name] = without_credentials(value, REDACTED) if isinstance(value, str) else value
     return redacted
 
 
@@ -204,7 +206,3 @@ def redact_environment(environment: Mapping[str, str]) -> dict[str, Any]:
             if name.startswith(ENVIRONMENT_PREFIX)
         }
     )
-
-
-def _without_user(text: str) -> str:
-    return re.sub(r"://[^/@\s]*@", f"://{REDACTED}@", text)

@@ -47,10 +47,10 @@ class NodeReadings(NamedTuple):
 async def read_twice(client: Client, node: Node, interval_s: float) -> NodeReadings | ClientError:
     """A node's failure is returned, because the other nodes may be enough to find a culprit."""
     try:
-        before = await client.client_usage(node.url)
+        before = await client.client_usage(node.endpoint)
         began = time.monotonic()
         await asyncio.sleep(interval_s)
-        after = await client.client_usage(node.url)
+        after = await client.client_usage(node.endpoint)
     except ClientError as error:
         return error
     return NodeReadings(before["clients"], after["clients"], time.monotonic() - began)

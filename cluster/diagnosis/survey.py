@@ -17,6 +17,7 @@ from cluster.diagnosis.readings import Readings
 from raftkv.client import Client, ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.client.transport.requests import requests_of
+from raftkv.errors import without_credentials
 
 NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server only after 5 s.
@@ -26,7 +27,7 @@ LOOKUP_SECONDS = 6.0  # The system's resolver turns to its second name server on
 class Node:
     """What a survey has learned about one node. Check `responded` before reading its status."""
 
-    url: str  # where it was queried
+    url: str  # where it was queried, without credentials, for reports
     name: str = ""  # empty if it did not respond, and no member knows its URL
     status: Mapping[str, Any] = field(default_factory=dict)  # its `/v1/status`
     error: str = ""  # why a request for its status or metrics failed; empty if none did
@@ -39,6 +40,10 @@ class Node:
     is_in_other_cluster: bool = False  # It belongs to another cluster than the one that the survey is about.
     is_internal: bool = False  # Its `error` only shows that this machine is outside of the cluster's network.
     error_code: str = ""
+    endpoint: str = field(default="", repr=False)  # `url` with its credentials, for requests
+
+    def __post_init__(self) -> None:
+        self.endpoint, self.url = self.endpoint or self.url, without_credentials(self.url)
 
     @property
     def cluster(self) -> str:
@@ -98,7 +103,7 @@ async def _is_outside(client: Client, endpoints: Sequence[Node], timeout_s: floa
         for peer in node.status.get("peers", ())
         if peer["name"] == node.name
     }
-    if not urls.isdisjoint(client.endpoints):
+    if not urls.isdisjoint(node.url for node in endpoints):
         return False
     queries = (query_node(client, Node(url), timeout_s=timeout_s, ready=False, metrics=False) for url in urls)
     return _are_silent(await asyncio.gather(*queries))
@@ -153,20 +158,20 @@ def in_order(nodes: Sequence[Node]) -> list[Node]:
 
 
 async def query_node(client: Client, node: Node, *, timeout_s: float, ready: bool, metrics: bool) -> Node:
-    """Queries the node at `node.url`, and returns a copy of `node` with what it has learned."""
+    """Queries the node at `node.endpoint`, and returns a copy of `node` with what it has learned."""
     node = replace(node)
     # A slow name server must not look like a node that is down, or like a clock that is wrong.
     requests = requests_of(client)
     await requests.connections.look_up(node.url, min(LOOKUP_SECONDS, requests.timeout_s))
     started_at, started_wall = time.monotonic(), time.time()
     try:
-        node.status = await client.status(node.url, timeout_s=timeout_s)
+        node.status = await client.status(node.endpoint, timeout_s=timeout_s)
         node.name = str(node.status["name"])
         node.latency_s = time.monotonic() - started_at
         if "time" in node.status:
             node.offset_s = node.status["time"] - (started_wall + node.latency_s / 2)
         if metrics:
-            text = await client.metrics(node.url, timeout_s=timeout_s)
+            text = await client.metrics(node.endpoint, timeout_s=timeout_s)
             node.readings = Readings(text, time.monotonic())
     except ClientError as error:
         node.error, node.error_code = str(error), error.problem.code
@@ -174,7 +179,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
         return node
     if ready:
         try:
-            await client.check_ready(node.url, timeout_s=timeout_s)
+            await client.check_ready(node.endpoint, timeout_s=timeout_s)
         except ClientError as error:
             node.ready_error = str(error)
     return node

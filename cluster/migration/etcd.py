@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
+from raftkv.errors import without_credentials
 from raftkv.net.tls.contexts import system_context
 
 PAGE_KEYS_FIRST: Final = 100
@@ -95,8 +96,8 @@ class Etcd:
 
     @property
     def endpoint(self) -> str:
-        """The member that calls go to. It changes when that one fails."""
-        return self._endpoint
+        """The member that calls go to, for messages. It changes when that one fails."""
+        return without_credentials(self._endpoint)
 
     def next_endpoint(self) -> None:
         self._endpoint = next(self._endpoints)
@@ -113,7 +114,7 @@ class Etcd:
         before = self._last_seen or now
         if now.cluster_id != before.cluster_id or now.revision < before.revision:
             raise EtcdFailed(
-                f"{self._endpoint} is a different etcd than before, or has lost data: its revision was "
+                f"{self.endpoint} is a different etcd than before, or has lost data: its revision was "
                 f"{before.revision} and is {now.revision}"
             )
         self._last_seen = now
@@ -168,7 +169,7 @@ class Etcd:
                 return await self._call_once(path, request, deadline - loop.time())
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 failures += 1
-                reason = f"{self._endpoint}: {str(error) or type(error).__name__}"
+                reason = f"{self.endpoint}: {str(error) or type(error).__name__}"
             if loop.time() >= deadline:
                 raise EtcdFailed(f"no response from etcd in {self._timeout_s:g} s: {reason}")
             self.next_endpoint()
@@ -220,7 +221,7 @@ class Etcd:
             text = "/v3 was not found; it requires etcd 3.4 or later, without --enable-grpc-gateway=false"
         if "against gateway" in text or "remote error: tls" in text:
             text += f". {GATEWAY_ADVICE}"
-        return EtcdFailed(f"{self._endpoint} refused the request: {text or response.status}")
+        return EtcdFailed(f"{self.endpoint} refused the request: {text or response.status}")
 
 
 def _next_page_keys(previous: Sequence[Pair]) -> int:

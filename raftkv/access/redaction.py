@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterable
 
 from raftkv.access.log_text import printable
+from raftkv.errors import without_credentials
 
 REDACTED = "[redacted]"
 SECRET_BYTES_MIN = 8  # shorter secrets are not removed: they would match everywhere
@@ -40,7 +41,7 @@ def redacted(text: str, secrets: Iterable[str] = ()) -> str:
     for secret in secrets:
         if secret in text:
             text = text.replace(secret, REDACTED)
-    return text
+    return without_credentials(text)
 
 
 def forms(secret: bytes) -> set[str]:

@@ -14,11 +14,12 @@ The `raftkv` command follows the same rules.
 from __future__ import annotations
 
 import os
+import re
 import ssl
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import msgspec
 
@@ -130,18 +131,25 @@ def endpoints_of(variables: Mapping[str, str], scheme: str) -> tuple[str, ...]:
 def parse_endpoints(endpoints: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
     """Parses a list or comma-separated string of URLs. `scheme` is added to entries of the form HOST:PORT.
     Raises ValueError if the input is invalid."""
-    texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    texts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
     parsed = []
-    for text in (text.strip() for text in texts):
+    for index, text in enumerate(text.strip() for text in texts):
         url = text if "://" in text else f"{scheme}://{text}"
         if not _can_be_dialed(url):
-            raise ValueError(
-                f"{text!r} is not an endpoint; expected http(s)://HOST:PORT, or several separated by commas"
-            )
-        parsed.append(url.rstrip("/"))
+            problem = "is not an endpoint; expected http(s)://HOST:PORT, or several separated by commas"
+            if any("@" in each for each in texts[index:]):  # A comma may have split a password.
+                raise ValueError(f"entry {index + 1} {problem}. Percent-encode any punctuation in a password")
+            raise ValueError(f"{text!r} {problem}")
+        parsed.append(_with_escaped_credentials(url.rstrip("/")))
     if not parsed:
         raise ValueError("no endpoint was given; pass a node's URL, such as http://127.0.0.1:8400")
     return tuple(parsed)
+
+
+def _with_escaped_credentials(origin: str) -> str:
+    """Returns an equivalent URL whose credentials `without_credentials` finds in any text."""
+    before, at, host = origin.rpartition("@")
+    return re.sub(r'[\s"]', lambda match: quote(match[0]), before) + at + host
 
 
 def _can_be_dialed(url: str) -> bool:

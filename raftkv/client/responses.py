@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from raftkv.client.releases import lacks_queues, with_needed_release
-from raftkv.errors import Outcome, reduce_error
+from raftkv.errors import Outcome, reduce_error, without_credentials
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
@@ -160,6 +160,11 @@ class Problem:
     request_id: str = ""
     fields: Mapping[str, Any] = field(default_factory=dict)
     settled: bool = False
+
+    def __post_init__(self) -> None:
+        # The client's own problems name endpoints, and end up in logs. A node's may quote a key.
+        if self.status == NO_STATUS:
+            object.__setattr__(self, "detail", without_credentials(self.detail))
 
 
 class ClientError(Exception):

@@ -61,6 +61,7 @@ from raftkv.client.transport.requests import (
     Requests,
     Stream,
 )
+from raftkv.errors import without_credentials
 
 log = logging.getLogger("raftkv.client")
 
@@ -470,7 +471,7 @@ async def _open(
     if not position.lineage.continues_in(response.headers):
         response.close()
         detail = f"{origin} leads to another cluster than the one that this watch began on; start a new watch"
-        raise Compacted(_problem({"code": "compacted", "detail": detail}))
+        raise Compacted(_problem({"code": "compacted", "detail": without_credentials(detail)}))
     position.has_started = True
     if position.after is None and not initial:
         position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision

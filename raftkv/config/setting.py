@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.config import ENVIRONMENT_PREFIX
 from raftkv.config.kinds import SWITCH, Kind
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, without_credentials
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,9 @@ class Setting:
         if self.kind.collect is None:
             return self._parse_one(raw, source)
         if not isinstance(raw, list | tuple) or not raw:
-            raise ConfigError(f"{source} must be a list that is not empty, not {raw!r}")
+            raise ConfigError(
+                f"{source} must be a list that is not empty, not {without_credentials(repr(raw))}"
+            )
         values = [self._parse_one(element, source) for element in raw]
         try:
             return self.kind.collect(values)
@@ -82,4 +84,5 @@ class Setting:
             except ValueError as error:
                 reason = f" ({error})" if str(error) else ""
         example = self.flag if self.switch else f"{self.flag} {self.example}"
-        raise ConfigError(f"{source} must be {self.kind.expected}, not {raw!r}{reason}. Example: {example}")
+        rejected = without_credentials(f"{raw!r}{reason}")
+        raise ConfigError(f"{source} must be {self.kind.expected}, not {rejected}. Example: {example}")

@@ -250,7 +250,7 @@ def spans_of(config: Config, situation: Callable[[], tuple[str, int]]) -> OtlpSp
         from raftkv.api.telemetry.spans import OtlpSpans as Sender
     except ImportError as error:
         raise ConfigError(
-            f"--otlp-endpoint {config.otlp_endpoint}: {error.name} is not installed. Reinstall raftkv with "
+            f"--otlp-endpoint: {error.name} is not installed. Reinstall raftkv with "
             "the otel extra. In a checkout: pipx install --force '.[otel]', or pip install '.[otel]'"
         ) from error
     return Sender(config.otlp_endpoint, node=config.name, version=VERSION, situation=situation)

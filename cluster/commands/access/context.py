@@ -20,6 +20,7 @@ from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.group import Group
 from cluster.commands.output import hint, output_option, print_json, print_table
 from raftkv.client.environment import Contexts, contexts_file, parse_endpoints, stored_contexts
+from raftkv.errors import without_credentials
 
 
 @click.group(
@@ -87,15 +88,19 @@ def use(name: str) -> None:
 def list_(output: str) -> None:
     """List contexts. The current context is marked with an asterisk (*)."""
     known = _load()
+    shown = {
+        name: {variable: without_credentials(text) for variable, text in stored.items()}
+        for name, stored in known.by_name.items()
+    }
     if output == "json":
-        print_json(known)
+        print_json(Contexts(known.current, shown))
         return
     columns = ("RAFTKV_ENDPOINTS", "RAFTKV_CA_FILE", "RAFTKV_TOKEN_FILE")
     print_table(
         ("name", "in use", "endpoints", "ca file", "token file"),
         (
             [name, "*" if name == known.current else "", *(stored.get(variable, "-") for variable in columns)]
-            for name, stored in known.by_name.items()
+            for name, stored in shown.items()
         ),
     )
 

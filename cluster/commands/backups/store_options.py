@@ -48,6 +48,7 @@ from raftkv.errors import (
     RaftkvError,
     SnapshotMissing,
     StoreUnavailable,
+    without_credentials,
 )
 from raftkv.snapshot.codec import cluster_of
 
@@ -128,7 +129,8 @@ def _running_cluster_in(url: str, endpoints: tuple[str, ...], timeout_s: float) 
     if not is_there or (node.get("archive") or {}).get("store") != store.url:
         click.echo(
             f"raftkv: warning: reading {store.url} because RAFTKV_SNAPSHOTS is set, but the cluster at "
-            f"{endpoints[0]} may back up elsewhere. To use that cluster's backup store, unset the variable",
+            f"{without_credentials(endpoints[0])} may back up elsewhere. To use that cluster's backup "
+            "store, unset the variable",
             err=True,
         )
     return str(node["cluster_id"]) if is_there else ""

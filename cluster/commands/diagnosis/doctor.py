@@ -117,7 +117,7 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
     if endpoints is not None:
         nodes, limits = asyncio.run(_survey_twice(endpoints))
         yield from node_checks(nodes, limits)
-        if reachable := [node.url for node in nodes if node.responded]:
+        if reachable := [node.endpoint for node in nodes if node.responded]:
             yield from asyncio.run(_check_quotas(reachable))
         elif sys.stderr.isatty():
             advise("\n".join(node.error for node in nodes), [node.error_code for node in nodes])
@@ -157,7 +157,7 @@ async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str,
         nodes = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         readings = {node.url: node.readings for node in earlier}
         nodes = [replace(node, earlier=readings.get(node.url)) for node in nodes]
-        reachable_url = next((node.url for node in nodes if node.responded), None)
+        reachable_url = next((node.endpoint for node in nodes if node.responded), None)
         limits: Mapping[str, Any] = {}
         if reachable_url is not None:
             with suppress(ClientError):

@@ -50,7 +50,7 @@ from cluster.local.supervisor import (
     report,
 )
 from raftkv.config.settings import SETTING_BY_NAME
-from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable
+from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.etcd_directory import reject_etcd_directory
 
 
@@ -347,8 +347,8 @@ def _warn_of_other_cluster(layout: Layout) -> None:
         return
     if not any(url.replace("//localhost:", "//127.0.0.1:") in layout.api_urls() for url in endpoints):
         click.echo(
-            f"raftkv: warning: {source} sends commands and clients to another cluster, at {endpoints[0]}. "
-            f"To use this one, {remedy}.",
+            f"raftkv: warning: {source} sends commands and clients to another cluster, at "
+            f"{without_credentials(endpoints[0])}. To use this one, {remedy}.",
             err=True,
         )
 

@@ -53,7 +53,7 @@ from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
 from raftkv.backup.buckets.timeouts import FACTORS, AdaptiveTimeout, long_listing
-from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
+from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable, without_credentials
 
 log = logging.getLogger("raftkv.backup")
 
@@ -112,10 +112,13 @@ class Location:
         parts = urlsplit(url)
         query = parse_qs(parts.query)
         namespace = unquote(parts.path.strip("/"))
+        shown = without_credentials(url).partition("?")[0]  # An unknown option may be a key.
+        if ":" in parts.netloc and without_credentials(url) != url:
+            raise ConfigError(f"{shown}: a key doesn't belong in the URL; use ?user=NAME&keyring=PATH")
         if parts.scheme != "rados" or not parts.netloc or "/" in namespace:
-            raise ConfigError(f"{url}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
+            raise ConfigError(f"{shown}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
         if unknown := query.keys() - {*_OPTIONS, "monitors"}:  # see `with_current_monitors`
-            raise ConfigError(f"{url}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
+            raise ConfigError(f"{shown}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
         options = {name: values[0] for name, values in query.items()}
         for name in _OPTIONS:
             value = options.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")

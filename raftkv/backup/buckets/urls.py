@@ -8,7 +8,7 @@ from raftkv.backup.buckets.bucket import Bucket, KnownCatalogues
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.encrypted import EncryptedBucket, UnencryptedBucket
 from raftkv.backup.buckets.rados import Location, RadosBucket
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, without_credentials
 
 
 def open_bucket(url: str, environment: Mapping[str, str], keys: Sequence[bytes] = ()) -> Bucket:
@@ -27,7 +27,8 @@ def _bucket(url: str, environment: Mapping[str, str]) -> Bucket:
     if url.startswith("s3://"):
         return _open_s3(url)
     raise ConfigError(
-        f"snapshot store {url!r}: must be file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE"
+        f"snapshot store {without_credentials(url)!r}: must be file:///ABSOLUTE/PATH, "
+        "s3://BUCKET/PREFIX or rados://POOL/NAMESPACE"
     )
 
 

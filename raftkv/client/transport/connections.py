@@ -38,6 +38,7 @@ from raftkv.client.transport.sessions import (
     open_files_max,
     open_session,
 )
+from raftkv.errors import without_credentials
 from raftkv.net.tls.contexts import system_context
 from raftkv.system.threads import FORKED
 
@@ -64,7 +65,7 @@ class NoResponse(Exception):
     `at_limit`, the cause is a limit of this process, and not the node."""
 
     def __init__(self, detail: str, *, connected: bool, at_limit: bool = False) -> None:
-        super().__init__(detail)
+        super().__init__(without_credentials(detail))
         self.connected = connected
         self.at_limit = at_limit
 

@@ -1,0 +1,154 @@
+"""The credentials in a URL reach its proxy, and nothing that is printed or logged."""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+import select
+import shlex
+import socket
+import socketserver
+import tarfile
+import threading
+import traceback
+from contextlib import suppress
+
+import pytest
+from click.testing import CliRunner
+
+from cluster.cli import cli
+from raftkv.access.redaction import redacted
+from raftkv.client import ClientError, SyncClient
+from raftkv.embedded import Node
+from raftkv.errors import without_credentials
+from raftkv.net.addresses import port_of
+
+SECRET = "hunter2"
+CREDENTIALS = f"ci:{SECRET} '\"@{SECRET}"
+
+
+class BasicAuthentication(socketserver.BaseRequestHandler):
+    def handle(self) -> None:
+        head = self.request.recv(1 << 16)
+        if base64.b64encode(CREDENTIALS.encode()) not in head:
+            self.request.sendall(b"HTTP/1.0 401 Unauthorized\r\nContent-Length: 0\r\n\r\n")
+            return
+        with suppress(OSError), socket.create_connection(self.server.node) as node:
+            node.sendall(head)
+            other = {node: self.request, self.request: node}
+            while data := (ready := select.select(list(other), [], [])[0][0]).recv(1 << 16):
+                other[ready].sendall(data)
+
+
+@pytest.fixture(scope="module")
+def proxy(tmp_path_factory):
+    with (
+        Node(data_dir=tmp_path_factory.mktemp("node")) as node,
+        socketserver.ThreadingTCPServer(("127.0.0.1", 0), BasicAuthentication) as server,
+    ):
+        server.node, server.daemon_threads = ("127.0.0.1", port_of(node.url)), True
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"127.0.0.1:{server.server_address[1]}"
+        server.shutdown()
+
+
+@pytest.fixture
+def silent():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+
+
+def run(line: str, address: str = "", stdin: str = ""):
+    words = shlex.split(line) + (["--endpoints", f"{CREDENTIALS}@{address}"] if address else [])
+    result = CliRunner().invoke(cli, words, input=stdin, catch_exceptions=False)
+    assert SECRET not in result.output
+    return result
+
+
+def test_an_undo_names_its_cluster_and_says_how_to_add_the_credentials(proxy) -> None:
+    undo = json.loads(run("kv import - --prefix app/ -o json", proxy, "a: 1").stdout)["undo"]
+    assert f"--endpoints http://{proxy}" in undo
+    undo = undo.removeprefix("raftkv ") + " --yes"
+
+    assert "USER:PASSWORD@" in run(undo).stderr
+    assert run(undo, proxy).exit_code == 0
+    assert run("kv list app/ -o json", proxy).stdout.count("app/a") == 0
+
+
+@pytest.mark.parametrize("line", ["status", "status -o json", "cluster health --json", "doctor"])
+def test_reports_query_with_credentials_and_show_none(proxy, line) -> None:
+    output = run(line, proxy).output
+    assert f"http://{proxy}" in output
+    assert "http_401" not in output
+
+
+def test_a_debug_bundle_has_no_credentials(proxy, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTKV_MIRROR", f"s3://id:{SECRET}@bucket")
+    run("debug bundle", proxy)
+    with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as bundle:
+        text = b"".join(bundle.extractfile(each).read() for each in bundle).decode()
+    assert (proxy in text, SECRET in text, "http_401" in text) == (True, False, False)
+
+
+def test_a_context_keeps_its_credentials_and_lists_none(proxy, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    run("context add prod", proxy)
+    assert all(proxy in run(f"context list -o {output}").stdout for output in ("table", "json"))
+    assert run("kv put a b --context prod").exit_code == 0
+
+
+def test_stored_urls_are_printed_as_they_are(proxy) -> None:
+    url = "postgres://app:stored@db"
+    run(f"kv put {url} {url}", proxy)
+    assert run("kv list postgres -o json", proxy).stdout.count(url) == 2
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "status --endpoints http://ci:{secret}@{address}/path",
+        "status --endpoints ci:{secret},{secret}@{address}",
+        "status http://ci:{secret}@{address}",
+        "kv get a --timeout 0.1s --endpoints http://ci:{secret}@{address}",
+        "doctor --snapshots rados://ci:{secret}/{secret}@pool",
+        "doctor --snapshots rados://pool?key={secret}",
+        "backup list --from https://id:{secret}/{secret}@{address}",
+        "serve --otlp-endpoint grpc://ci:{secret}@{address}",
+    ],
+)
+def test_errors_show_no_credentials(silent, line) -> None:
+    result = run(line.format(secret=SECRET, address=silent))
+    assert result.exit_code != 0
+    assert "No such option" not in result.output
+
+
+def test_the_client_raises_and_logs_no_credentials(silent, caplog) -> None:
+    caplog.set_level(logging.DEBUG, "raftkv.client")
+    with SyncClient(f"{CREDENTIALS}@{silent}", timeout_s=0.3) as client, pytest.raises(ClientError) as raised:
+        client.put("a", "b")
+    error = raised.value
+    assert SECRET not in "".join([caplog.text, repr(error.problem), *traceback.format_exception(error)])
+
+
+@pytest.mark.parametrize(
+    "credentials", ["token", ":p", "u:123", "me@example.com:p@ss", "u:it's,", "id:a/b?c#d"]
+)
+def test_credentials_are_removed_from_every_url_of_a_log_line(credentials) -> None:
+    line = 'url=http://{0}a:1,http://b:2,https://{0}[::1]:3/x@y who="me@example.com"'
+    assert redacted(line.format(f"{credentials}@")) == line.format("")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "file:///a@b",
+        "http://a:1/b@c",
+        "rados://pool?user=a@b",
+        '{"url":"http://a","who":"b@c"}',
+        "s3://a: b@c",
+    ],
+)
+def test_other_at_signs_are_kept(text) -> None:
+    assert without_credentials(text, "hidden") == text
