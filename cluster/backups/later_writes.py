@@ -133,12 +133,18 @@ def _not_found(
         yield location, reason
     for mirror in recorded[1:]:  # One --lost-store must not give up both.
         if mirror.url == recorded[0].url and compared.isdisjoint((mirror.id, recorded[0].id)):
-            yield f"{mirror.url} (mirror)", "neither store with this name could be read"
+            yield mirror_name(mirror.url), "neither store with this name could be read"
 
 
 def location_of(url: str) -> str:
     """Returns a store's URL without its connection options. A directory may be given by its path."""
     return new_store_url(url).partition("?")[0].rstrip("/")
+
+
+def mirror_name(location: str) -> str:
+    """Returns what reports and `--lost-store` call a mirror that has the same location as its primary. They
+    can't use the store's ID, because that of a lost store may be unknown."""
+    return f"{location} (mirror)"
 
 
 def _in_store(

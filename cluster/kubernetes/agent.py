@@ -17,7 +17,7 @@ from typing import Any, assert_never
 
 import msgspec
 
-from cluster.backups.later_writes import location_of, log_end_of
+from cluster.backups.later_writes import location_of, log_end_of, mirror_name
 from cluster.backups.restore import open_store
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNAVAILABLE, EXIT_USAGE
 from cluster.commands.members.reconcile import not_yet
@@ -26,7 +26,7 @@ from cluster.kubernetes.plan import Backup, RecoveryError, RecoveryPlan, Rejecte
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Call
 from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup.restore.timeline import Timeline, has_client_writes
 from raftkv.client import ClientError, SyncClient, tls_context
 from raftkv.client.environment import token_of
 from raftkv.config.secrets import read_backup_keys
@@ -70,13 +70,14 @@ class Agent:
         }
         self._store = os.environ.get("RAFTKV_SNAPSHOTS", "")
         self._mirror = call.mirror or os.environ.get("RAFTKV_MIRROR", "")
+        self._urls = _urls_by_name(self._store, self._mirror)
         self._keys, _ = read_backup_keys(_file("BACKUP_KEY"), os.environ)
 
     def run(self) -> object:
         call = self._call
         match call.operation:
             case "ask":
-                return self._ask(self._founding(self._files.data))
+                return self._ask(self._initial_membership(self._files.data))
             case "examine":
                 return self._examine()
             case "backups":
@@ -105,39 +106,40 @@ class Agent:
             return Volume(pod=pod, state="unusable", problem="it is not writable")
         try:
             directory = old_data_in(self._files.data)
-            if (founding := self._founding(directory)) is None:
+            if (initial := self._initial_membership(directory)) is None:
                 return self._volume(state="empty")
-            if running := self._ask(founding):
+            if running := self._ask(initial):
                 return running
             disk = read_salvaged(directory, DiskKeys(self._keys, encrypts=False))
         except (ConfigError, JournalLocked, ReleaseTooOld, SnapshotTooNew):  # The data may well be intact.
             raise
         except (RaftkvError, OSError) as error:
             return self._volume(state="damaged", problem=str(error))
+        machine = disk.recovered.machine
         return self._volume(
             state="stopped",
-            cluster=founding.cluster,
+            cluster=initial.cluster,
             predecessors=tuple(each.cluster for each in disk.predecessors),
-            revision=disk.recovered.machine.revision,
-            has_writes=_has_writes(disk.recovered.machine.revision, disk.recovered.machine.keys),
+            revision=machine.revision,
+            has_writes=has_client_writes(machine.revision, lambda: not machine.keys),
             log_end=tuple(disk.last),
             voters=disk.voters,
             members=tuple(each.name for each in disk.recovered.source_members),
         )
 
-    def _founding(self, directory: Path) -> Membership | None:
+    def _initial_membership(self, directory: Path) -> Membership | None:
         """Returns None if the directory belongs to no cluster yet. Raises Fatal if no node could use it."""
         has_files = any((directory / each).exists() for each in (identity.FILE, identity.UNFINISHED))
         if not has_files and not any(any(directory.glob(f"{each}/*")) for each in identity.DATA_DIRECTORIES):
             return None
         return identity.load_or_create(directory, self._call.pod).founding
 
-    def _ask(self, founding: Membership | None) -> Volume | None:
+    def _ask(self, initial: Membership | None) -> Volume | None:
         """Returns None unless the node responds. It loads no data, so it can run in the node's container."""
         member = self._members.get(self._call.pod)
-        if founding is None or member is None:
+        if initial is None or member is None:
             return None
-        answers = asyncio.run(ask_old_members(Original(founding.cluster, (member,)), _tls()))
+        answers = asyncio.run(ask_old_members(Original(initial.cluster, (member,)), _tls()))
         if (position := answers.positions.get(member.name)) is None or answers.unclear:
             return None
         members, keys = [], 0
@@ -147,10 +149,10 @@ class Agent:
                 keys = client.status(member.client_url)["keys"]
         return self._volume(
             state="serving" if answers.serving else "leaderless",
-            cluster=founding.cluster,
-            predecessors=tuple(each.cluster for each in founding.predecessors),
+            cluster=initial.cluster,
+            predecessors=tuple(each.cluster for each in initial.predecessors),
             revision=position.revision,
-            has_writes=_has_writes(position.revision, keys),
+            has_writes=has_client_writes(position.revision, lambda: not keys),
             log_end=tuple(position.log_end or (0, 0)),
             voters=tuple(each["name"] for each in members if each["role"] != "learner"),
             members=tuple(each["name"] for each in members),
@@ -162,28 +164,26 @@ class Agent:
     def _backups(self) -> Stores:
         backups = []
         unreadable: dict[str, str] = {}
-        for url in filter(None, (self._store, self._mirror)):
-            if (name := location_of(url)) in unreadable:  # One --lost-store must not give up both.
-                name += " (mirror)"
+        for name, url in self._urls.items():
+            # Its location identifies a lost store, unless one --lost-store would then give up both.
+            lost_name = name if location_of(url) in unreadable else location_of(url)
             try:
                 with open_store(url, self._keys) as store:
                     if not (clusters := store.clusters()) and store.id() is None:
-                        unreadable[name] = "backup store not found. Is it mounted?"
+                        unreadable[lost_name] = "backup store not found. Is it mounted?"
                     for cluster in clusters:
                         try:
-                            backups.append(self._describe(Timeline(store, cluster), url))
+                            backups.append(self._describe(Timeline(store, cluster), name))
                         except RaftkvError as error:  # The other clusters may still be restorable.
-                            unreadable[name] = f"cluster {cluster}: {error}"
+                            unreadable[lost_name] = f"cluster {cluster}: {error}"
             except RaftkvError as error:
-                unreadable[name] = str(error)
+                unreadable[lost_name] = str(error)
         return Stores(tuple(backups), unreadable)
 
-    def _describe(self, backup: Timeline, url: str) -> Backup:
+    def _describe(self, backup: Timeline, store_name: str) -> Backup:
         membership, addresses = backup.last_membership(), {each.peer for each in self._members.values()}
-        # Pools of two Ceph clusters can have the same name, and `_url` must tell them apart.
-        is_ambiguous = url != self._store and location_of(url) == location_of(self._store)
         return Backup(
-            url=f"{location_of(url)} (mirror)" if is_ambiguous else location_of(url),
+            url=store_name,
             cluster=backup.cluster,
             predecessors=tuple(backup.predecessors()),
             revision=backup.last_revision,
@@ -213,7 +213,7 @@ class Agent:
             output = _raftkv("backup", "restore", f"--only={plan.seed}", *self._source(plan), *options)
         else:
             options += [f"--lost-store={each}" for each in plan.request.lost_stores]
-            options += [f"--values-from={self._url(plan)}"] if plan.store else []
+            options += [f"--values-from={self._urls[plan.store]}"] if plan.store else []
             options += [f"--from={self._files.data}", f"--mirror={self._mirror}"]
             output = _raftkv("cluster", "recover", "--unsafe", *options)
         if load_original(directory) is not None:  # `cluster recover` has made only a copy.
@@ -223,12 +223,8 @@ class Agent:
     def _member(self, pod: str) -> str:
         return f"--member={pod}={self._members[pod].peer},{self._members[pod].client_url}"
 
-    def _url(self, plan: RecoveryPlan) -> str:
-        """Adds the connection options, which plans omit because they are printed."""
-        return self._store if location_of(self._store) == plan.store else self._mirror
-
     def _source(self, plan: RecoveryPlan) -> list[str]:
-        return [f"--from={self._url(plan)}", f"--cluster={plan.cluster}", *plan.request.point]
+        return [f"--from={self._urls[plan.store]}", f"--cluster={plan.cluster}", *plan.request.point]
 
     def _admit(self, *, is_forced: bool) -> None:
         """Lets the pod join with an empty disk. It may have done so itself, with `--replace-lost`."""
@@ -264,8 +260,14 @@ class Agent:
         )
 
 
-def _has_writes(revision: int, keys: int) -> bool:
-    return keys > 0 or revision > 2  # A new cluster has revision 1, and 2 once it has its bootstrap token.
+def _urls_by_name(store: str, mirror: str) -> dict[str, str]:
+    """Plans are printed, so they refer to a store by a name that omits the connection options. Pools of two
+    Ceph clusters may differ only in those."""
+    urls = {location_of(store): store} if store else {}
+    if mirror:
+        location = location_of(mirror)
+        urls[mirror_name(location) if location in urls else location] = mirror
+    return urls
 
 
 def _consent(plan: RecoveryPlan) -> list[str]:

@@ -10,7 +10,7 @@ state that `raftkv backup status` lists as restorable.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import pairwise, product
@@ -65,15 +65,12 @@ class Timeline:
 
     @property
     def has_writes(self) -> bool:
-        """False if it is known that no key was ever written. The first write has revision 2."""
+        """False if it is known that no key was ever written."""
         newest = self.newest
         is_unknown = newest is not None and newest.last > BOOTSTRAP_INDEX and not newest.range.head.revision
-        if self.last_revision == 2 and not is_unknown:
-            return not self._has_only_first_token()
-        return is_unknown or self.last_revision > 1
+        return is_unknown or has_client_writes(self.last_revision, self._has_only_first_token)
 
     def _has_only_first_token(self) -> bool:
-        """With authentication, the cluster itself makes the first write, to create the bootstrap token."""
         with suppress(SnapshotDamaged, SnapshotMissing, ValueError):
             for upload in self.catalogue.intact:
                 if upload.revision == self.last_revision:
@@ -323,3 +320,9 @@ class Timeline:
         before = [point for point in points if point.time_ms <= time_ms]
         after = [point for point in points if point.time_ms > time_ms]
         return before[-1:] + after[:1]
+
+
+def has_client_writes(revision: int, has_only_first_token: Callable[[], bool]) -> bool:
+    """The first write has revision 2. With authentication, the cluster itself makes that write, to create the
+    bootstrap token."""
+    return revision > 2 or (revision == 2 and not has_only_first_token())
