@@ -10,10 +10,27 @@ from raftkv.system.phrases import Phrase, byte_size, counted
 from raftkv.system.phrases import readable as readable
 
 _QUOTA_UNITS = {"keys": "key", "leases": "lease", "watches": "watch"}
+_FINDINGS_ONLY = "raftkv.findings_only"  # a key of click's `ctx.meta`
+
+# For a program that shows the command's output to an operator, but takes the next steps itself.
+findings_only_option = click.option(
+    "--findings-only",
+    is_flag=True,
+    hidden=True,
+    expose_value=False,
+    callback=lambda ctx, _, value: ctx.meta.setdefault(_FINDINGS_ONLY, value),
+    help="Print results and warnings, but no instructions for the next steps.",
+)
 
 
 def report(text: str, *, err: bool = False) -> None:
     click.echo(worded(text, err=err), err=err)
+
+
+def instruct(text: str, *, err: bool = False) -> None:
+    """Prints what to do next, unless the command has `--findings-only`."""
+    if not click.get_current_context().meta.get(_FINDINGS_ONLY):
+        click.echo(text, err=err)
 
 
 def worded(text: str, *, err: bool = False) -> str:

@@ -198,10 +198,12 @@ class Agent:
             return _raftkv("backup", "drill", "--nodes=1", *self._source(plan), *_consent(plan))
         with tempfile.TemporaryDirectory() as scratch:  # A drill always fails if values are lost.
             target = (f"--data-dir={scratch}/node", f"--snapshots={scratch}/store", self._member(plan.seed))
-            return _raftkv("backup", "restore", *target, *self._source(plan), *_consent(plan))
+            return _raftkv(
+                "backup", "restore", "--findings-only", *target, *self._source(plan), *_consent(plan)
+            )
 
     def _build(self, plan: RecoveryPlan) -> tuple[str, str]:
-        """Writes the new cluster beside the old data. Returns its ID, and the command's output."""
+        """Writes the new cluster beside the old data. Returns its ID, and the command's findings."""
         directory = self._files.begin()
         options = [
             f"--data-dir={directory}",
@@ -210,12 +212,14 @@ class Agent:
             *_consent(plan),
         ]
         if plan.action == "restore":
-            output = _raftkv("backup", "restore", f"--only={plan.seed}", *self._source(plan), *options)
+            output = _raftkv(
+                "backup", "restore", "--findings-only", f"--only={plan.seed}", *self._source(plan), *options
+            )
         else:
             options += [f"--lost-store={each}" for each in plan.request.lost_stores]
             options += [f"--values-from={self._urls[plan.store]}"] if plan.store else []
             options += [f"--from={self._files.data}", f"--mirror={self._mirror}"]
-            output = _raftkv("cluster", "recover", "--unsafe", *options)
+            output = _raftkv("cluster", "recover", "--findings-only", "--unsafe", *options)
         if load_original(directory) is not None:  # `cluster recover` has made only a copy.
             raise Rejected(f"{output}\na cluster is still serving at the address of an old member")
         return identity.load_or_create(directory, plan.seed).identity.cluster, output

@@ -270,7 +270,7 @@ class Procedure:
             cluster, output = msgspec.json.decode(
                 self._change(plan.seed, "build", plan=plan), type=tuple[str, str]
             )
-            for line in findings_in(output):
+            for line in output.splitlines():
                 self._report(f"  {line}")
             stopped = self.examine()  # A member may have returned, or taken writes, before it stopped.
             latest = _covered(
@@ -516,24 +516,6 @@ class Procedure:
                     reported = str(reason)
                     self._report(f"waiting up to {seconds_max - waited_s:.0f} s for {goal}: {reason}")
             self._kubectl.pause()
-
-
-def findings_in(output: str) -> list[str]:
-    """Selects the results from a command's output. Its advice on starting nodes does not apply to pods."""
-    marks = (
-        "WARNING",
-        "DAMAGED",
-        "LOST",
-        "accepted:",
-        "last write",
-        "log:",
-        "not restored:",
-        "read and",
-        "taken:",
-        "tokens:",
-        "values:",
-    )
-    return [line for line in output.splitlines() if line.startswith(marks)]
 
 
 def _covered(agreed: RecoveryPlan, latest: RecoveryPlan) -> RecoveryPlan:

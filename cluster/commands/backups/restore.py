@@ -34,7 +34,7 @@ from cluster.commands.backups.store_options import (
     target_options,
 )
 from cluster.commands.members.member_option import member_option, members_from_environment
-from cluster.commands.wording import report
+from cluster.commands.wording import findings_only_option, instruct, report
 from cluster.local.backup_settings import BackupSettings, save_backups
 from cluster.local.data_directory import (
     NODES_MAX,
@@ -174,6 +174,7 @@ store unreachable, 1 unusable restore point or any other error."""
 )
 @copy_option
 @loss_options
+@findings_only_option
 @skip_lost_option
 @short_revisions_option
 @click.option(
@@ -249,7 +250,7 @@ def restore(
             directories = _directories(data_dir, members, only)
             machine = restore_into(directories, members)
             print_serve_commands(directories, machine, values)
-            click.echo("Start the members with the same --member list and a secret file as before.")
+            instruct("Start the members with the same --member list and a secret file as before.")
         else:
             with locked(data_dir):
                 layout = resolve_settings(data_dir, nodes=nodes, base_port=base_port).layout(data_dir)
@@ -290,11 +291,11 @@ def print_serve_commands(directories: dict[str, Path], machine: Machine, values:
     """Shows how to start the members whose directories now hold the state of `machine`."""
     store_argument = _snapshots_argument(machine, values)
     for name, directory in directories.items():
-        click.echo(
+        instruct(
             f"  {name}: raftkv serve --name {name} --data-dir {shlex.quote(str(directory))}{store_argument} …"
         )
     if needs_auth_flag(machine):
-        click.echo("note: the data has tokens, but only nodes with --auth tokens require them", err=True)
+        instruct("note: the data has tokens, but only nodes with --auth tokens require them", err=True)
 
 
 def explain_copy(old: Original, members: tuple[Member, ...]) -> None:

@@ -40,7 +40,7 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option, members_from_environment
-from cluster.commands.wording import report
+from cluster.commands.wording import findings_only_option, instruct, report
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.restore.moments import text_of
 from raftkv.errors import BadRequest, ClusterReplaced, Fatal
@@ -169,6 +169,7 @@ To test recovery on a stopped learner's machine, using different ports:
     metavar="URL",
     help="Mirror of the old cluster's backup store. Like --snapshots, it is checked for later writes.",
 )
+@findings_only_option
 @skip_lost_option
 @short_revisions_option
 @backup_key_option
@@ -267,7 +268,7 @@ def recover(
             owned_like=data_dir if data_dir.exists() and data_dir.stat().st_uid else best.directory,
         )
     if not copy:
-        click.echo(_WARNING)
+        instruct(_WARNING)
     survivors = count_survivors(machine, click.echo)
     report(
         phrase(
@@ -284,8 +285,8 @@ def recover(
     if copy:
         explain_copy(old, members)
     else:
-        click.echo("Start it with the old secret, or it can't stop old members that come back.")
-        click.echo("Keep the old data directories until you have checked the new cluster.")
+        instruct("Start it with the old secret, or it can't stop old members that come back.")
+        instruct("Keep the old data directories until you have checked the new cluster.")
         if machine.tokens.count:
             _warn(
                 "the lost writes may include revocations, so revoked tokens and withdrawn permissions can be "
@@ -456,9 +457,10 @@ def _confirm(objections: Sequence[str], *, strict: bool) -> None:
         raise BadRequest("\n".join((*objections, "Nothing was changed.")))
     for objection in objections:
         _warn(objection)
-    _warn(
-        "no old member appears to be serving, so the new cluster will stop those that connect to it. If this "
-        "is a rehearsal, don't start it: recover again with --copy"
+    instruct(
+        "raftkv: warning: no old member appears to be serving, so the new cluster will stop those that "
+        "connect to it. If this is a rehearsal, don't start it: recover again with --copy",
+        err=True,
     )
 
 
