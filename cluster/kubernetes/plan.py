@@ -1,10 +1,11 @@
 """Chooses how to repair a cluster. PURE.
 
-    the cluster                                       action
-    has a restore point requested                     restore
-    has a leader, or a majority of intact voters      repair: start its members, and replace the lost ones
-    has a survivor that the backup is not ahead of    recover
-    has only a backup                                 restore
+`make_plan` answers four questions in turn:
+
+    1. Does an earlier run affect this request?    `EarlierRun`
+    2. Which cluster's data is wanted?             `_choose_cluster`
+    3. What state is that cluster in?              `Diagnosis`, which determines the action
+    4. Which writes would be lost?                 `_other_losses`, which rejects some without consent
 
 This only selects a command and its source. That command runs with `--strict`, and makes its own checks.
 """
@@ -13,7 +14,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from typing import Literal
+from enum import Enum, auto
+from typing import Literal, assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -21,6 +23,7 @@ from msgspec.structs import replace
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.raft.core.quorum import majority
 
+Action = Literal["repair", "recover", "restore"]
 State = Literal[
     "serving",  # The node has a leader.
     "leaderless",
@@ -84,8 +87,37 @@ class Situation(Struct, frozen=True):
         return {each.cluster for each in self.volumes if each.state == "serving"}
 
     @property
+    def on_volumes(self) -> set[str]:
+        return {volume.cluster for volume in self.volumes if volume.cluster}
+
+    @property
+    def backed_up(self) -> set[str]:
+        """The clusters that have run in these pods, and have a backup."""
+        return {backup.cluster for backup in self.stores.backups if backup.is_local}
+
+    @property
+    def written(self) -> set[str]:
+        return {copy.cluster for copy in self.copies if copy.has_writes}
+
+    @property
     def copies(self) -> tuple[Data, ...]:
         return (*(each for each in self.volumes if each.cluster), *self.stores.backups)
+
+    def ancestors_of(self, cluster: str) -> set[str]:
+        """A cluster names only its last few predecessors, so theirs are added."""
+        found = {cluster}
+        while True:
+            named = {older for copy in self.copies if copy.cluster in found for older in copy.predecessors}
+            if named <= found:
+                return found - {cluster}
+            found |= named
+
+    def latest_of(self, clusters: set[str]) -> set[str]:
+        """Returns those that have no successor among the others."""
+        return clusters.difference(*map(self.ancestors_of, clusters))
+
+    def revision_of(self, cluster: str) -> int:
+        return max((copy.revision for copy in self.copies if copy.cluster == cluster), default=0)
 
     def log_end_of(self, cluster: str) -> tuple[int, int]:
         return max((each.log_end for each in self.copies if each.cluster == cluster), default=(0, 0))
@@ -127,7 +159,7 @@ class Progress(Struct, frozen=True):
 
 
 class RecoveryPlan(Struct, frozen=True, kw_only=True):
-    action: Literal["repair", "recover", "restore"]
+    action: Action
     request: Request
     cluster: str  # the cluster whose data is used
     seed: str = ""
@@ -153,68 +185,119 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
         )
 
 
+class EarlierRun(Enum):
+    """What the recorded run means for this request."""
+
+    IRRELEVANT = auto()
+    CREATED_CLUSTER = auto()  # It had the same request, which must not be carried out twice.
+    INTERRUPTED = auto()  # It stopped the members for the same request, which therefore still applies.
+    RESTORE_NOT_DONE = auto()  # Its restore point no longer applies, although the operator may expect it to.
+
+
+class Diagnosis(Enum):
+    """The state of the chosen cluster, and the resulting action. The first that applies counts."""
+
+    RESTORE_REQUESTED = auto()  # The operator has specified a restore point: restore.
+    ONLY_BACKUP = auto()  # No volume has its data: restore.
+    HAS_QUORUM = auto()  # It has a leader, or a majority of intact voters: repair.
+    SCALED_DOWN = auto()  # The volumes that scaling down has retained would complete a majority: reject.
+    BACKUP_IS_AHEAD = auto()  # Quorum is lost, and the backup has more than any volume: restore.
+    SURVIVOR_IS_BEST = auto()  # Quorum is lost, and the backup has no more, or is given up: recover.
+
+
+class Remains(Struct, frozen=True):
+    """What is left of one cluster."""
+
+    cluster: str
+    volumes: tuple[Volume, ...]
+    newest: Volume | None
+    backup: Backup | None  # the latest one
+
+    @classmethod
+    def of(cls, cluster: str, situation: Situation) -> Remains:
+        volumes = tuple(volume for volume in situation.volumes if volume.cluster == cluster)
+        # A member that had only begun to join has the cluster's ID, but none of its data.
+        survivors = [volume for volume in volumes if volume.log_end[1] > BOOTSTRAP_INDEX]
+        newest = max(survivors, key=lambda volume: (volume.state == "serving", volume.log_end), default=None)
+        backups = [backup for backup in situation.stores.backups if backup.cluster == cluster]
+        return cls(cluster, volumes, newest, max(backups, key=lambda backup: backup.log_end, default=None))
+
+
 def make_plan(situation: Situation, request: Request, progress: Progress, record: str = "") -> RecoveryPlan:
     """`record` names the ConfigMap of `progress` in the notes. Raises Rejected."""
-    is_created = any(each.cluster == progress.created for each in situation.copies)
-    is_interrupted = progress.stage == "stopped" and not _is_outdated(
-        progress, situation, is_created=is_created
-    )
-    selection = (request.cluster, request.point)
-    is_same = selection in (("", ()), (progress.request.cluster, progress.request.point))
+    # The cluster that an interrupted run has created. The operator has already agreed to lose the others.
+    agreed = progress.created if _is_interrupted(progress, situation) else ""
     notes: list[str] = []
     preferred = ""
-    if is_same and is_created:
-        if any(selection):
-            notes.append(f"This request was already carried out, and created cluster {progress.created}.")
-            notes.append(f"To repeat it, delete the ConfigMap {record} first.")
-            request = replace(request, cluster="", point=())
-        preferred = progress.created if is_interrupted else ""
-    elif is_same and is_interrupted and not situation.serving:
-        notes.append("This continues an interrupted recovery.")
-        request, preferred = _resumed(request, progress), progress.source
-    elif progress.request.point and not (is_created or request.point or progress.stage == "finished"):
-        options = shlex.join(progress.request.point)
-        notes.append(f"An earlier restore with {options} did not take place. To restore, repeat its options.")
+    match earlier_run(progress, request, situation):
+        case EarlierRun.CREATED_CLUSTER:
+            if request.cluster or request.point:
+                notes.append(f"This request was already carried out, and created cluster {progress.created}.")
+                notes.append(f"To repeat it, delete the ConfigMap {record} first.")
+            request, preferred = replace(request, cluster="", point=()), agreed
+        case EarlierRun.INTERRUPTED:
+            notes.append("This continues an interrupted recovery.")
+            request, preferred = _resumed(request, progress), progress.source
+        case EarlierRun.RESTORE_NOT_DONE:
+            point = shlex.join(progress.request.point)
+            notes.append(
+                f"An earlier restore with {point} did not take place. To restore, repeat its options."
+            )
 
     cluster = _choose_cluster(situation, request, preferred)
-    plan = _choose_action(situation, request, cluster)
-    losses = list(plan.losses)
-    # An unreadable store may also hide that an empty cluster has taken the place of the real one.
-    if plan.action != "repair" or (
-        situation.stores.unreadable and not any(each.has_writes for each in situation.volumes)
-    ):
-        losses += _unexamined_losses(situation, request)
-    # The operator agreed to lose the other clusters before this one was created.
-    if not (is_interrupted and cluster == progress.created):
-        losses += _rival_losses(situation, plan)
-    # A predecessor that nothing holds may have gone on serving after its successor was created.
-    losses += [
-        f"any write that is only on {each.pod}, which has revision {each.revision} of cluster {each.cluster}"
-        for each in situation.volumes
-        if each.cluster in _ancestors(cluster, situation.copies) and not each.is_held
-    ]
-    spares = [
-        each.pod
-        for each in situation.spares
-        if each.is_held or (each.cluster and (plan.action != "repair" or each.cluster != cluster))
-    ]
+    if not request.point:
+        _check_none_serves_instead(situation, cluster)
+    plan = _choose_action(situation, request, Remains.of(cluster, situation))
     return replace(
         plan,
-        new_claims=tuple(each.pod for each in situation.volumes if each.state == "unusable"),
-        spares=tuple(spares),
-        losses=tuple(losses),
+        new_claims=tuple(volume.pod for volume in situation.volumes if volume.state == "unusable"),
+        spares=tuple(spare.pod for spare in situation.spares if _obstructs_scaling(spare, plan)),
+        losses=(*plan.losses, *_other_losses(situation, plan, is_agreed=cluster == agreed)),
         notes=(*notes, *_warnings(situation, plan)),
     )
 
 
-def _is_outdated(progress: Progress, situation: Situation, *, is_created: bool) -> bool:
-    """Whether there may be writes that the operator of the interrupted run has not agreed to lose."""
-    if not is_created:
-        return bool(progress.request.point) and situation.log_end_of(progress.source) > progress.log_end
+def earlier_run(progress: Progress, request: Request, situation: Situation) -> EarlierRun:
+    earlier = progress.request
+    is_same = (request.cluster, request.point) in (("", ()), (earlier.cluster, earlier.point))
+    if _is_created(progress, situation):
+        return EarlierRun.CREATED_CLUSTER if is_same else EarlierRun.IRRELEVANT
+    if is_same and _is_interrupted(progress, situation) and not situation.serving:
+        return EarlierRun.INTERRUPTED
+    if earlier.point and not request.point and progress.stage != "finished":
+        return EarlierRun.RESTORE_NOT_DONE
+    return EarlierRun.IRRELEVANT
+
+
+def diagnose(remains: Remains, request: Request, spares: Sequence[Volume]) -> Diagnosis:
+    newest, backup = remains.newest, remains.backup
+    if request.point:
+        return Diagnosis.RESTORE_REQUESTED
+    if newest is None:
+        return Diagnosis.ONLY_BACKUP
+    if newest.state == "serving" or _has_quorum(remains.volumes, newest):
+        return Diagnosis.HAS_QUORUM
+    if _has_quorum([*remains.volumes, *spares], newest):
+        return Diagnosis.SCALED_DOWN
+    if backup and _is_ahead(backup, newest) and not request.gives_up(backup):
+        return Diagnosis.BACKUP_IS_AHEAD
+    return Diagnosis.SURVIVOR_IS_BEST
+
+
+def _is_created(progress: Progress, situation: Situation) -> bool:
+    return any(copy.cluster == progress.created for copy in situation.copies)
+
+
+def _is_interrupted(progress: Progress, situation: Situation) -> bool:
+    """Whether a run has stopped the members, and there is no later write that nobody has agreed to lose."""
+    if progress.stage != "stopped":
+        return False
+    if not _is_created(progress, situation):
+        return not progress.request.point or situation.log_end_of(progress.source) <= progress.log_end
+    if any(progress.created in copy.predecessors for copy in situation.copies):
+        return False
     # That run held every volume that had other data.
-    return any(progress.created in each.predecessors for each in situation.copies) or any(
-        each.cluster not in ("", progress.created) and not each.is_held for each in situation.volumes
-    )
+    return all(volume.is_held or volume.cluster in ("", progress.created) for volume in situation.volumes)
 
 
 def _resumed(request: Request, progress: Progress) -> Request:
@@ -229,90 +312,27 @@ def _resumed(request: Request, progress: Progress) -> Request:
 
 
 def _choose_cluster(situation: Situation, request: Request, preferred: str) -> str:
-    copies = situation.copies
     if request.cluster:
-        matching = {each.cluster for each in copies if each.cluster.startswith(request.cluster)}
+        matching = {copy.cluster for copy in situation.copies if copy.cluster.startswith(request.cluster)}
         if len(matching) != 1:
             raise Rejected(f"--cluster {request.cluster} must match exactly one of the clusters listed above")
         return matching.pop()
-    on_volumes = {each.cluster for each in situation.volumes if each.cluster}
-    backed_up = {each.cluster for each in situation.stores.backups if each.is_local}
     # Pods that have all lost their volumes bootstrap an empty cluster, which looks healthy.
-    known = on_volumes | backed_up
-    written = known & {each.cluster for each in copies if each.has_writes or each.predecessors} or known
-    for candidates in (situation.serving, {preferred}, on_volumes, backed_up):
-        if eligible := candidates & written:
-            latest = eligible.difference(*(_ancestors(each, copies) for each in eligible))
-            if len(latest) > 1:
-                raise Rejected(
-                    f"the clusters {', '.join(sorted(latest))} each have their own writes. Choose the one "
-                    "that your clients need with --cluster ID"
-                )
+    known = situation.on_volumes | situation.backed_up
+    with_data = situation.written | {copy.cluster for copy in situation.copies if copy.predecessors}
+    candidates = (known & with_data) or known  # If all are empty, any will do.
+    for preference in (situation.serving, {preferred}, situation.on_volumes, situation.backed_up):
+        latest = situation.latest_of(preference & candidates)
+        if len(latest) > 1:
+            raise Rejected(
+                f"the clusters {', '.join(sorted(latest))} each have their own writes. Choose the one "
+                "that your clients need with --cluster ID"
+            )
+        if latest:
             return latest.pop()
     raise Rejected(
         "no volume has readable data, and no backup of these pods was found. Check the backup store and its "
         "key. To restore the backup of another deployment, specify --cluster ID"
-    )
-
-
-def _ancestors(cluster: str, copies: Sequence[Data]) -> set[str]:
-    """A cluster names only its last few predecessors, so theirs are added."""
-    found = {cluster}
-    while more := {older for each in copies if each.cluster in found for older in each.predecessors} - found:
-        found |= more
-    return found - {cluster}
-
-
-def _choose_action(situation: Situation, request: Request, cluster: str) -> RecoveryPlan:
-    own = [each for each in situation.volumes if each.cluster == cluster]
-    # A member that had only begun to join has the cluster's ID, but none of its data.
-    survivors = [each for each in own if each.log_end[1] > BOOTSTRAP_INDEX]
-    newest = max(survivors, key=lambda each: (each.state == "serving", each.log_end), default=None)
-    pods = [each.pod for each in situation.volumes]
-    if not request.point:
-        _check_none_serves_instead(situation, cluster)
-        if newest is not None and (newest.state == "serving" or _has_quorum(own, newest)):
-            kept = {each.pod: each for each in own if each.pod in newest.members}
-            return RecoveryPlan(
-                action="repair",
-                request=request,
-                cluster=cluster,
-                started=tuple(pod for pod, each in kept.items() if each.is_held or each.state != "serving"),
-                replaced=tuple(pod for pod in pods if pod not in kept),
-            )
-        if newest is not None and _has_quorum([*own, *situation.spares], newest):
-            raise Rejected(
-                "the StatefulSet was scaled down while its pods were still voters. Apply the previous number "
-                "of replicas, which restores the quorum without any loss"
-            )
-
-    backups = [each for each in situation.stores.backups if each.cluster == cluster]
-    backup = max(backups, key=lambda each: each.log_end, default=None)
-    ahead = backup if backup and (newest is None or _is_ahead(backup, newest)) else None
-    action: Literal["recover", "restore"]
-    if newest is not None and not request.point and (ahead is None or request.gives_up(ahead)):
-        action, seed = "recover", newest.pod
-        loss = f"any write that had not reached {seed}, which has revision {newest.revision}"
-        loss += f". The backup has revision {ahead.revision}" if ahead else ""
-    elif backup is None:
-        raise Rejected(f"no backup of cluster {cluster} was found. Check the backup store and its key")
-    else:
-        action, seed = "restore", _choose_seed(situation.volumes)
-        loss = f"any write after the end of the backup: revision {backup.revision}, {backup.time}"
-        if request.point:
-            revision = max(each.revision for each in (*own, backup))
-            loss = (
-                f"every write after {shlex.join(request.point)}. The cluster has reached revision {revision}"
-            )
-    return RecoveryPlan(
-        action=action,
-        request=request,
-        cluster=cluster,
-        seed=seed,
-        store=backup.url if backup else "",
-        started=(seed,),
-        replaced=tuple(pod for pod in pods if pod != seed),
-        losses=(loss,),
     )
 
 
@@ -323,6 +343,73 @@ def _check_none_serves_instead(situation: Situation, cluster: str) -> None:
             f"cluster {min(serving)} is serving. To replace it with a backup, specify a restore point: "
             "--to-time, --to-revision or --id latest"
         )
+
+
+def _choose_action(situation: Situation, request: Request, remains: Remains) -> RecoveryPlan:
+    match diagnosis := diagnose(remains, request, situation.spares):
+        case Diagnosis.HAS_QUORUM:
+            return _plan_repair(situation, request, remains)
+        case Diagnosis.SURVIVOR_IS_BEST:
+            return _plan_recovery(situation, request, remains)
+        case Diagnosis.RESTORE_REQUESTED | Diagnosis.ONLY_BACKUP | Diagnosis.BACKUP_IS_AHEAD:
+            return _plan_restore(situation, request, remains)
+        case Diagnosis.SCALED_DOWN:
+            raise Rejected(
+                "the StatefulSet was scaled down while its pods were still voters. Apply the previous number "
+                "of replicas, which restores the quorum without any loss"
+            )
+        case _:
+            assert_never(diagnosis)
+
+
+def _plan_repair(situation: Situation, request: Request, remains: Remains) -> RecoveryPlan:
+    assert remains.newest is not None
+    kept = [volume for volume in remains.volumes if volume.pod in remains.newest.members]
+    return RecoveryPlan(
+        action="repair",
+        request=request,
+        cluster=remains.cluster,
+        started=tuple(volume.pod for volume in kept if volume.is_held or volume.state != "serving"),
+        replaced=tuple(volume.pod for volume in situation.volumes if volume not in kept),
+    )
+
+
+def _plan_recovery(situation: Situation, request: Request, remains: Remains) -> RecoveryPlan:
+    seed, backup = remains.newest, remains.backup
+    assert seed is not None
+    loss = f"any write that had not reached {seed.pod}, which has revision {seed.revision}"
+    if backup and _is_ahead(backup, seed):
+        loss += f". The backup has revision {backup.revision}"
+    return _plan_new_cluster("recover", situation, request, remains, seed=seed.pod, loss=loss)
+
+
+def _plan_restore(situation: Situation, request: Request, remains: Remains) -> RecoveryPlan:
+    if (backup := remains.backup) is None:
+        raise Rejected(
+            f"no backup of cluster {remains.cluster} was found. Check the backup store and its key"
+        )
+    if request.point:
+        revision = max(copy.revision for copy in (*remains.volumes, backup))
+        loss = f"every write after {shlex.join(request.point)}. The cluster has reached revision {revision}"
+    else:
+        loss = f"any write after the end of the backup: revision {backup.revision}, {backup.time}"
+    seed = min(situation.volumes, key=lambda volume: (not volume.is_usable, volume.state == "unbound"))
+    return _plan_new_cluster("restore", situation, request, remains, seed=seed.pod, loss=loss)
+
+
+def _plan_new_cluster(
+    action: Action, situation: Situation, request: Request, remains: Remains, *, seed: str, loss: str
+) -> RecoveryPlan:
+    return RecoveryPlan(
+        action=action,
+        request=request,
+        cluster=remains.cluster,
+        seed=seed,
+        store=remains.backup.url if remains.backup else "",
+        started=(seed,),
+        replaced=tuple(volume.pod for volume in situation.volumes if volume.pod != seed),
+        losses=(loss,),
+    )
 
 
 def _has_quorum(volumes: Sequence[Volume], newest: Volume) -> bool:
@@ -336,8 +423,26 @@ def _is_ahead(backup: Backup, survivor: Volume) -> bool:
     return backup.log_end > survivor.log_end
 
 
-def _choose_seed(volumes: Sequence[Volume]) -> str:
-    return min(volumes, key=lambda each: (not each.is_usable, each.state == "unbound")).pod
+def _obstructs_scaling(spare: Volume, plan: RecoveryPlan) -> bool:
+    """Whether a pod with this volume could not join the cluster that the plan results in."""
+    is_current = plan.action == "repair" and spare.cluster == plan.cluster
+    return spare.is_held or (bool(spare.cluster) and not is_current)
+
+
+def _other_losses(situation: Situation, plan: RecoveryPlan, *, is_agreed: bool) -> Iterator[str]:
+    # An unreadable store may hide that an empty cluster has taken the place of the real one.
+    is_empty = not any(volume.has_writes for volume in situation.volumes)
+    if plan.action != "repair" or (is_empty and situation.stores.unreadable):
+        yield from _unexamined_losses(situation, plan.request)
+    if not is_agreed:
+        yield from _losses_of_other_clusters(situation, plan)
+    # A predecessor that nothing holds may have gone on serving after its successor was created.
+    for volume in situation.volumes:
+        if volume.cluster in situation.ancestors_of(plan.cluster) and not volume.is_held:
+            yield (
+                f"any write that is only on {volume.pod}, which has revision {volume.revision} of cluster "
+                f"{volume.cluster}"
+            )
 
 
 def _unexamined_losses(situation: Situation, request: Request) -> Iterator[str]:
@@ -353,19 +458,14 @@ def _unexamined_losses(situation: Situation, request: Request) -> Iterator[str]:
             yield f"any write that is only on the {each.state} volume of {each.pod}"
 
 
-def _rival_losses(situation: Situation, plan: RecoveryPlan) -> list[str]:
+def _losses_of_other_clusters(situation: Situation, plan: RecoveryPlan) -> list[str]:
     """Returns the writes of other clusters that the plan gives up. `--yes` is no consent to that, because the
     cause may be a cluster ID or a volume that is left over from an earlier disaster."""
-    copies = situation.copies
-    superseded = _ancestors(plan.cluster, copies) - situation.serving
-    rivals = {each.cluster for each in situation.volumes} - superseded - {plan.cluster}
+    superseded = situation.ancestors_of(plan.cluster) - situation.serving
+    others = situation.on_volumes - superseded - {plan.cluster}
     if plan.action != "repair" or plan.cluster not in situation.serving:
-        local = {each.cluster for each in situation.stores.backups if each.is_local}
-        rivals |= {each for each in local if plan.cluster in _ancestors(each, copies)}
-    by_revision = sorted(copies, key=lambda each: each.revision)
-    revisions = {
-        each.cluster: each.revision for each in by_revision if each.cluster in rivals and each.has_writes
-    }
+        others |= {other for other in situation.backed_up if plan.cluster in situation.ancestors_of(other)}
+    revisions = {other: situation.revision_of(other) for other in sorted(others & situation.written)}
     losses = [
         f"the writes of cluster {each}, up to revision {revision}" for each, revision in revisions.items()
     ]
@@ -382,12 +482,15 @@ def _warnings(situation: Situation, plan: RecoveryPlan) -> Iterator[str]:
     for each in situation.spares:
         if each.state in ("damaged", "unusable"):
             yield f"The retained volume of {each.pod} is {each.state}. Delete its claim before you scale up."
-    lineage = {plan.cluster, *_ancestors(plan.cluster, situation.copies)}
-    for cluster in sorted(
-        {each.cluster for each in situation.stores.backups if each.is_local and each.has_writes}
-    ):
-        if lineage.isdisjoint({cluster, *_ancestors(cluster, situation.copies)}):
-            yield (
-                f"WARNING: cluster {plan.cluster} has none of the data of cluster {cluster}, which "
-                f"ran in these pods. To restore that, add --cluster {cluster} --id latest."
-            )
+    for cluster in sorted(_unrelated_backups(situation, plan.cluster)):
+        yield (
+            f"WARNING: cluster {plan.cluster} has none of the data of cluster {cluster}, which "
+            f"ran in these pods. To restore that, add --cluster {cluster} --id latest."
+        )
+
+
+def _unrelated_backups(situation: Situation, cluster: str) -> set[str]:
+    """Returns the clusters that took writes in these pods, and have no ancestor in common with this one."""
+    lineage = {cluster, *situation.ancestors_of(cluster)}
+    written = {backup.cluster for backup in situation.stores.backups if backup.is_local and backup.has_writes}
+    return {other for other in written if lineage.isdisjoint({other, *situation.ancestors_of(other)})}
