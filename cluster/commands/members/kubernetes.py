@@ -19,7 +19,7 @@ from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
 from cluster.commands.group import Group
 from cluster.kubernetes.kubectl import Kubectl
 from cluster.kubernetes.plan import RecoveryError, RecoveryPlan, Rejected, Request, Situation, make_plan
-from cluster.kubernetes.procedure import Procedure, findings_in
+from cluster.kubernetes.procedure import Procedure
 from cluster.kubernetes.volume import OLD_DATA
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import LATEST, Target
@@ -151,7 +151,7 @@ def run(procedure: Procedure, request: Request, *, dry_run: bool, yes: bool) -> 
     _print("Plan", _describe_plan(plan, retained))
     _print("Writes that would be lost", plan.losses or ["none"])
     if drill := procedure.rehearse(plan):
-        _print("The test restore succeeded", findings_in(drill))
+        _print("The test restore succeeded", drill.splitlines())
     if dry_run:
         click.echo("This was a dry run. Nothing was changed.")
         return
