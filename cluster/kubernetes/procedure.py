@@ -10,24 +10,20 @@ A recovery or a restore takes these steps, and a repair only the last two:
     5. Start the members that keep their data.
     6. Replace each lost member, and only then set its data aside. The membership change proves that a
        majority no longer needs that data.
-
-If two runs overlap, the later one takes over. A lock would need a timeout to outlast a killed run, and would
-not stop the commands that it has left running in pods. Instead, a run names itself in the progress record,
-and deletes all other helpers. Data changes only through a helper, and only after a check of that record.
 """
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from cluster.kubernetes.kubectl import REQUEST_SECONDS_MAX, Conflict, Kubectl, NotYet, Object
+from cluster.kubernetes.deployment import POD_SECONDS_MAX, Deployment, describe, is_terminating, node_status
+from cluster.kubernetes.helper_pods import NO_VOLUME, HelperPods
+from cluster.kubernetes.kubectl import REQUEST_SECONDS_MAX, Kubectl, NotYet, Object
 from cluster.kubernetes.plan import (
     Progress,
     RecoveryError,
@@ -38,18 +34,14 @@ from cluster.kubernetes.plan import (
     Volume,
     make_plan,
 )
+from cluster.kubernetes.record import ProgressRecord
 from cluster.kubernetes.volume import OLD_DATA
-from cluster.kubernetes.workload import HELPER_SECONDS_MAX, Call, Operation, Workload, choose_statefulset
+from cluster.kubernetes.workload import Call, Operation, Workload, choose_statefulset
 
-POD_SECONDS_MAX = 600  # to pull an image and start a pod, or to stop one
 NODE_SECONDS_MAX = 3600  # to load or receive the data, as in the chart's startup probe
-QUIET_SECONDS = 20  # A longer wait is explained.
 RESTARTS_MAX = 4  # A node that replaces its lost member restarts once or twice.
-NO_VOLUME = ""  # in place of a pod's name, selects the helper that mounts no member's volume
-_NO_ROOM = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
+_UNSCHEDULABLE = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
 _SPACE_ADVICE = f"If a volume is full, enlarge it, or delete the old data in /var/lib/raftkv/{OLD_DATA}*"
-
-_Result = TypeVar("_Result")
 
 
 class Procedure:
@@ -69,21 +61,27 @@ class Procedure:
         self._token = token
         self._volume_timeout_s = volume_timeout_s
         self._report = report
-        self._run = secrets.token_hex(8)
-        self._helpers: dict[str, tuple[Object, float]] = {}  # with the time of its creation, by member
         self._claims: dict[str, Object] = {}  # as they were last examined, by member
         self._restarts: dict[str, int] = {}  # each pod's count when it was first awaited, by UID
         self.workload = Workload(choose_statefulset(kubectl.get("statefulset"), name))
         self._members = self._read_members()
-        self.progress, self._version = _progress_in(kubectl.get(f"configmap/{self.workload.progress_map}"))
+        self._deployment = Deployment(kubectl, self.workload, report)
+        self._record = ProgressRecord(kubectl, self.workload)
+        self._helpers = HelperPods(self._deployment, self._record)
         if self.workload.needs_token and not token:
             raise Rejected(
                 "the pods have no administrator token (auth.inPods): specify one with --token-file"
             )
 
+    @property
+    def progress(self) -> Progress:
+        return self._record.progress
+
     def report_leftovers(self) -> None:
         """Only reports them, because another run may be active, and nothing is confirmed yet."""
-        if names := [each["metadata"]["name"] for each in self._other_helpers() if not _is_terminating(each)]:
+        if names := [
+            each["metadata"]["name"] for each in self._helpers.of_other_runs() if not is_terminating(each)
+        ]:
             self._report(
                 "The pods of another run count against quotas, and tie volumes to their machines. If that "
                 f"run has ended, delete them: `{self.kubectl_command} delete pod {' '.join(names)}`"
@@ -104,16 +102,18 @@ class Procedure:
         names = [*workload.pods, *spares]
         claims = self._kubectl.get(*(f"persistentvolumeclaim/data-{pod}" for pod in names))
         current = {each["metadata"]["uid"] for each in claims}
-        self._dismiss([pod for pod, claim in self._claims.items() if claim["metadata"]["uid"] not in current])
+        self._helpers.delete(
+            [pod for pod, claim in self._claims.items() if claim["metadata"]["uid"] not in current]
+        )
         self._claims = {each["metadata"]["name"].removeprefix("data-"): each for each in claims}
-        self._create_helper(NO_VOLUME)
-        pods = self._pods()
+        self._helpers.create(NO_VOLUME)
+        pods = self._deployment.pods()
         known = {pod: self._examine_directly(pod, pods.get(pod)) for pod in names}
         for pod in names:
             if known[pod] is None:
-                self._create_helper(pod)
+                self._helpers.create(pod)
         # Once this helper runs, only a member's own volume or machine can keep another from starting.
-        self._helper(NO_VOLUME)
+        self._helpers.wait_until_running(NO_VOLUME)
         volumes = tuple(known[pod] or self._examine_in_helper(pod) for pod in names)
         stores = msgspec.json.decode(self._call(NO_VOLUME, "backups"), type=Stores)
         return Situation(volumes[: len(workload.pods)], volumes[len(workload.pods) :], stores)
@@ -139,13 +139,14 @@ class Procedure:
 
     def execute(self, agreed: RecoveryPlan) -> str:
         """Returns the cluster's ID once every pod is a ready member."""
-        self._take_over()
+        self._record.take_over()
+        self._delete(self._helpers.of_other_runs())
         situation = self.examine()  # The prompt may have waited for hours.
         plan = _covered(agreed, make_plan(situation, agreed.request, self.progress))
         volumes = {each.pod: each for each in situation.volumes}
         if plan.action == "repair":
             if plan.cluster != self.progress.created:
-                self._save(replace(self.progress, stage="begun"))
+                self._record.save(replace(self.progress, stage="begun"))
             self._stop([pod for pod in plan.replaced if _has_files(volumes[pod])])
         else:
             cluster, volumes = self._create_cluster(plan, situation)
@@ -157,20 +158,18 @@ class Procedure:
             self._stop([pod])
             self._change(pod, "clear")
             self._change(pod, "release")
-        self._dismiss(set(self._helpers) - {NO_VOLUME})
+        self._helpers.release_volumes()
         try:
-            self._wait("every pod to be a ready member", partial(self._check_ready, plan), NODE_SECONDS_MAX)
+            self._deployment.wait(
+                "every pod to be a ready member", partial(self._check_ready, plan), NODE_SECONDS_MAX
+            )
         except NotYet as error:
             raise RecoveryError(f"{error}. {_SPACE_ADVICE}") from error
-        self._save(replace(self.progress, stage="finished"))
+        self._record.save(replace(self.progress, stage="finished"))
         return plan.cluster
 
     def close(self) -> None:
-        for helper, _ in self._helpers.values():
-            try:
-                self._kubectl.delete(helper)
-            except RecoveryError as error:
-                self._report(f"delete the pod {helper['metadata']['name']}, which is left over: {error}")
+        self._helpers.close()
 
     def _read_members(self) -> tuple[str, ...]:
         maps = self._kubectl.get(f"configmap/{self.workload.members_map}")
@@ -188,10 +187,10 @@ class Procedure:
         claim = self._claims.get(name)
         if claim is None or not claim["spec"].get("volumeName"):
             return Volume(pod=name, state="unbound")
-        if _is_terminating(claim):
+        if is_terminating(claim):
             if claim["metadata"]["uid"] in self.progress.retained:
                 return Volume(pod=name, state="unusable", problem="an earlier run has deleted its claim")
-            users = [*filter(None, [pod]), *self._helpers_of(name, self._pods())]
+            users = [*filter(None, [pod]), *self._helpers.mounting(name, self._deployment.pods())]
             raise Rejected(
                 f"the claim data-{name} is being deleted, so stopping its pod may erase the PersistentVolume "
                 f"{self.volume_of(name)}. If you need that data, check that its reclaim policy is Retain. "
@@ -199,7 +198,7 @@ class Procedure:
             )
         if pod is not None:
             self.workload.check_version(pod)
-            if "running" in _node_status(pod).get("state", {}):
+            if "running" in node_status(pod).get("state", {}):
                 with suppress(RecoveryError):  # The container may have just exited.
                     reply = self._kubectl.run_agent(name, self._encode("ask", name), REQUEST_SECONDS_MAX)
                     volume: Volume | None = msgspec.json.decode(reply, type=Volume | None)
@@ -207,14 +206,16 @@ class Procedure:
         return None
 
     def _examine_in_helper(self, pod: str) -> Volume:
-        _, created_at = self._helpers[pod]
         try:
-            self._helper(pod, created_at + self._volume_timeout_s - self._kubectl.now_s())
+            self._helpers.wait_until_running(pod, self._volume_timeout_s - self._helpers.age_s(pod))
         except NotYet:
-            helper = self._current_helper(pod)
-            if self._machine_of(pod) not in ("", helper["spec"].get("nodeName")):  # The volume has moved.
-                self._dismiss([pod])
-                self._create_helper(pod)
+            helper = self._helpers.read(pod)
+            if self._helpers.machine_of(pod) not in (
+                "",
+                helper["spec"].get("nodeName"),
+            ):  # The volume has moved.
+                self._helpers.delete([pod])
+                self._helpers.create(pod)
                 return self._examine_in_helper(pod)
             if helper["spec"].get("nodeName") and not helper["status"].get("containerStatuses"):
                 machine = helper["spec"]["nodeName"]
@@ -222,50 +223,41 @@ class Procedure:
                     f"the machine {machine} does not respond, and {pod} may still be running there. Bring it "
                     f"back, or make sure that it is powered off and run `kubectl delete node {machine}`"
                 ) from None
-            if pod in self.workload.pods and any(each in _describe(helper) for each in _NO_ROOM):
+            if pod in self.workload.pods and any(each in describe(helper) for each in _UNSCHEDULABLE):
                 raise Rejected(
                     f"the volume of {pod} may be intact, but no pod can be scheduled to examine it: "
-                    f"{_describe(helper)}\nUncordon its machine, or make room there. If the volume is lost, "
+                    f"{describe(helper)}\nUncordon its machine, or make room there. If the volume is lost, "
                     f"set the reclaim policy of the PersistentVolume {self.volume_of(pod)} to Retain, and "
                     f"run `{self.kubectl_command} delete pvc/data-{pod} pod/{pod}`"
                 ) from None
             # A pod's network is created only after its volumes are mounted.
             if not helper["status"].get("podIP"):
-                return Volume(pod=pod, state="unusable", problem=f"it can't be mounted: {_describe(helper)}")
-        reply = self._wait(f"the state of {pod}", partial(self._call, pod, "examine"), NODE_SECONDS_MAX)
-        return msgspec.json.decode(reply, type=Volume)
-
-    def _take_over(self) -> None:
-        progress = replace(self.progress, run=self._run)
-        self._save(
-            replace(progress, stage="begun", retained={}) if progress.stage == "finished" else progress
+                return Volume(pod=pod, state="unusable", problem=f"it can't be mounted: {describe(helper)}")
+        reply = self._deployment.wait(
+            f"the state of {pod}", partial(self._call, pod, "examine"), NODE_SECONDS_MAX
         )
-        self._delete(self._other_helpers())
-
-    def _other_helpers(self) -> list[Object]:
-        own = {helper["metadata"]["name"] for helper, _ in self._helpers.values()}
-        return [
-            each for name, each in self._pods().items() if self.workload.is_helper(each) and name not in own
-        ]
+        return msgspec.json.decode(reply, type=Volume)
 
     def _create_cluster(self, plan: RecoveryPlan, before: Situation) -> tuple[str, dict[str, Volume]]:
         """Returns the ID of the committed cluster, and the state of the stopped members."""
         usable = [each.pod for each in before.volumes if each.is_usable]
         if (self.progress.request, self.progress.source) != (plan.request, plan.cluster):
-            self._save(
-                Progress(self._run, "begun", plan.request, plan.cluster, retained=self.progress.retained)
+            self._record.save(
+                Progress(
+                    self.progress.run, "begun", plan.request, plan.cluster, retained=self.progress.retained
+                )
             )
         if plan.seed not in usable:
             if plan.seed in plan.new_claims:
                 self._replace_claim(plan.seed)
-            self._wait(
+            self._deployment.wait(
                 f"a volume for {plan.seed}", partial(self._check_scheduled, plan.seed), POD_SECONDS_MAX
             )
             usable.append(plan.seed)
         try:
             self._stop(usable)
             log_end = self.examine().log_end_of(plan.cluster) if plan.request.point else (0, 0)
-            self._save(replace(self.progress, stage="stopped", created="", log_end=log_end))
+            self._record.save(replace(self.progress, stage="stopped", created="", log_end=log_end))
             self._report(f"writing the new cluster on the volume of {plan.seed}")
             cluster, output = msgspec.json.decode(
                 self._change(plan.seed, "build", plan=plan), type=tuple[str, str]
@@ -282,13 +274,13 @@ class Procedure:
             # The holds of an earlier run may be what keeps two clusters apart.
             if not any(each.is_held for each in before.volumes):
                 with suppress(RecoveryError):
-                    self._save(replace(self.progress, stage="begun"))
+                    self._record.save(replace(self.progress, stage="begun"))
                     self._start([Volume(pod=pod, state="stopped", is_held=True) for pod in usable])
                     self._report("the members are starting again with their previous data")
             raise
         for pod in latest.new_claims:
             self._replace_claim(pod)
-        self._save(replace(self.progress, created=cluster))
+        self._record.save(replace(self.progress, created=cluster))
         self._change(plan.seed, "commit")
         return cluster, {each.pod: each for each in stopped.volumes}
 
@@ -296,24 +288,28 @@ class Procedure:
         if not names:
             return
         self._report(f"stopping {', '.join(names)}")
-        for step in (self._create_helper, self._helper, partial(self._change, operation="hold")):
+        for step in (
+            self._helpers.create,
+            self._helpers.wait_until_running,
+            partial(self._change, operation="hold"),
+        ):
             for name in names:
                 step(name)
-        self._delete([pod for name, pod in self._pods().items() if name in names])
+        self._delete([pod for name, pod in self._deployment.pods().items() if name in names])
 
     def _start(self, volumes: Sequence[Volume]) -> None:
         for volume in volumes:
             self._report(f"starting {volume.pod}")
             if volume.is_held:
                 self._change(volume.pod, "release")
-        self._dismiss([each.pod for each in volumes])  # A helper ties the volume to its machine.
+        self._helpers.delete([each.pod for each in volumes])  # A helper ties the volume to its machine.
         # A new pod starts immediately, while the kubelet delays a restart for up to five minutes.
         names = [each.pod for each in volumes if each.state not in ("serving", "leaderless")]
         self._delete(
             [
                 pod
-                for name, pod in self._pods().items()
-                if name in names and not _node_status(pod).get("started")
+                for name, pod in self._deployment.pods().items()
+                if name in names and not node_status(pod).get("started")
             ]
         )
 
@@ -327,7 +323,7 @@ class Procedure:
             self._change(NO_VOLUME, "replace" if loses_data else "admit", member=pod, plan=plan)
 
         self._report(f"replacing the member {pod}")
-        self._wait(f"the cluster to admit {pod}", admit, NODE_SECONDS_MAX)
+        self._deployment.wait(f"the cluster to admit {pod}", admit, NODE_SECONDS_MAX)
         if pod in plan.new_claims:
             self._replace_claim(pod)
             return
@@ -339,11 +335,11 @@ class Procedure:
         self._report(
             f"retaining the PersistentVolume {self.volume_of(pod)}, and replacing the claim data-{pod}"
         )
-        self._dismiss([pod])
-        self._check_in_charge()
+        self._helpers.delete([pod])
+        self._record.check_ownership()
         self._kubectl.retain(self.volume_of(pod))
         retained = {self._claims[pod]["metadata"]["uid"]: self.volume_of(pod)}
-        self._save(replace(self.progress, retained=self.progress.retained | retained))
+        self._record.save(replace(self.progress, retained=self.progress.retained | retained))
         claim = self._claims.pop(pod)
         self._kubectl.delete(claim)  # From now on, no new pod can mount it.
         self._delete([*self._kubectl.get(f"pod/{pod}"), claim])
@@ -352,170 +348,54 @@ class Procedure:
             self._delete(self._kubectl.get(f"pod/{pod}"))
 
     def _check_scheduled(self, name: str) -> None:
-        pod = self._pods().get(name)
+        pod = self._deployment.pods().get(name)
         if pod is None or not pod["spec"].get("nodeName"):
-            raise NotYet(_describe(pod))
+            raise NotYet(describe(pod))
 
     def _check_running(self, names: Sequence[str], *, needs_all: bool) -> None:
         """Raises NotYet until one or all of the pods are ready, and RecoveryError if one keeps failing."""
-        self._check_in_charge()
-        pods = self._pods()
-        waiting = {
-            name: pods.get(name) for name in names if not _node_status(pods.get(name, {})).get("ready")
-        }
+        self._record.check_ownership()
+        pods = self._deployment.pods()
+        waiting = {name: pods.get(name) for name in names if not node_status(pods.get(name, {})).get("ready")}
         if not waiting or (len(waiting) < len(names) and not needs_all):
             return
         for name, pod in waiting.items():
-            restarts = _node_status(pod or {}).get("restartCount", 0)
+            restarts = node_status(pod or {}).get("restartCount", 0)
             if pod and restarts - self._restarts.setdefault(pod["metadata"]["uid"], restarts) >= RESTARTS_MAX:
                 raise RecoveryError(
                     f"{name} keeps exiting: see `{self.kubectl_command} logs {name}`. "
                     f"If its data is the cause, run `raftkv member remove {name}` to have it replaced, or "
                     f"restore the backup with --id latest. {_SPACE_ADVICE}"
                 )
-        raise NotYet("; ".join(f"{name}: {_describe(pod)}" for name, pod in waiting.items()))
+        raise NotYet("; ".join(f"{name}: {describe(pod)}" for name, pod in waiting.items()))
 
     def _check_ready(self, plan: RecoveryPlan) -> None:
         self._check_running(self.workload.pods, needs_all=True)
         if pending := msgspec.json.decode(self._call(NO_VOLUME, "pending", plan=plan), type=list[str]):
             raise NotYet(f"{', '.join(pending)} can't vote yet")
 
-    def _save(self, progress: Progress) -> None:
-        try:
-            saved = self._kubectl.save(self.workload.progress_manifest(progress, self._version))
-        except Conflict as error:
-            self._check_in_charge()
-            raise RecoveryError(f"the progress can't be saved: {error}") from error
-        self.progress, self._version = _progress_in([saved])
-
-    def _check_in_charge(self) -> None:
-        workload = self.workload
-        found = self._kubectl.get(f"statefulset/{workload.name}", f"configmap/{workload.progress_map}")
-        progress, version = _progress_in(found)
-        if version and (progress.run, progress.stage) != (self.progress.run, self.progress.stage):
-            raise RecoveryError("another run of this command has taken over. Let it finish")
-        if self._version and not version:
-            raise RecoveryError(
-                f"the ConfigMap {workload.progress_map} was deleted. {workload.suspend_advice}"
-            )
-        if not any(each.get("spec") == workload.statefulset["spec"] for each in found):
-            raise RecoveryError(f"the StatefulSet was changed during the recovery. {workload.suspend_advice}")
-
     def _change(
         self, pod: str, operation: Operation, *, member: str = "", plan: RecoveryPlan | None = None
     ) -> str:
-        self._create_helper(pod)  # It must exist before the check, so that a run that takes over finds it.
-        self._check_in_charge()
+        self._helpers.create(pod)  # It must exist before the check, so that a run that takes over finds it.
+        self._record.check_ownership()
         return self._call(pod, operation, member=member, plan=plan)
 
     def _call(
         self, pod: str, operation: Operation, *, member: str = "", plan: RecoveryPlan | None = None
     ) -> str:
-        helper = self._helper(pod)
-        try:
-            return self._kubectl.run_agent(
-                helper, self._encode(operation, member or pod, plan), HELPER_SECONDS_MAX
-            )
-        except RecoveryError:
-            self._current_helper(pod)  # If it is gone, that is the better explanation.
-            raise
+        return self._helpers.run_agent(pod, self._encode(operation, member or pod, plan))
 
     def _encode(self, operation: Operation, pod: str, plan: RecoveryPlan | None = None) -> str:
         return msgspec.json.encode(
             Call(operation, pod, self._members, self.workload.mirror, self._token, plan)
         ).decode()
 
-    def _create_helper(self, pod: str) -> None:
-        if pod in self._helpers:
-            return
-        try:
-            helper = self._kubectl.save(
-                self.workload.helper_manifest(pod, self._machine_of(pod) if pod else "")
-            )
-        except RecoveryError as error:
-            if pod or "forbidden" not in str(error):
-                raise
-            # A LimitRange or a quota may allow no more, and only a large drill needs more.
-            self._report(f"retrying with the memory limit of a member: {error}")
-            helper = self._kubectl.save(self.workload.helper_manifest(pod, "", memory_factor=1))
-        self._helpers[pod] = helper, self._kubectl.now_s()
-
-    def _machine_of(self, pod: str) -> str:
-        """An earlier run's helper may keep the volume attached to a machine that the pod has left."""
-        pods = self._pods()
-        users = [each for each in self._helpers_of(pod, pods) if each["status"]["phase"] == "Running"]
-        return next((each["spec"].get("nodeName", "") for each in (*users, pods.get(pod)) if each), "")
-
-    def _helpers_of(self, pod: str, pods: dict[str, Object]) -> list[Object]:
-        helpers = filter(self.workload.is_helper, pods.values())
-        return [each for each in helpers if each["metadata"]["annotations"]["raftkv/volume-of"] == pod]
-
-    def _helper(self, pod: str, seconds_max: float = POD_SECONDS_MAX) -> str:
-        """Returns the helper's name once it runs."""
-        helper, created_at = self._helpers[pod]
-
-        def running() -> Object:
-            current = self._current_helper(pod)
-            if current["status"]["phase"] != "Running":
-                raise NotYet(_describe(current))
-            return current
-
-        name: str = helper["metadata"]["name"]
-        if helper["status"]["phase"] != "Running":
-            purpose = f"mount the volume of {pod}" if pod else "start"
-            self._helpers[pod] = self._wait(f"the pod {name} to {purpose}", running, seconds_max), created_at
-        return name
-
-    def _current_helper(self, pod: str) -> Object:
-        name = self._helpers[pod][0]["metadata"]["name"]
-        found = self._kubectl.get(f"pod/{name}")
-        if not found or _is_terminating(found[0]):
-            self._check_in_charge()
-            raise RecoveryError(f"the command's pod {name} was deleted. {self.workload.suspend_advice}")
-        if found[0]["status"]["phase"] in ("Failed", "Succeeded"):
-            raise RecoveryError(f"the command's pod {name} has ended: {_describe(found[0])}")
-        return found[0]
-
-    def _dismiss(self, pods: Collection[str]) -> None:
-        for pod in sorted(self._helpers.keys() & pods):
-            self._kubectl.delete(self._helpers[pod][0])
-            del self._helpers[pod]
-
-    def _pods(self) -> dict[str, Object]:
-        return {each["metadata"]["name"]: each for each in self._kubectl.select("pod", self.workload.labels)}
-
     def _delete(self, objects: Sequence[Object]) -> None:
-        """Waits until they are gone. It never forces a deletion, so a pod's processes have then ended."""
-        if not objects:
-            return
-        names = {
-            each["metadata"]["uid"]: f"{each['kind'].lower()}/{each['metadata']['name']}" for each in objects
-        }
-
-        def check_gone() -> None:
-            current = {each["metadata"]["uid"] for each in self._kubectl.get(*names.values())}
-            if left := [name for uid, name in names.items() if uid in current]:
-                raise NotYet(f"{', '.join(left)} is terminating. If its machine is lost, delete that node")
-
-        for each in objects:
-            self._check_in_charge()
-            self._kubectl.delete(each)
-        self._wait("a deletion", check_gone, POD_SECONDS_MAX)
-
-    def _wait(self, goal: str, attempt: Callable[[], _Result], seconds_max: float) -> _Result:
-        """Repeats `attempt` while it raises NotYet."""
-        started_at, reported = self._kubectl.now_s(), ""
-        while True:
-            try:
-                return attempt()
-            except NotYet as reason:
-                waited_s = self._kubectl.now_s() - started_at
-                if waited_s >= seconds_max:
-                    raise NotYet(f"timed out waiting for {goal}: {reason}") from reason
-                if waited_s > QUIET_SECONDS and reported != str(reason):
-                    reported = str(reason)
-                    self._report(f"waiting up to {seconds_max - waited_s:.0f} s for {goal}: {reason}")
-            self._kubectl.pause()
+        for manifest in objects:
+            self._record.check_ownership()
+            self._kubectl.delete(manifest)
+        self._deployment.wait_until_gone(objects)
 
 
 def _covered(agreed: RecoveryPlan, latest: RecoveryPlan) -> RecoveryPlan:
@@ -524,42 +404,5 @@ def _covered(agreed: RecoveryPlan, latest: RecoveryPlan) -> RecoveryPlan:
     return latest
 
 
-def _progress_in(objects: Sequence[Object]) -> tuple[Progress, str]:
-    """Also returns the version of the ConfigMap, or "" if there is none."""
-    for each in objects:
-        if each["kind"] == "ConfigMap":
-            try:
-                return msgspec.json.decode(each["data"]["progress"], type=Progress), each["metadata"][
-                    "resourceVersion"
-                ]
-            except (KeyError, msgspec.DecodeError):
-                raise Rejected(
-                    f"the ConfigMap {each['metadata']['name']} is not a progress record: rename it"
-                ) from None
-    return Progress(), ""
-
-
 def _has_files(volume: Volume) -> bool:
     return volume.is_usable and volume.state != "empty"
-
-
-def _is_terminating(manifest: Object) -> bool:
-    return "deletionTimestamp" in manifest["metadata"]
-
-
-def _node_status(pod: Object) -> Object:
-    return next(
-        (each for each in pod.get("status", {}).get("containerStatuses", ()) if each["name"] == "raftkv"), {}
-    )
-
-
-def _describe(pod: Object | None) -> str:
-    """Returns Kubernetes' reason why a pod is not ready."""
-    if pod is None:
-        return "the pod does not exist"
-    status = pod["status"]
-    unmet = [each for each in status.get("conditions", ()) if each["status"] == "False"]
-    details = (status, *_node_status(pod).get("state", {}).values(), *unmet)
-    return str(
-        next(filter(None, (each.get("message") or each.get("reason") for each in details)), status["phase"])
-    )

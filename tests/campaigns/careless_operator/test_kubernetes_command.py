@@ -13,6 +13,7 @@ from click.testing import CliRunner
 
 from cluster.commands.members import kubernetes as command
 from cluster.kubernetes import agent, plan
+from cluster.kubernetes.helper_pods import HelperPods
 from cluster.kubernetes.plan import RecoveryError, Rejected, Request
 from cluster.kubernetes.procedure import Procedure
 from cluster.kubernetes.workload import Workload
@@ -202,7 +203,7 @@ def test_the_lost_majority_returns_at_every_step_until_the_new_cluster_is_writte
 def test_the_campaign_finds_a_planted_bug(monkeypatch, violation, disaster, owner, name, bug):
     world, request = strike(disaster)
     monkeypatch.setattr(owner, name, bug)
-    monkeypatch.setattr(Procedure, "_helpers_of", lambda *_: [])
+    monkeypatch.setattr(HelperPods, "mounting", lambda *_: [])
     with pytest.raises(Violation) as found:
         recover(world, request)
     assert found.value.kind == violation

@@ -1,0 +1,77 @@
+"""Observes the live objects of one StatefulSet, and waits for them to change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from cluster.kubernetes.kubectl import Kubectl, NotYet, Object
+from cluster.kubernetes.workload import Workload
+
+POD_SECONDS_MAX = 600  # to pull an image and start a pod, or to stop one
+QUIET_SECONDS = 20  # A longer wait is explained.
+
+_Result = TypeVar("_Result")
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    kubectl: Kubectl
+    workload: Workload
+    report: Callable[[str], None]
+
+    def pods(self) -> dict[str, Object]:
+        """Returns the members' pods and the helpers of all runs, by name."""
+        return {pod["metadata"]["name"]: pod for pod in self.kubectl.select("pod", self.workload.labels)}
+
+    def wait_until_gone(self, objects: Sequence[Object]) -> None:
+        """No deletion is ever forced, so the processes of a pod that is gone have ended."""
+        names = {
+            each["metadata"]["uid"]: f"{each['kind'].lower()}/{each['metadata']['name']}" for each in objects
+        }
+
+        def check_gone() -> None:
+            current = {each["metadata"]["uid"] for each in self.kubectl.get(*names.values())}
+            if left := [name for uid, name in names.items() if uid in current]:
+                raise NotYet(f"{', '.join(left)} is terminating. If its machine is lost, delete that node")
+
+        if names:
+            self.wait("a deletion", check_gone, POD_SECONDS_MAX)
+
+    def wait(self, goal: str, attempt: Callable[[], _Result], seconds_max: float) -> _Result:
+        """Repeats `attempt` while it raises NotYet."""
+        started_at, reported = self.kubectl.now_s(), ""
+        while True:
+            try:
+                return attempt()
+            except NotYet as reason:
+                waited_s = self.kubectl.now_s() - started_at
+                if waited_s >= seconds_max:
+                    raise NotYet(f"timed out waiting for {goal}: {reason}") from reason
+                if waited_s > QUIET_SECONDS and reported != str(reason):
+                    reported = str(reason)
+                    self.report(f"waiting up to {seconds_max - waited_s:.0f} s for {goal}: {reason}")
+            self.kubectl.pause()
+
+
+def is_terminating(manifest: Object) -> bool:
+    return "deletionTimestamp" in manifest["metadata"]
+
+
+def node_status(pod: Object) -> Object:
+    return next(
+        (each for each in pod.get("status", {}).get("containerStatuses", ()) if each["name"] == "raftkv"), {}
+    )
+
+
+def describe(pod: Object | None) -> str:
+    """Returns Kubernetes' reason why a pod is not ready."""
+    if pod is None:
+        return "the pod does not exist"
+    status = pod["status"]
+    unmet = [each for each in status.get("conditions", ()) if each["status"] == "False"]
+    details = (status, *node_status(pod).get("state", {}).values(), *unmet)
+    return str(
+        next(filter(None, (each.get("message") or each.get("reason") for each in details)), status["phase"])
+    )
