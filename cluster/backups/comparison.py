@@ -177,16 +177,6 @@ class RevertPlan:
     def skip(self, key: Key, reason: str) -> None:
         self.skipped.append((key, reason))
 
-    def keep(self, destinations: Iterable[Key], reason: str) -> None:
-        """Withdraws the writes to these destinations of renames, and the writes that depend on them."""
-        kept = {key for first in destinations for key in _take_chain(self.renames, first)}
-        for write in self.writes:
-            if write.key in kept:
-                self.counts["deleted" if write.is_deletion else "changed"] -= 1
-                self.skip(write.key, reason)
-        self.writes = [write for write in self.writes if write.key not in kept]
-        self.examples = [each for each in self.examples if each.key not in kept]
-
     def phases(self, *, deleting_last: bool) -> Phases:
         """Orders the writes. Without `deleting_last`, deletions free their space before it is needed.
 

@@ -10,13 +10,13 @@ import subprocess
 import sys
 import threading
 from random import Random
-from unittest.mock import Mock
 
 import pytest
 
 from cluster.commands.keys import interrupts
+from cluster.commands.keys.undo_command import UndoReport
+from raftkv.client import SyncClient
 from raftkv.embedded import Node
-from raftkv.errors import ValueLost
 from tests.cluster.commands import run_text
 from tests.commands.test_revert import compact, suggestion
 from tests.support.seeds import seeds
@@ -95,34 +95,45 @@ def write_randomly(client, random: Random, count: int, ttls=(None,)) -> set[str]
         "revert --all --to-revision {revision} --yes",
     ],
 )
-def test_an_undo_restores_exactly_the_keys_that_nobody_else_wrote(client, tmp_path, command, seed) -> None:
+def test_an_undo_restores_exactly_the_keys_that_nobody_else_wrote(
+    client, monkeypatch, tmp_path, command, seed
+) -> None:
     random, file = Random(f"{command} {seed}"), tmp_path / "in.json"
     write_randomly(client, random, random.randrange(12))
     revision = client.put("a/first", "1").revision
     client.put("a/second", "2")
     write_randomly(client, random, random.randrange(24), ttls=(None, 1000))
-    file.write_text(json.dumps({str(name): "new" for name in range(random.randrange(1, 12))}))
-    before = state(client)
-    undo = undo_of(*command.format(file=file, revision=revision).split())
+    values = {str(name): random.choice(["", "1", "2"]) for name in range(random.randrange(12))}
+    file.write_text(json.dumps(values | {"new": "1"}))
+    before, others, record = state(client), set(), UndoReport.__call__
+
+    def interleave(report: UndoReport, revision: int) -> None:
+        record(report, revision)
+        if random.random() < 0.5:
+            others.add(key := f"b/other{random.randrange(3)}")
+            other_client.put(key, random.choice(["", "1"]))
+
+    with monkeypatch.context() as patch, SyncClient(client.endpoints, timeout_s=100) as other_client:
+        patch.setattr(UndoReport, "__call__", interleave)
+        undo = undo_of(*command.format(file=file, revision=revision).split())
     written = state(client)
-    others = write_randomly(client, random, random.randrange(10))
+    others |= write_randomly(client, random, random.randrange(10))
     meanwhile = state(client)
     theirs = [item for item in client.list() if item.key in others]
 
+    moved = {key: f"b/{key[2:]}" for key in before.keys() - written.keys() if command.startswith("mv")}
+    # A TTL ends with its last key.
+    leases = {None} | {lease for _, _, lease in meanwhile.values()}
+    expired = {key for key, (_, _, lease) in before.items() if lease not in leases}
+    reverted = {key for key in written.keys() - others - expired if written[key] != before.get(key)}
+    taken = {key for key in others & moved.keys() if meanwhile.get(key, ())[:2] != before[key][:2]}
+    if any(moved[key] in reverted for key in taken):
+        assert (run_text(*undo).returncode, state(client)) == (2, meanwhile)
+        undo.append("--force")
     assert run_text(*undo).returncode == 0
     assert [item for item in client.list() if item.key in others] == theirs
     after = state(client)
-    # A TTL ends with its last key, and a moved value stays where it is if its old name is taken.
-    leases = {None} | {lease for _, _, lease in meanwhile.values()}
-    expired = {key for key, (_, _, lease) in before.items() if lease not in leases}
-    taken = {
-        key for key in others & before.keys() - written.keys() if after.get(key, ())[:2] != before[key][:2]
-    }
-    stranded = {key for key in written if written[key] in map(before.get, taken)}
-    if command.startswith("mv"):
-        stranded = {f"b/{key[2:]}" for key in taken}
-        assert all(after.get(key) == meanwhile.get(key) for key in stranded)
-    assert {key for key in before | after if before.get(key) != after.get(key)} <= others | expired | stranded
+    assert {key for key in before | after if before.get(key) != after.get(key)} <= others | expired
     assert run_text(*undo).stdout.startswith("written 0")
 
 
@@ -261,14 +272,14 @@ def test_the_undo_after_ctrl_c_includes_the_writes_in_flight(
 
 @pytest.mark.parametrize("value", [b"small", LARGE], ids=["small", "large"])
 @pytest.mark.parametrize("overwrites", [False, True])
-def test_one_side_of_a_move_is_undone_only_with_consent(client, value, overwrites) -> None:
+def test_one_side_of_a_named_move_is_undone_only_with_consent(client, value, overwrites) -> None:
     if overwrites:
         client.put("b/new", "stale")
     without = state(client)
     client.put("a/old", value)
-    words = (*undo_of("mv", "a/old", "b/new", "--overwrite")[:4], "--yes", "b/new")
+    words = (*undo_of("mv", "a/old", "b/new", "--overwrite")[:-2], "--yes", "b/new")
     moved, refused = state(client), run_text(*words)
-    assert (refused.returncode, "such as a/old" in refused.stderr, state(client)) == (2, True, moved)
+    assert (refused.returncode, "'a/old'" in refused.stderr, state(client)) == (2, True, moved)
     assert (run_text(*words, "--force").returncode, state(client)) == (0, without)
 
 
@@ -287,53 +298,63 @@ def test_a_large_move_of_keys_with_a_ttl_onto_other_keys_is_undone(client, force
     assert state(client) == before
 
 
-@pytest.mark.parametrize("kind", ["earlier", "concurrent", "to-revision"])
-def test_a_moved_value_stays_if_its_source_is_taken(client, monkeypatch, kind) -> None:
-    before, revision = fill(client, 6), client.revision()
-    words = undo_of("mv", "--prefix", "a/", "b/")
-    if kind == "earlier":
-        client.put("a/3", "theirs")
-    if kind == "to-revision":
-        words[2:] = ["--all", f"--to-revision={revision}"]
+def test_a_moved_value_stays_if_its_source_is_taken_during_the_undo(client, monkeypatch) -> None:
+    before, words = fill(client, 6), undo_of("mv", "--prefix", "a/", "b/")
     monkeypatch.setattr(
         "cluster.commands.keys.reverting.confirm", lambda *_, yes: client.put("a/3", "theirs")
     )
     done = run_text(*words)
-    assert (done.returncode, done.stdout) == (
-        0 if kind == "earlier" else 4,
-        "written 10  left_alone 2  refused 0\n",
-    )
+    assert (done.returncode, done.stdout) == (4, "written 10  left_alone 2  refused 0\n")
     assert (state(client).keys(), client.get("b/3").value) == ({*before, "b/3"}, b"3")
 
 
-def test_a_value_is_followed_through_several_moves(client) -> None:
-    before = fill(client, 2)
-    revisions = [client.move(*names).revision for names in (("a/0", "x"), ("x", "y"), ("a/1", "a/0"))]
-    words = ("kv", "revert", "--all", "--undo", ",".join(map(str, revisions)))
-    client.put("a/1", "theirs")
-    assert run_text(*words).stdout == "written 0  left_alone 3  refused 0\n"
+@pytest.mark.parametrize("count", [2, 6])
+@pytest.mark.parametrize("names_move", [False, True])
+def test_a_promotion_is_undone_completely_or_not_at_all(client, count, names_move) -> None:
+    for number in range(count):
+        client.put(f"b/{number}", "old")
+    before, words = fill(client, count), undo_of("mv", "--prefix", "a/", "b/", "--overwrite")
+    client.put("a/1", "staged")
+    staged = state(client)
+    for option in ("--dry-run", "--yes"):
+        refused = run_text(*words, option)
+        assert (refused.returncode, "--force" in refused.stderr, state(client)) == (2, True, staged)
+    done = run_text(*words, "--force") if names_move else run_text(*words[:4], "--all")
+    assert (done.returncode, state(client)) == (0, before | {"a/1": staged["a/1"]})
+
+
+def test_a_move_needs_no_consent_if_its_source_has_the_value_again(client) -> None:
+    before, words = fill(client, 2), undo_of("mv", "--prefix", "a/", "b/")
     client.put("a/1", "1")
     assert (run_text(*words).returncode, state(client)) == (0, before)
 
 
+@pytest.mark.parametrize("names", [("a", "ab"), ("ab", "a"), ("--all", "-y")])
+def test_a_move_between_awkward_names_is_undone_and_redone(client, names) -> None:
+    for name in names:
+        client.put(name, name)
+    before, words = state(client), undo_of("mv", "--overwrite", "--", *names)
+    moved, redo = state(client), suggestion(run_text(*words).stderr)
+    assert state(client) == before
+    assert (run_text(*redo).returncode, state(client)) == (0, moved)
+
+
+@pytest.mark.parametrize("keys", ["maintenance", "--all"])
+def test_equal_values_are_not_a_move(client, keys) -> None:
+    client.put("maintenance", "false")
+    client.put("tls", "true")
+    sync = client.txn(success=[{"put": {"key": "maintenance", "value": "true"}}, {"delete": {"key": "tls"}}])
+    client.put("tls", "required")
+    done = run_text("kv", "revert", f"--undo={sync.revision}", keys)
+    assert (done.returncode, client.get("maintenance").value) == (0, b"false")
+
+
 def test_the_undo_of_an_interrupted_move_spares_the_value_once_the_move_is_complete(client) -> None:
     client.put("a/0", LARGE)
-    upload = client.copy("a/0", "b/0").revision
+    words = ("kv", "revert", "--all", f"--undo={client.copy('a/0', 'b/0').revision}", "--moved", "a/", "b/")
+    assert run_text(*words, "--dry-run").returncode == 0
     client.move("a/0", "b/0")
-    run_text("kv", "revert", "--all", f"--undo={upload}")
-    assert client.get("b/0").value == LARGE
-
-
-def test_the_undo_of_a_copy_warns_while_its_source_is_deleted(client) -> None:
-    fill(client, 2)
-    words = undo_of("cp", "a/0", "copy")
-    client.delete("a/1")
-    assert "warning" not in run_text(*words, "--dry-run").stderr
-    client.delete("a/0")
-    warned = run_text(*words, "--dry-run")
-    assert (warned.returncode, "'copy' has the value of 'a/0'" in warned.stderr) == (0, True)
-    client.put("a/0", "0")
-    assert ("warning" in run_text(*words).stderr, [*state(client)]) == (False, ["a/0"])
+    assert (run_text(*words).returncode, client.get("b/0").value) == (2, LARGE)
 
 
 def test_a_move_is_undone_at_a_full_quota(client) -> None:
@@ -345,49 +366,29 @@ def test_a_move_is_undone_at_a_full_quota(client) -> None:
     assert state(client) == before
 
 
-def test_a_revert_to_a_revision_warns_about_one_side_of_a_move(client) -> None:
-    words = ("kv", "revert", "--dry-run", f"--to-revision={client.put('a/0', 'x').revision}")
-    client.move("a/0", "b/0")
-    assert "such as a/0" in run_text(*words, "b/0").stderr
-    assert "warning" not in run_text(*words, "--all").stderr
+@pytest.mark.parametrize(
+    "command",
+    [
+        "kv revert --undo {move}",
+        "kv revert --to-revision {before}",
+        "kv revert --to-revision {before} --force",
+        "backup revert --to-revision {before} --from {store}",
+    ],
+)
+def test_a_plain_revert_discards_a_moved_value_and_prints_its_own_undo(client, store, command) -> None:
+    client.put("live", "old")
+    before = client.put("draft", "new").revision
+    if command.startswith("backup"):
+        assert run_text("backup", "create").returncode == 0
+    move = client.move("draft", "live", existing="overwrite").revision
+    done = run_text(*command.format(move=move, before=before, store=store).split(), "live")
+    assert (done.returncode, client.get("live").value) == (0, b"old")
+    assert (run_text(*suggestion(done.stderr)).returncode, client.get("live").value) == (0, b"new")
 
 
-@pytest.mark.parametrize("consent", ["--yes", "--force"])
-def test_a_script_reverts_the_only_copy_to_a_revision_only_with_consent(client, consent) -> None:
-    words = ("kv", "revert", "--all", f"--to-revision={client.put('a/0', 'x').revision}")
-    client.move("a/0", "b/0")
-    client.put("a/0", "the revert skips this key", ttl_s=1000)
-    moved, refused = state(client), run_text(*words)
-    assert (refused.returncode, "only copy" in refused.stderr, state(client)) == (2, True, moved)
-    assert (run_text(*words, consent).returncode, "b/0" in state(client)) == (0, False)
-
-
-@pytest.mark.parametrize("checkpoint", ["live", "draft"])
-def test_a_script_rolls_back_a_value_that_was_published_by_a_move(client, checkpoint) -> None:
-    revisions = {key: client.put(key, key).revision for key in ("live", "draft")}
-    run_text("kv", "mv", "draft", "live", "--overwrite")
-    done = run_text("kv", "revert", "live", f"--to-revision={revisions[checkpoint]}")
-    assert (done.returncode, "only copy" in done.stderr, client.get("live").value) == (0, True, b"live")
-
-
-def test_a_revert_reports_a_failed_search_for_moves(client, monkeypatch) -> None:
-    revision = client.put("a/0", "x").revision
-    client.move("a/0", "b/0")
-    monkeypatch.setattr("cluster.commands.keys.renames.replay", Mock(side_effect=TimeoutError))
-    done = run_text("kv", "revert", "b/0", f"--to-revision={revision}")
-    assert (done.returncode, "could not check" in done.stderr, state(client)) == (0, True, {})
-
-
-def test_a_revert_from_a_backup_protects_a_moved_value(client, store, monkeypatch) -> None:
-    words = ("backup", "revert", "--from", store, f"--to-revision={client.put('a/0', 'x').revision}")
-    assert run_text("backup", "create").returncode == 0
-    client.move("a/0", "b/0")
-    assert "such as a/0" in run_text(*words, "b/0", "--dry-run").stderr
-    with monkeypatch.context() as patch:
-        lost = ValueLost("no such object", reason="missing")
-        patch.setattr("cluster.commands.backups.revert.Backup.read", Mock(side_effect=lost))
-        assert (run_text(*words, "--all").returncode, [*state(client)]) == (4, ["b/0"])
-    assert (run_text(*words, "--all").returncode, [*state(client)]) == (0, ["a/0"])
+def test_only_an_undo_can_name_a_move(client) -> None:
+    done = run_text("kv", "revert", "--all", "--to-revision=1", "--moved", "a", "b")
+    assert (done.returncode, "--moved needs --undo" in done.stderr) == (2, True)
 
 
 def test_the_move_of_a_large_value_is_reverted_to_a_revision_at_a_full_quota(client) -> None:
@@ -409,14 +410,15 @@ def test_the_move_of_a_large_value_is_reverted_to_a_revision_at_a_full_quota(cli
         "revert --all --to-revision {revision}",
     ],
 )
-def test_a_script_gets_the_undo_in_its_log_and_in_json(client, monkeypatch, tmp_path, command) -> None:
+@pytest.mark.parametrize("output", [(), ("-o", "json")], ids=["log", "json"])
+def test_a_script_gets_the_undo_once(client, monkeypatch, tmp_path, command, output) -> None:
     monkeypatch.setattr("cluster.commands.keys.undo_command.INLINE_CHARACTERS_MAX", 0)
     revision, file = client.put("other", "").revision, tmp_path / "in.json"
     file.write_text('{"0": "x"}')
     before = fill(client, 6)
-    done = run_text("kv", *command.format(file=file, revision=revision).split(), "-o", "json")
-    undo = suggestion(json.loads(done.stdout)["undo"])
-    assert (undo, "@" in done.stderr) == (suggestion(done.stderr), False)
+    done = run_text("kv", *command.format(file=file, revision=revision).split(), *output)
+    undo = suggestion(json.loads(done.stdout)["undo"] if output else done.stderr)
+    assert ((done.stdout + done.stderr).count("--undo"), "@" in undo[3]) == (1, False)
     assert (run_text(*undo).returncode, state(client)) == (0, before)
 
 

@@ -4,7 +4,6 @@ kv.py           `raftkv kv`: get, put, del, list and the other commands that mus
 edit.py         `kv edit` and `kv diff`
 copy.py         `kv cp` and `kv mv`; `copy_names.py` chooses their destinations
 revert.py       `kv revert`; `undo.py` plans its `--undo`, and `revert_advice.py` helps to choose a revision
-renames.py      keeps a revert from deleting the only copy of a renamed value
 undo_command.py prints the command that undoes a bulk command; `interrupts.py` keeps it complete after Ctrl-C
 reverting.py    previews a plan and `writing.py` writes it, for both kinds of revert and `kv import --prune`
 watch.py        `raftkv watch`

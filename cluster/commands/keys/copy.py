@@ -138,7 +138,11 @@ def _run(
     names = [name for pair in pairs for name in (pair if verb == "move" else pair[1:])]
     selections = [Keys(prefix=name) if prefix else Keys(name) for name in names]
     report, results = _Report(verb, lists_keys=dry_run), list[Copied]()
-    with suggesting_undo(client.endpoints, selections) as undo, deferring_interrupt():
+    moves = pairs if verb == "move" else []
+    with (
+        suggesting_undo(client.endpoints, selections, moves=moves, quiet=not prefix) as undo,
+        deferring_interrupt(),
+    ):
         with _explaining_errors(verb, existing, prefix=prefix), report:
             if len(pairs) > 1 and not dry_run:
                 for old, new in pairs:

@@ -24,21 +24,17 @@ from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.renames import find_last_copy, link_renames
 from cluster.commands.keys.revert_advice import advice
 from cluster.commands.keys.reverting import Revert, revert_options
 from cluster.commands.keys.selection import Keys, readable_parts
 from cluster.commands.keys.undo import plan_undo
-from cluster.commands.keys.undo_command import Revisions, backup_advice, revert_command
-from cluster.commands.keys.writing import ONLY_COPY
+from cluster.commands.keys.undo_command import Moves, Revisions, backup_advice, revert_command
 from cluster.commands.output import output_option
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
-from raftkv.client import ClientError, Compacted, SyncClient
+from raftkv.client import Compacted, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
-
-SEARCH_TIMEOUT_S = 5.0  # An undo may be urgent, and a busy cluster has a long history.
 
 
 def _revisions(ctx: click.Context, option: click.Parameter, text: str | None) -> Revisions | None:
@@ -56,7 +52,7 @@ Examples:
   raftkv kv revert app/config --to-revision 57
   raftkv kv revert --prefix app/ --to-revision 57 --only-missing
   raftkv kv revert --prefix app/ --to-revision 57 --dry-run
-  raftkv kv revert --undo 58-60 --prefix old/ --prefix new/
+  raftkv kv revert --undo 58-60 --moved old/ new/ --prefix old/ --prefix new/
 
 Exits with code 3 if the revision has been compacted, or 4 if any keys were skipped because of concurrent
 writes."""
@@ -71,19 +67,27 @@ writes."""
     "prefixes.",
 )
 @click.option(
+    "--moved",
+    "moves",
+    nargs=2,
+    multiple=True,
+    metavar="SOURCE DESTINATION",
+    help="With --undo, the keys or prefixes that `mv` was given. Nothing is changed if a moved value cannot "
+    "return to its source.",
+)
+@click.option(
     "--force",
     is_flag=True,
-    help="Revert the destination of a move even if that deletes the only copy of its value.",
+    help="With --moved, discard the values that cannot return to their source.",
 )
 @yes_option
 @output_option
 @connection_options
-def revert(request: Revert, revision: int | None, undo: Revisions | None, force: bool) -> None:
+def revert(request: Revert, revision: int | None, undo: Revisions | None, moves: Moves, force: bool) -> None:
     """Revert keys to an earlier revision to undo a deletion or other changes.
 
     --undo reverses specific revisions, and skips keys that have been written since. `cp`, `mv`,
-    `del --prefix`, `import` and `revert` print the command that undoes them. The destination of a move is
-    reverted only if its source is restored.
+    `del --prefix`, `import` and `revert` print the command that undoes them.
 
     --to-revision resets the keys to their state at that revision, whoever has written them since. Newer keys
     are deleted unless you set --only-missing. Keys that have or had a TTL or a lease are skipped.
@@ -95,34 +99,35 @@ def revert(request: Revert, revision: int | None, undo: Revisions | None, force:
     """
     if undo is not None and revision is not None:
         raise click.UsageError("specify only one of --to-revision and --undo")
+    if moves and undo is None:
+        raise click.UsageError("--moved needs --undo")
     if undo is None and (request.keys.key or "").endswith(("/", "*")):
         click.echo("raftkv: KEY must match exactly. To revert multiple keys, use --prefix PREFIX", err=True)
     with exit_on_error(), request.client() as client, tempfile.TemporaryFile() as file:
         if undo is not None:
-            _undo(request, undo, _History(client, file, undo.first - 1), force=force)
+            _undo(request, undo, moves, _History(client, file, undo.first - 1), force=force)
         elif revision is not None:
-            _revert_to(request, revision, _History(client, file, revision), force=force)
+            _revert_to(request, revision, _History(client, file, revision))
         else:
             readable = readable_parts(client, Keys())
             text = asyncio.run(advice(request.connect, request.keys, readable, _flags(request)))
             raise click.UsageError(f"pass --to-revision or --undo. {text}")
 
 
-def _undo(request: Revert, revisions: Revisions, history: _History, *, force: bool) -> None:
+def _undo(request: Revert, revisions: Revisions, moves: Moves, history: _History, *, force: bool) -> None:
     selections, only_missing = request.selections, request.only_missing
     try:
-        planning = plan_undo(request.connect, selections, revisions, history.save, only_missing=only_missing)
-        plan = asyncio.run(planning)
-        if not force and any(write.revision for write in plan.writes):
-            lost = asyncio.run(link_renames(request.connect, request.scope(), revisions, plan, history))
-            if sources := request.unselected_sources(lost):
-                raise click.UsageError(
-                    "this would delete the only copy of a moved value, so nothing was changed. Also select "
-                    f"the source of the move, such as {sources}, or pass --force"
-                )
-            plan.keep((each.destination.key for each in lost), f"{ONLY_COPY}; --force reverts it anyway")
-            _warn_of_last_copy(request, revisions, plan)
-        request.run_plan(plan, history)
+        planning = plan_undo(
+            request.connect,
+            selections,
+            revisions,
+            moves,
+            history.save,
+            only_missing=only_missing,
+            force=force,
+        )
+        moves_back = [(destination, source) for source, destination in moves]
+        request.run_plan(asyncio.run(planning), history, moves_back)
     except Compacted:
         before = revisions.first - 1
         _exit_compacted(
@@ -130,27 +135,11 @@ def _undo(request: Revert, revisions: Revisions, history: _History, *, force: bo
         )
 
 
-def _warn_of_last_copy(request: Revert, revisions: Revisions, plan: RevertPlan) -> None:
-    """Only warns, because a script may publish a draft with `cp`, delete the draft, and then roll back."""
-    try:
-        search = find_last_copy(request.connect, request.scope(), revisions, plan)
-        found = asyncio.run(asyncio.wait_for(search, SEARCH_TIMEOUT_S))
-    except (ClientError, TimeoutError):
-        click.echo("raftkv: warning: could not check whether this removes the last copy of a value", err=True)
-        return
-    if found is not None:
-        click.echo(
-            f"raftkv: warning: this may remove the only copy of a value: {key_text(found.destination.key)!r} "
-            f"has the value of {key_text(found.source.key)!r}, which has since been deleted",
-            err=True,
-        )
-
-
-def _revert_to(request: Revert, revision: int, history: _History, *, force: bool) -> None:
+def _revert_to(request: Revert, revision: int, history: _History) -> None:
     try:
         if not history.load(request.keys):
             click.echo(f"raftkv: {_nothing_at(request.keys, revision)}", err=True)
-        request.run(history, force=force)
+        request.run(history)
     except Compacted:
         command = revert_command("backup", ["--to-revision", str(revision), *_flags(request)], [request.keys])
         _exit_compacted(revision, f"If the cluster has a backup store, run:\n  {command}")

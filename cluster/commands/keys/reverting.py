@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import wraps
 from typing import Any, Final, Protocol
@@ -17,16 +16,14 @@ from typing import Any, Final, Protocol
 import click
 
 from cluster.backups.comparison import PAGE_ITEMS, RevertPlan, from_client_item
-from cluster.commands.confirmation import confirm, is_unattended
+from cluster.commands.confirmation import confirm
 from cluster.commands.connection import client_settings
-from cluster.commands.keys.renames import Rename, holds, link_renames
-from cluster.commands.keys.selection import Keys, enclosing, readable_parts, selection_arguments
-from cluster.commands.keys.undo import STALL_S
-from cluster.commands.keys.undo_command import Revisions, suggesting_undo
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.undo_command import Moves, suggesting_undo
 from cluster.commands.keys.writing import Outcome, Values, check_capacity, write_plan
-from cluster.commands.output import escaped, print_done, shell_command
+from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import Progress
-from raftkv.client import BadRequest, Client, ClientError, SyncClient
+from raftkv.client import Client, ClientError, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.errors import ValueLost
 from raftkv.kv.record import Key
@@ -68,60 +65,14 @@ class Revert:
     def connect(self) -> Client:
         return Client(self.endpoints, timeout_s=self.timeout_s, **client_settings())
 
-    def run(self, source: Source, *, force: bool = False) -> None:
-        """Raises ClientError, and exits if some keys were not reverted. `force` ignores renames."""
+    def run(self, source: Source) -> None:
+        """Raises ClientError, and exits if some keys were not reverted."""
         plan = asyncio.run(_compare(self.connect, self.keys, source, only_missing=self.only_missing))
-        if not force:
-            self._check_renames(plan, source)
         self.run_plan(plan, source)
 
-    def _check_renames(self, plan: RevertPlan, source: Source) -> None:
-        """Losing a value that the revert was asked to restore needs consent. A value that was moved in from
-        other keys only causes a warning, because discarding it is how a script rolls back a deployment."""
-        lost = self._link_renames(plan, source)
-        message = "this deletes the only copy of a moved value"
-        for old, new in lost:
-            if self._selects(key_text(old.key)) and holds(source.get(old.key), old):
-                problem = f"{message}, {key_text(new.key)!r}, because {key_text(old.key)!r} is left alone"
-                if is_unattended(yes=self.yes or self.dry_run):
-                    raise click.UsageError(f"{problem}. Copy it if you need it, and then pass --yes")
-                click.echo(f"raftkv: warning: {problem}", err=True)
-                break
-        if sources := self.unselected_sources(lost):
-            remedy = f"To keep it, also revert the source of the move, such as {sources}"
-            click.echo(f"raftkv: warning: {message}. {remedy}", err=True)
-
-    def _link_renames(self, plan: RevertPlan, source: Source) -> list[Rename]:
-        """A failed search must not prevent the revert, which may repair what the history can't supply."""
-        written = [(write.revision, write.revision) for write in plan.writes if write.revision]
-        if not written:
-            return []
-        try:
-            linking = link_renames(self.connect, self.scope(), Revisions(written), plan, source)
-            return asyncio.run(asyncio.wait_for(linking, min(self.timeout_s, STALL_S)))
-        except (ClientError, TimeoutError):
-            click.echo(
-                "raftkv: warning: could not check in the revision history whether this deletes a moved value",
-                err=True,
-            )
-            return []
-
-    def scope(self) -> Sequence[Keys]:
-        """Returns where to look for the sources of renames: wherever the token may read."""
-        with suppress(BadRequest), self.client() as client:
-            return readable_parts(client, Keys()) or self.selections
-        return self.selections
-
-    def unselected_sources(self, renames: Iterable[Rename]) -> str:
-        """Returns the arguments that would select the sources which this request omits, if there are any."""
-        names = [name for each in renames if not self._selects(name := key_text(each.source.key))]
-        return shell_command(selection_arguments([enclosing(names)])) if names else ""
-
-    def _selects(self, key: str) -> bool:
-        return any(keys.contains(Keys(key)) for keys in self.selections)
-
-    def run_plan(self, plan: RevertPlan, values: Values) -> None:
-        with suggesting_undo(self.endpoints, self.selections) as undo:
+    def run_plan(self, plan: RevertPlan, values: Values, moves: Moves = ()) -> None:
+        """`moves` are those that the plan itself makes."""
+        with suggesting_undo(self.endpoints, self.selections, moves=moves) as undo:
             outcome = Outcome(undo)
             self.preview(plan, values)
             if self.confirm(plan, values):

@@ -2,13 +2,16 @@
 
 It replays the revision history from the first of those revisions. Comparing two states would not be enough:
 that misses a key which another client has created and deleted again, and can't tell who wrote a key.
+
+The history does not record moves, and equal values are no evidence of one. So `kv mv` names its arguments in
+the undo that it prints, and only those keys are treated as moved.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -16,12 +19,13 @@ import click
 
 from cluster.backups.comparison import Difference, RevertPlan, from_client_item, same_content, with_digest
 from cluster.commands.keys.selection import Keys
-from cluster.commands.keys.undo_command import Revisions
+from cluster.commands.keys.undo_command import Moves, Revisions
 from cluster.commands.progress import Progress
 from raftkv.client import BadRequest, Change, Client, NotFound
 from raftkv.client.claims import is_claim
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.transport.requests import requests_of
+from raftkv.kv.record import Key
 from raftkv.model import Item
 
 # A watch retries indefinitely if it can't fetch an offloaded value, so a replay needs a limit of its own.
@@ -47,19 +51,29 @@ async def plan_undo(
     connect: Callable[[], Client],
     selections: Sequence[Keys],
     revisions: Revisions,
+    moves: Moves,
     save: Callable[[Item], Item],
     *,
     only_missing: bool,
+    force: bool,
 ) -> RevertPlan:
-    """Calls `save` with each item that may have to be restored. Raises ClientError."""
-    plan, written = RevertPlan(prefers_atomic=True), dict[str, _WrittenKey]()
+    """Calls `save` with each item that may have to be restored. Raises ClientError, or UsageError if the plan
+    would discard a moved value without `force`."""
+    written: dict[str, _WrittenKey] = {}
     async with connect() as client:
         for keys in selections:
             written |= await _written_keys(client, keys, revisions, save)
         leases = {each.before.lease for each in written.values() if each.before and each.before.lease}
         expired = {lease for lease in leases if await _has_expired(client, lease)}
+        plan = _plan(written, expired, only_missing=only_missing)
+        await _link_moves(client, plan, written, moves, force=force)
     if not written:
         click.echo("raftkv: none of the selected keys was written in these revisions", err=True)
+    return plan
+
+
+def _plan(written: dict[str, _WrittenKey], expired_leases: set[int], *, only_missing: bool) -> RevertPlan:
+    plan = RevertPlan(prefers_atomic=True)
     for key, each in sorted(written.items()):
         if each.is_restored:
             continue
@@ -69,7 +83,7 @@ async def plan_undo(
             plan.skip(key_bytes(key), "it exists")
         elif _is_claim(each.before) or _is_claim(each.current):
             plan.skip(key_bytes(key), "it records the holder of a lock or a job")
-        elif each.before is not None and each.before.lease in expired:
+        elif each.before is not None and each.before.lease in expired_leases:
             plan.skip(
                 key_bytes(key), "its earlier value is not restored, because its TTL or lease no longer exists"
             )
@@ -78,6 +92,40 @@ async def plan_undo(
     # The keys that an undo deletes may have replaced those that it restores, so it must be able to do both.
     plan.validates = plan.counts["deleted"] > 0
     return plan
+
+
+async def _link_moves(
+    client: Client, plan: RevertPlan, written: dict[str, _WrittenKey], moves: Moves, *, force: bool
+) -> None:
+    """Makes the write that removes a moved value depend on the write that restores it at its source."""
+    planned = {write.key: written[key_text(write.key)] for write in plan.writes}
+    sources = {key_bytes(destination): key_bytes(source) for source, destination in moves}
+    for key, destination in planned.items():
+        if destination.current is None or (source := _source_of(key, sources)) is None:
+            continue
+        result = planned[source].before if source in planned else await _current(client, source)
+        if result is not None and same_content(result, destination.current):
+            if source in planned:
+                plan.renames[source] = key
+        elif not force:
+            raise click.UsageError(
+                f"nothing was changed, because {key_text(key)!r} has the only copy of a moved value: its "
+                f"source {key_text(source)!r} has been written since, or is not selected. Copy the moved "
+                "values that you need, and then pass --force"
+            )
+
+
+def _source_of(key: Key, sources: dict[Key, Key]) -> Key | None:
+    """`sources` is indexed by destination. An exact match comes first, since a key may begin with another."""
+    if key in sources or key in sources.values():
+        return sources.get(key)
+    return next((old + key.removeprefix(new) for new, old in sources.items() if key.startswith(new)), None)
+
+
+async def _current(client: Client, key: Key) -> Item | None:
+    with suppress(NotFound):
+        return from_client_item(await client.get_item(key_text(key)))
+    return None
 
 
 async def _written_keys(
@@ -103,14 +151,12 @@ async def _written_keys(
     return written
 
 
-async def replay(client: Client, keys: Keys, first: int, last: int | None) -> AsyncIterator[Change]:
+async def replay(client: Client, keys: Keys, first: int, last: int) -> AsyncIterator[Change]:
     """Yields the changes in an inclusive range of revisions. Raises ClientError.
 
     It uses a watch, because `/v1/history` can't paginate within one revision."""
     requests, after = requests_of(client), first - 1
-    query = {**keys.query, "limit": "1", "after": str(after)}
-    if last is not None:
-        query["before"] = str(last + 1)
+    query = {**keys.query, "limit": "1", "after": str(after), "before": str(last + 1)}
     latest = (await requests.read("/v1/history", query)).json()["changes"]
     if not latest:
         return

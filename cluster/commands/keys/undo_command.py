@@ -26,6 +26,8 @@ INLINE_CHARACTERS_MAX: Final = 500  # A longer list of revisions is hard to past
 ARGUMENT_CHARACTERS_MAX: Final = 100_000  # Linux limits one argument to 128 KiB.
 LOOKUP_TIMEOUT_S: Final = 3.0  # The command may have failed because the cluster is unreachable.
 
+Moves = Sequence[tuple[str, str]]  # Each has a source and a destination, which are two keys or two prefixes.
+
 
 class Revisions:
     """A set of revisions, written as `57-60,63`. It is built from inclusive ranges, and is never empty."""
@@ -60,10 +62,16 @@ class Revisions:
 
 @contextmanager
 def suggesting_undo(
-    endpoints: Sequence[str], selections: Sequence[Keys], *, only_deletes: bool = False
+    endpoints: Sequence[str],
+    selections: Sequence[Keys],
+    *,
+    only_deletes: bool = False,
+    moves: Moves = (),
+    quiet: bool = False,
 ) -> Iterator[UndoReport]:
-    """Prints the undo command when the block ends, even if it fails halfway or the process is terminated."""
-    undo = UndoReport(endpoints, selections, only_deletes=only_deletes)
+    """Prints the undo command when the block ends, even if it fails halfway or the process is terminated.
+    With `quiet`, a script gets no message about a single write."""
+    undo = UndoReport(endpoints, selections, only_deletes=only_deletes, moves=moves, quiet=quiet)
     subject = "the writes that were acknowledged"
     with before_termination(lambda: undo.show(subject)):
         try:
@@ -77,12 +85,22 @@ def suggesting_undo(
 class UndoReport:
     """Call it with the revision of each write to the selected keys."""
 
-    def __init__(self, endpoints: Sequence[str], selections: Sequence[Keys], *, only_deletes: bool) -> None:
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        selections: Sequence[Keys],
+        *,
+        only_deletes: bool,
+        moves: Moves,
+        quiet: bool,
+    ) -> None:
         self._endpoints = endpoints
         self._selections = selections
         self._only_deletes = only_deletes
+        self._moves = moves
+        self._quiet = quiet and not sys.stderr.isatty()
         self._ranges: list[tuple[int, int]] = []
-        self._is_looked_up = self._is_compacted = False
+        self._is_looked_up = self._is_compacted = self._is_in_result = False
 
     def __call__(self, revision: int) -> None:
         if self._ranges and revision - self._ranges[-1][1] in (0, 1):
@@ -95,7 +113,8 @@ class UndoReport:
         if output != "json" or not self._ranges:
             return {}
         self.look_up()
-        return {} if self._is_compacted else {"undo": self._command(may_save=False)}
+        self._is_in_result = not self._is_compacted
+        return {"undo": self._command(may_save=False)} if self._is_in_result else {}
 
     def look_up(self) -> None:
         """Narrows the selections to what the token may read, and checks that the history suffices."""
@@ -114,7 +133,10 @@ class UndoReport:
             self._is_compacted = isinstance(error, Compacted)
 
     def show(self, subject: str) -> None:
-        if not self._ranges or not (self._is_bulk or sys.stderr.isatty()):
+        if not self._ranges or self._is_in_result:
+            return
+        revisions = Revisions(self._ranges)
+        if self._quiet and revisions.first == revisions.last:
             return
         if self._is_compacted:
             advice = backup_advice(self._selections, self._before, only_missing=self._only_deletes)
@@ -123,12 +145,6 @@ class UndoReport:
             # The files of a CI job are gone by the time that somebody reads its log.
             text = f"to undo {subject}, run:\n  {self._command(may_save=sys.stderr.isatty())}"
         click.echo(escaped(f"raftkv: {text}", keep="\n"), err=True)
-
-    @property
-    def _is_bulk(self) -> bool:
-        """A script gets no message about one write to keys that it has named."""
-        revisions = Revisions(self._ranges)
-        return revisions.first < revisions.last or any(keys.key is None for keys in self._selections)
 
     @property
     def _before(self) -> int:
@@ -146,6 +162,7 @@ class UndoReport:
         if len(argument) > ARGUMENT_CHARACTERS_MAX:
             argument, redirection = "@/dev/stdin", f" <<< {argument}"
         options = ["--undo", argument, *(["--only-missing"] if self._only_deletes else [])]
+        options += (word for move in self._moves for word in ("--moved", *move))
         return revert_command("kv", options, self._selections) + redirection
 
 

@@ -6,7 +6,7 @@ Nothing is written if the result would exceed a quota.
 
 A plan that `prefers_atomic` is one transaction if it fits. Otherwise its deletions come last, and only if no
 put was rejected. If a quota requires the deletions to come first, the puts have at least been validated. The
-writes that revert one rename (`renames.py`) share a transaction if possible.
+writes that undo the move of one key share a transaction if possible.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ from raftkv.model import UNREACHABLE_REVISION, Item
 from raftkv.system.phrases import counted, phrase
 
 REPORTED_KEYS_MAX: Final = 10
-ONLY_COPY: Final = "the source of a move is not restored, so this is the only copy of its value"
 
 _Error = ClientError | ValueLost
 
@@ -251,7 +250,9 @@ async def _write_linked(
         if outcome.written == expected:
             await _write_phase(client, [write], values, outcome)
         else:
-            outcome.record_skipped(write, ONLY_COPY)
+            outcome.record_skipped(
+                write, "the source of a move is not restored, so this is the only copy of its value"
+            )
 
 
 async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> Phases:
@@ -262,10 +263,6 @@ async def _choose_phases(client: Client, plan: RevertPlan, values: Values) -> Ph
     items = (values.get(write.key) for write in plan.writes)
     if not (plan.prefers_atomic and any(item and is_large(item) and not item.mod_revision for item in items)):
         orders.append(plan.phases(deleting_last=False))
-    # Linking needs space for a second copy of a large value. A revert to a revision can do without, since
-    # repeating it restores the value after a failure.
-    if plan.renames and not plan.prefers_atomic:
-        orders.append(replace(plan, renames={}).phases(deleting_last=False))
     limits = await read_limits(client) if plan.renames else {}
     for phases in orders:
         headroom = await Headroom.read(client)
