@@ -132,7 +132,7 @@ class RevertPlan:
 
     only_missing: bool = False  # Keys that exist now are left as they are.
     prefers_atomic: bool = False  # The writes belong together, so they are applied atomically if possible.
-    validates: bool = False  # Nothing is written unless the cluster accepts every put.
+    validates: bool = False  # Nothing is written unless the cluster accepts every write.
     writes: list[Write] = field(default_factory=list)
     counts: dict[Kind, int] = field(default_factory=lambda: {"created": 0, "changed": 0, "deleted": 0})
     examples: list[Difference] = field(default_factory=list)  # The first few are shown to the user.

@@ -30,6 +30,7 @@ from raftkv.api.authentication import AccessControl
 from raftkv.api.request import KeyAccess, Lookup, Request, guarded_key
 from raftkv.errors import Forbidden, RaftkvError
 from raftkv.kv.operations import Command, EndLease, Get, Put
+from raftkv.kv.operations.delete import Delete
 from raftkv.kv.operations.transaction import Transaction
 from raftkv.model import UNREACHABLE_REVISION
 from raftkv.service.kv_service import KVService
@@ -199,7 +200,7 @@ def _keys_of(operation: Command | Get) -> AccessedKeys:
 def _is_dry_run(operation: object) -> bool:
     """Recognizes the impossible conditions with which bulk commands validate their writes. A flag in the
     request would not do, because a client could use it to disguise a real write."""
-    if isinstance(operation, Put):
+    if isinstance(operation, Put | Delete):
         return operation.condition is not None and operation.condition.revision == UNREACHABLE_REVISION
     if isinstance(operation, Transaction) and not operation.failure:
         for compare in operation.compare:

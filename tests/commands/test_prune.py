@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 
 import pytest
 
@@ -150,3 +151,24 @@ def test_an_interrupted_export_is_replaced_by_a_listing(client, monkeypatch) -> 
     client.put("app/a", "x")
     monkeypatch.setattr("raftkv.client.Client.export", export)
     assert prune("a: x").stdout.startswith(b"written 0  deleted 1  unchanged 1")
+
+
+@pytest.mark.slow
+def test_one_forbidden_key_prevents_all_changes(tmp_path, monkeypatch) -> None:
+    admin = f"rkv_{secrets.token_hex(8)}_{secrets.token_hex(32)}"
+    with Node(data_dir=tmp_path, auth="tokens", bootstrap_token=admin, transaction_operations_max=8) as node:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", node.url)
+        monkeypatch.setenv("RAFTKV_TOKEN", admin)
+        prune("k0: a\ntheirs: a")
+        undo = json.loads(prune("k0: b\ntheirs: b", "-o", "json").stdout)["undo"].split()[1:]
+        made = run_text("token", "create", "ci", "--read=app/", "--write=app/k", "-o", "json")
+        monkeypatch.setenv("RAFTKV_TOKEN", json.loads(made.stdout)["token"])
+        before = run_text("kv", "export", "--prefix=app/").stdout
+        for done in (prune("k0: c"), prune(MANY), run_bytes(*undo)):
+            assert (done.returncode, b"app/theirs: " in done.stderr, b"atomic" in done.stderr) == (
+                2,
+                True,
+                False,
+            )
+        assert run_text("kv", "export", "--prefix=app/").stdout == before
+        assert prune("k1: c\ntheirs: b").stdout.startswith(b"written 1  deleted 1")

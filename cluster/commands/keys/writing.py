@@ -126,7 +126,8 @@ async def is_valid(connect: Callable[[], Client], plan: RevertPlan, values: Valu
     """Reports the puts that the cluster would reject. It ignores permissions, so a read-only token works."""
     outcome = Outcome()
     async with connect() as client:
-        await _validate(client, plan, values, outcome, ignored_code=Forbidden.code)
+        puts = [write for write in plan.writes if not write.is_deletion]
+        await _validate(client, puts, values, outcome, ignored_code=Forbidden.code)
     return not outcome.rejected
 
 
@@ -140,15 +141,16 @@ async def write_plan(
             if fits and await _write_transaction(client, plan, values, outcome):
                 return
             phases = await _choose_phases(client, plan, values)
-            if plan.validates:
-                await _validate(client, plan, values, outcome)
+            if plan.validates or fits:  # A transaction is not split to get around a rejected key.
+                await _validate(client, plan.writes, values, outcome)
                 if outcome.rejected:
                     outcome.progress.report("nothing was written")
                     return
             outcome.is_atomic = False
             if plan.prefers_atomic:
+                cause = "were rejected as" if fits else "don't fit into"
                 outcome.progress.report(
-                    "raftkv: the changes don't fit into one transaction, so they are not atomic"
+                    f"raftkv: the changes {cause} one transaction, so they are not atomic"
                 )
             try:
                 await _write_phase(client, phases.first, values, outcome)
@@ -284,9 +286,9 @@ def _requests(phases: Phases, limits: Mapping[str, int], values: Values) -> Iter
 
 
 async def _validate(
-    client: Client, plan: RevertPlan, values: Values, outcome: Outcome, ignored_code: str = ""
+    client: Client, writes: Sequence[Write], values: Values, outcome: Outcome, ignored_code: str = ""
 ) -> None:
-    """Sends each put with a condition that always fails, so the cluster applies its own limits and
+    """Sends each write with a condition that always fails, so the cluster applies its own limits and
     permissions. Large values are omitted."""
 
     def on_result(write: Write, result: int | _Error) -> None:
@@ -297,8 +299,8 @@ async def _validate(
         if not is_expected:
             outcome.record(write, result)
 
-    puts = [write._replace(revision=UNREACHABLE_REVISION) for write in plan.writes if not write.is_deletion]
-    await _send_batch(client, puts, values, on_result)
+    impossible = [write._replace(revision=UNREACHABLE_REVISION) for write in writes]
+    await _send_batch(client, impossible, values, on_result)
 
 
 async def _write_phase(client: Client, writes: list[Write], values: Values, outcome: Outcome) -> None:
