@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 
@@ -27,6 +26,9 @@ from raftkv.kv.operations.users import AuthCommand
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.snapshot.codec import time_of
 from raftkv.snapshot.loader import read_section
+
+# These commands change the state, but don't advance the revision.
+_WITHOUT_REVISION = (AuthCommand, SetPrefixQuota, SetTokenQuota)
 
 
 class Relation(Enum):
@@ -153,30 +155,38 @@ def _supersedes(branch: Branch, own: Timeline) -> bool:
 
 def _adds_writes(branch: Branch, own: Timeline) -> bool:
     """False if the branch is known to have begun with data that `own` has too, and to be unchanged since."""
-    backup = branch.backup
-    with suppress(RaftkvError, ValueError):
-        if backup.end_is_unknown or successor_of(backup.store, backup.cluster):
-            return True
-        if (
-            backup.newest is not None
-            and backup.newest.range.entries
-            and not backup.newest.range.head.revision
-        ):
-            return True  # An early release did not record the revision of its log.
-        revision = backup.last_revision
-        for gap in reversed(_gaps(backup)):
-            if gap.after == revision:
-                revision = gap.before
-        if revision < backup.last_revision:
-            # These commands don't advance the revision.
-            unnumbered = (AuthCommand, SetPrefixQuota, SetTokenQuota)
-            if any(isinstance(each, unnumbered) for each in backup.commands_after(BOOTSTRAP_INDEX)):
-                return True
-            if branch.relation is Relation.SUCCESSOR:
-                return revision > own.last_revision
-            if branch.relation is Relation.SIBLING:
-                return all(gap.before != revision for gap in _gaps(own))
-    return True
+    own_has_revision: dict[Relation, Callable[[int], bool]] = {
+        Relation.SUCCESSOR: lambda revision: revision <= own.last_revision,
+        Relation.SIBLING: lambda revision: any(gap.before == revision for gap in _gaps(own)),
+        Relation.PREDECESSOR: lambda _: False,
+        Relation.SAME_ADDRESSES: lambda _: False,
+    }
+    try:
+        revision = _unchanged_since(branch.backup)
+        return revision is None or not own_has_revision[branch.relation](revision)
+    except (RaftkvError, ValueError):
+        return True
+
+
+def _unchanged_since(backup: Timeline) -> int | None:
+    """Returns the revision that the cluster was restored from, or None if it may have changed since."""
+    if not _knows_last_revision(backup):
+        return None
+    revision = backup.last_revision
+    for gap in reversed(_gaps(backup)):
+        if gap.after == revision:
+            revision = gap.before
+    has_changed = revision >= backup.last_revision or any(
+        isinstance(command, _WITHOUT_REVISION) for command in backup.commands_after(BOOTSTRAP_INDEX)
+    )
+    return None if has_changed else revision
+
+
+def _knows_last_revision(backup: Timeline) -> bool:
+    newest = backup.newest
+    # An early release did not record the revision of its log.
+    is_unrecorded = newest is not None and newest.range.entries and not newest.range.head.revision
+    return not (backup.end_is_unknown or successor_of(backup.store, backup.cluster) or is_unrecorded)
 
 
 def _gaps(backup: Timeline) -> Sequence[Gap]:
