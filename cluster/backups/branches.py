@@ -15,7 +15,7 @@ from enum import Enum
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import Target, choose_cluster, lineage_of
+from raftkv.backup.restore.recovery import Lineages, Target, choose_cluster
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.history.bounds import Bounds, Gap
@@ -72,11 +72,12 @@ def find_branches(
 ) -> Iterator[Branch]:
     """Yields the branches that compete with `cluster` at `revision`. Predecessors and unrelated clusters are
     considered only with `own`, the cluster's backup, because they are compared by when their backups end."""
+    lineages = Lineages(store)
     for other in sorted(set(store.clusters()) - {cluster}):
         if own is None and other in ancestors:
             continue
         try:
-            backup, lineage = Timeline(store, other), lineage_of(store, other)
+            backup, lineage = Timeline(store, other), lineages.of(other)
             if cluster in lineage:
                 yield Branch(Relation.SUCCESSOR, backup)
             elif own is not None and other in ancestors:
@@ -112,7 +113,7 @@ def check_source(
     if not policy.is_strict and len(source.clusters()) < 2:
         return
     own = Timeline(source, choose_cluster(source, target.cluster, only_reads=True))
-    ancestors = lineage_of(source, own.cluster) - {own.cluster}
+    ancestors = Lineages(source).of(own.cluster) - {own.cluster}
     wants_newest = target == Target(cluster=target.cluster)
     losses: dict[str, int] = {}  # the revision that accepts each
     unchecked: list[str] = []

@@ -20,7 +20,7 @@ from raftkv.backup.layout.lineage import original_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import load_move, successor_of
 from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import History, clusters_in, successors_of
+from raftkv.backup.restore.recovery import History, Lineages, clusters_in
 from raftkv.backup.restore.tokens import staleness_of
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.rest.schemas.snapshots import describe_backups
@@ -41,7 +41,8 @@ def status(url: str, output: str) -> None:
     If you omit --from, the command uses the backup store of the running cluster.
     """
     with opened_store(url) as store:
-        documents = [_describe(store, cluster) for cluster in clusters_in(store)]
+        lineages = Lineages(store)
+        documents = [_describe(store, cluster, lineages) for cluster in clusters_in(store)]
     for document in sorted(documents, key=lambda each: each["copy_of"] is not None):
         if output == "json":
             print_json(document)
@@ -49,7 +50,7 @@ def status(url: str, output: str) -> None:
             _print_summary(document, store.url)
 
 
-def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
+def _describe(store: BackupStore, cluster: str, lineages: Lineages) -> dict[str, Any]:
     history = History(store, cluster)
     move, _ = load_move(store, cluster)
     # A renamed store keeps its ID. So does a copy of its files, but an outdated one leaves a gap in the log.
@@ -61,7 +62,7 @@ def _describe(store: BackupStore, cluster: str) -> dict[str, Any]:
         "copy_of": original_of(store, cluster),
         "has_writes": history.has_writes,
         "predecessors": history.predecessors(),
-        "successors": successors_of(store, cluster),
+        "successors": lineages.successors(cluster),
         "moved_to": successor_of(store, cluster),
         "moved_from": [each.url for each in move.previous] if move.inherited_below else [],
         "former_url": move.former_url or None,

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import Final, TypeVar
 
 from raftkv.backup.layout.lineage import original_of, without_copies
@@ -152,7 +153,8 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
     clusters = clusters_in(store)
     named = [cluster for cluster in clusters if cluster.startswith(prefix)]
     originals = without_copies(store, named) if only_reads else named
-    matching = [each for each in named if each in originals or _has_outlived(store, each, originals)]
+    last_time_ms = cache(lambda cluster: Timeline(store, cluster).last_time_ms)
+    matching = [each for each in named if each in originals or _has_outlived(each, originals, last_time_ms)]
     if not matching:
         raise SnapshotMissing(
             f"{store.url} has no backup of a cluster {prefix}; it has {', '.join(clusters)}"
@@ -161,7 +163,7 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
         # Members that lose every disk start an empty cluster, whose backup must not head the list.
         backups = [Timeline(store, each) for each in named]
         backups.sort(key=lambda each: (each.has_writes, each.last_time_ms, each.cluster), reverse=True)
-        listing = ", ".join(map(_describe, backups))
+        listing = ", ".join(map(partial(_describe, Lineages(store)), backups))
         raise BadRequest(
             f"{store.url} contains {len(named)} clusters: {listing}. Choose one with --cluster ID. `raftkv "
             f"backup status {store.options}` lists their backups"
@@ -169,17 +171,14 @@ def choose_cluster(store: BackupStore, prefix: str, *, only_reads: bool = False)
     return matching[0]
 
 
-def _describe(backup: Timeline) -> str:
-    store, cluster = backup.store, backup.cluster
+def _describe(lineages: Lineages, backup: Timeline) -> str:
     extent = f"until {text_of(backup.last_time_ms)}" if backup.has_writes and backup.last_time_ms else "empty"
-    is_copy = any(original_of(store, each) for each in lineage_of(store, cluster))
-    return f"{cluster} ({extent})" + (" (a copy)" if is_copy else "")
+    return f"{backup.cluster} ({extent})" + (" (a copy)" if lineages.begins_with_copy(backup.cluster) else "")
 
 
-def _has_outlived(store: BackupStore, copy: str, originals: Sequence[str]) -> bool:
+def _has_outlived(copy: str, originals: Sequence[str], last_time_ms: Callable[[str], int]) -> bool:
     with suppress(RaftkvError):  # Damage to a copy's backups must not stop a restore of the original.
-        copy_ms = Timeline(store, copy).last_time_ms
-        return all(copy_ms > Timeline(store, each).last_time_ms + OUTLIVED_MS for each in originals)
+        return all(last_time_ms(copy) > last_time_ms(each) + OUTLIVED_MS for each in originals)
     return False
 
 
@@ -199,7 +198,7 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter, new_c
                     report(f"note: cluster {cluster} is a copy of {original}")
             elif original == cluster and other != new_cluster:
                 report(f"note: reading cluster {cluster}. For its copy, pass --cluster {other}")
-    for other in successors_of(store, cluster):
+    for other in Lineages(store).successors(cluster):
         if other == new_cluster:
             continue
         report(f"WARNING: cluster {cluster} has a successor. For its changes, pass --cluster {other}")
@@ -212,27 +211,42 @@ def warn_if_superseded(store: BackupStore, cluster: str, report: Reporter, new_c
                 )
 
 
-def successors_of(store: BackupStore, cluster: str) -> list[str]:
-    """Returns the clusters in the store that have replaced this one, directly or in turn."""
-    successors = []
-    for other in store.clusters():
-        with suppress(RaftkvError):  # Damage to another cluster's backups must not stop this command.
-            if other != cluster and cluster in lineage_of(store, other):
-                successors.append(other)
-    return successors
+class Lineages:
+    """Which clusters in a store have replaced which. It reads each cluster's records only once, so use one
+    object for all the questions of a command."""
 
+    def __init__(self, store: BackupStore) -> None:
+        self._stored = store.clusters()
+        self._known: dict[str, set[str]] = {}
+        self._original = cache(partial(original_of, store))
+        self._predecessors = cache(lambda cluster: Timeline(store, cluster).predecessors())
 
-def lineage_of(store: BackupStore, cluster: str) -> set[str]:
-    """Returns the cluster and those that it has replaced. That ends at a copy, which has replaced none."""
-    stored, lineage = store.clusters(), [cluster, *Timeline(store, cluster).predecessors()]
-    for count, each in enumerate(lineage, 1):  # The list grows during the loop.
-        if original_of(store, each):
-            return set(lineage[:count])
-        # A membership names only the last few predecessors, so the oldest one is asked for the rest.
-        if each == lineage[-1] and each != cluster and each in stored:
-            with suppress(RaftkvError):
-                lineage += [older for older in Timeline(store, each).predecessors() if older not in lineage]
-    return set(lineage)
+    def of(self, cluster: str) -> set[str]:
+        """Returns the cluster and those that it has replaced. That ends at a copy, which replaced none."""
+        lineage = [cluster, *self._predecessors(cluster)]
+        for count, each in enumerate(lineage, 1):  # The list grows during the loop.
+            if self._original(each):
+                return set(lineage[:count])
+            # A membership names only the last few predecessors, so the oldest one is asked for the rest.
+            if each == lineage[-1] and each != cluster and each in self._stored:
+                with suppress(RaftkvError):
+                    lineage += [older for older in self._predecessors(each) if older not in lineage]
+        return set(lineage)
+
+    def begins_with_copy(self, cluster: str) -> bool:
+        return any(map(self._original, self.of(cluster)))
+
+    def successors(self, cluster: str) -> list[str]:
+        """Returns the clusters in the store that have replaced this one, directly or in turn."""
+        return [other for other in self._stored if other != cluster and cluster in self._if_readable(other)]
+
+    def _if_readable(self, cluster: str) -> set[str]:
+        if cluster not in self._known:
+            try:
+                self._known[cluster] = self.of(cluster)
+            except RaftkvError:  # Damage to another cluster's backups must not stop this command.
+                self._known[cluster] = set()
+        return self._known[cluster]
 
 
 class History(Timeline):
@@ -334,7 +348,7 @@ class History(Timeline):
         else:
             return ""
         stored = self.store.clusters()
-        related = successors_of(self.store, self.cluster) if is_later else self.predecessors()
+        related = Lineages(self.store).successors(self.cluster) if is_later else self.predecessors()
         for cluster in related:
             with suppress(RaftkvError):
                 if cluster in stored:

@@ -3,6 +3,7 @@
 import itertools
 import json
 import re
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -186,3 +187,18 @@ def test_a_change_without_a_revision_counts_as_a_write(backups):
     backups.add(A, log=WRITTEN)
     backups.add(B, A, log=(*WRITTEN, Adopt(B, 7), AddRole(anonymous=True, role="reader")), tail=1)
     backups.restore(A, rejected=True)
+
+
+def test_each_further_cluster_costs_the_same_number_of_reads(backups):
+    def reads(*command):
+        with patch.object(DirectoryBucket, "read", autospec=True, side_effect=DirectoryBucket.read) as read:
+            run("backup", *command, f"--from={backups.store.url}")
+        return read.call_count
+
+    chain, counts = [digit * 32 for digit in "12345"], []
+    backups.add(chain[0])
+    for previous, cluster in itertools.pairwise(chain):
+        backups.add(cluster, previous)
+        counts.append(reads("status") + reads("verify") + reads("verify", "--cluster=1"))
+    (step,) = {after - before for before, after in itertools.pairwise(counts)}
+    assert step > 0
