@@ -18,6 +18,7 @@ from msgspec import structs
 
 from raftkv.backup.layout.lineage import mark_copy
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.log_shipper import WAITING_BYTES_MAX
 from raftkv.backup.shipping.position import Position
@@ -26,7 +27,7 @@ from raftkv.backup_repair.maintenance import Maintenance
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.levels import FIRST_LEVEL
-from raftkv.model import Membership
+from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.node.settings import NodeSettings
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
@@ -97,14 +98,26 @@ class StoreJobs:
                 if store is not None:
                     mark = partial(mark_copy, store, engine.membership.cluster, copy_of)
                     supervisor.repeat(f"mark_{role}", partial(self._retry, f"mark-{role}", mark))
-        elif not (engine.membership.predecessors or engine.membership.store or engine.machine.keys):
-            check = partial(_warn_of_other_backups, self._remote, engine.membership.cluster)
-            supervisor.repeat("check_store", partial(self._retry, "mark-store", check))
+        elif engine.name in engine.membership.names and not (
+            engine.membership.predecessors or engine.membership.store
+        ):
+            supervisor.repeat("check_store", partial(self._warn_if_empty, engine, engine.core.last_index))
         self._ensure_backup(engine, local)
         self.maintenance.start(supervisor)
         supervisor.repeat("probe_store", self._store_probe.step)
         if self._mirror_probe is not None:
             supervisor.repeat("probe_mirror", self._mirror_probe.step)
+
+    async def _warn_if_empty(self, engine: Engine, startup_index: int) -> float | None:
+        """A job for the supervisor. A node that has restarted knows its keys only once it has applied its
+        log. One without a log doesn't wait, so that a client's first write can't hide the warning."""
+        if startup_index > BOOTSTRAP_INDEX:
+            if engine.machine.keys:
+                return None
+            if engine.core.last_applied < startup_index:
+                return PROBE_RETRY_S
+        check = partial(_warn_of_other_backups, self._remote, engine.membership.cluster)
+        return await self._retry("mark-store", check)
 
     async def _retry(self, thread: str, job: Callable[[], None]) -> float | None:
         """A job for the supervisor. It reports no failure of the store, because the probes do."""
@@ -240,7 +253,10 @@ class StoreJobs:
 
 def _warn_of_other_backups(store: BackupStore, cluster: str) -> None:
     """Members that have all lost their disks bootstrap an empty cluster, which looks healthy. Blocks."""
-    if others := [each for each in store.clusters() if each != cluster]:
+    clusters = store.clusters()
+    others = [each for each in clusters if each != cluster]
+    # If the cluster's own backup has writes, only this member is new.
+    if others and not (cluster in clusters and Timeline(store, cluster).has_writes):
         log.warning(
             "store_has_other_cluster cluster=%s: this cluster is new and EMPTY, but %s has the backups of "
             "cluster %s. If you expected that data, stop the clients and restore it. `raftkv backup status` "
