@@ -1,5 +1,6 @@
 """The work behind `raftkv backup`. The store's format, and reading a state from it, are in `raftkv/backup/`.
 
+locations.py        tells a path from a URL
 restore.py          writes the data directories of a new cluster
 etcd_snapshot.py    a file of `etcdctl snapshot save` as the source of a restore
 values.py           copies and fetches offloaded values

@@ -5,8 +5,8 @@ from __future__ import annotations
 import mmap
 from collections.abc import Callable
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
 
+from cluster.backups.locations import local_path
 from cluster.backups.survivors import count_survivors
 from raftkv.backup.restore.recovery import Recovered, Target
 from raftkv.config.limits import Limits
@@ -23,12 +23,11 @@ from raftkv.wire.parsing import quoted
 def snapshot_path(source: str) -> Path | None:
     """Returns the file that `--from` names, or None if it names a backup store. The data directory of an
     etcd member stands for its database."""
-    if source.startswith("file:///"):
-        path = Path(unquote(urlsplit(source).path))
-        return path if path.is_file() else etcd_database(path)
-    if "://" in source:
+    if (path := local_path(source)) is None:
         return None
-    return etcd_database(Path(source)) if Path(source).is_dir() else Path(source)
+    # A missing path is reported as a missing file, and a missing URL as a missing store.
+    is_file = path.is_file() if "://" in source else not path.is_dir()
+    return path if is_file else etcd_database(path)
 
 
 def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> Recovered:

@@ -17,7 +17,8 @@ from itertools import permutations
 from typing import NamedTuple
 
 from cluster.backups.branches import find_branches
-from cluster.backups.restore import new_store_url, open_store
+from cluster.backups.locations import new_store_url
+from cluster.backups.restore import open_store
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.timeline import Timeline

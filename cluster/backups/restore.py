@@ -27,6 +27,7 @@ from pathlib import Path
 
 from cluster.backups.branches import LossPolicy, check_source
 from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
+from cluster.backups.locations import store_url
 from cluster.backups.progress import ProgressBar
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
@@ -54,16 +55,6 @@ from raftkv.node.restore import (
 from raftkv.peers.identity import generate_id, unfinished_claimant
 from raftkv.snapshot.codec import time_of
 from raftkv.system.phrases import counted, phrase
-
-
-def store_url(source: str) -> str:
-    """Returns the URL of a directory that is given by its path, and anything else as it is."""
-    return Path(source).absolute().as_uri() if "://" not in source and os.path.isdir(source) else source
-
-
-def new_store_url(text: str) -> str:
-    """Like `store_url`, for a store that need not exist yet."""
-    return store_url(text) if ":" in text else Path(text).resolve().as_uri()
 
 
 def needs_auth_flag(machine: Machine) -> bool:

@@ -17,7 +17,7 @@ from cluster.commands.backups.restore import restore
 from cluster.commands.backups.revert import revert
 from cluster.commands.backups.snapshot import copy_snapshot, download, drill_command, verify
 from cluster.commands.backups.snapshot_sources import opened_source
-from cluster.commands.backups.store_options import store_option
+from cluster.commands.backups.store_options import LocalDirectory, store_option
 from cluster.commands.connection import client_settings, with_client
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_json
@@ -66,7 +66,7 @@ Examples:
   raftkv backup create /mnt/backup
   raftkv backup create /mnt/backup --from rados://raftkv/prod"""
 )
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False)
+@click.argument("directory", type=LocalDirectory(), required=False)
 @partial(store_option, required=False)
 @click.option("--store-id", hidden=True, help="Deprecated. Use `raftkv backup create-store`.")
 @output_option

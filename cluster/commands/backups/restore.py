@@ -20,10 +20,12 @@ from typing import Any
 import click
 
 from cluster.backups.branches import LossPolicy
-from cluster.backups.restore import NewCluster, needs_auth_flag, new_store_url, restore_from
+from cluster.backups.locations import new_store_url
+from cluster.backups.restore import NewCluster, needs_auth_flag, restore_from
 from cluster.backups.values import Destination, has_values
 from cluster.commands.arguments import Number
 from cluster.commands.backups.store_options import (
+    LocalDirectory,
     backup_key_file,
     disk_keys,
     encrypt_option,
@@ -139,7 +141,7 @@ store unreachable, 1 unusable restore point or any other error."""
 @target_options
 @click.option(
     "--data-dir",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=LocalDirectory(),
     required=True,
     help="Output directory, with one subdirectory per member. With --only, the data directory of that "
     "member.",

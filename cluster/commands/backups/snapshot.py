@@ -30,6 +30,7 @@ from cluster.commands.arguments import Number
 from cluster.commands.backups.restore import loss_options
 from cluster.commands.backups.snapshot_sources import Snapshots, checking, warn, with_snapshots
 from cluster.commands.backups.store_options import (
+    LocalDirectory,
     backup_keys,
     cluster_store_option,
     exit_on_raftkv_error,
@@ -220,7 +221,7 @@ Examples:
   raftkv backup download latest /mnt/backup --from rados://raftkv/prod"""
 )
 @_ID
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", type=LocalDirectory())
 @output_option
 @with_snapshots
 def download(name: str, directory: Path, output: str, snapshots: Snapshots) -> None:

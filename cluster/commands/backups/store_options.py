@@ -22,7 +22,8 @@ import click
 from click.core import ParameterSource
 
 from cluster.backups.freshness import NODE_S
-from cluster.backups.restore import open_store, store_url
+from cluster.backups.locations import local_path, store_url
+from cluster.backups.restore import open_store
 from cluster.commands.arguments import Number
 from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import (
@@ -58,6 +59,25 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 # The keys under which click's context holds the options for `backup_keys` and `disk_keys`.
 _KEY_FILE = "raftkv.backup_key_file"
 _ENCRYPT = "raftkv.encrypt_data_dir"
+
+
+class LocalDirectory(click.Path):
+    """A directory to write to, given by its path or as `file:///PATH`."""
+
+    def __init__(self) -> None:
+        super().__init__(file_okay=False, path_type=Path)
+
+    def convert(
+        self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
+    ) -> str | bytes | os.PathLike[str]:
+        if (path := local_path(os.fspath(value))) is None:
+            self.fail(
+                "must be a path on this machine, or file:///ABSOLUTE/PATH. To keep backups in S3 or Ceph, "
+                "start the nodes with --snapshots URL or --mirror URL",
+                param,
+                ctx,
+            )
+        return super().convert(path, param, ctx)
 
 
 def store_option(

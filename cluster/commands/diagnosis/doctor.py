@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from cluster.backups.restore import store_url
+from cluster.backups.locations import store_url
 from cluster.commands.access.quota import limits_in
 from cluster.commands.backups.store_options import backup_key_option, backup_keys
 from cluster.commands.connection import client_settings, endpoints_option, security_options

@@ -24,13 +24,15 @@ from pathlib import Path
 import click
 
 from cluster.backups import later_writes
+from cluster.backups.locations import new_store_url
 from cluster.backups.progress import ProgressBar
-from cluster.backups.restore import new_store_url, open_store
+from cluster.backups.restore import open_store
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
 from cluster.commands.arguments import Duration, Number
 from cluster.commands.backups.restore import config_option, copy_option, explain_copy, print_serve_commands
 from cluster.commands.backups.store_options import (
+    LocalDirectory,
     backup_key_option,
     disk_keys,
     encrypt_option,
@@ -140,7 +142,7 @@ To test recovery on a stopped learner's machine, using different ports:
 )
 @click.option(
     "--data-dir",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=LocalDirectory(),
     required=True,
     help="New data directory. With multiple members, a subdirectory is created for each member.",
 )

@@ -274,3 +274,26 @@ def test_a_backup_with_unread_values_is_not_called_sound(tmp_path: Path, monkeyp
 
     assert (": sound: " if reserved == "never" else ": partly verified: ") in run(*command).stdout
     assert document_of(*command)["partial"] == (reserved != "never")
+
+
+@pytest.mark.parametrize(
+    "url", ["rados://p/n", "S3://b", "s3:/b", "s3:b", "file://a/b", "gs://b", "me@nas:/b"]
+)
+@pytest.mark.parametrize(
+    "command",
+    ["backup create", "backup download latest", "backup restore --data-dir", "cluster recover --data-dir"],
+)
+def test_a_url_is_not_taken_for_a_directory(tmp_path: Path, monkeypatch, command: str, url: str) -> None:
+    monkeypatch.chdir(tmp_path)
+    result = run(*command.split(), url, "--from", ".")
+    assert (result.exit_code, "must be a path on this machine" in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("location", "path"), [("{}/a%20b", "a b"), ("daily-03:00", "daily-03:00"), ("./rados:/p", "rados:/p")]
+)
+def test_a_download_is_where_its_location_says(source, tmp_path: Path, monkeypatch, location, path) -> None:
+    monkeypatch.chdir(tmp_path)
+    location = location.format(tmp_path.as_uri())
+    document_of("backup", "download", "latest", location, "--from", source.store.url)
+    assert [document_of("backup", "verify", "--from", each)["index"] for each in (location, path)] == [12, 12]
