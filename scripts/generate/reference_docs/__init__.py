@@ -109,8 +109,6 @@ def _settings() -> Iterator[str]:
 
 def _limits() -> Iterator[str]:
     for title, section in SECTIONS.items():
-        if section.former_anchor:
-            yield f'<a id="{section.former_anchor}"></a>'
         yield f"## {title}"
         yield _table(("Limit", "Default", "Flag", "Range"), limit_rows(section))
         if section.explanation:
@@ -363,7 +361,6 @@ def _problems_table(spec: Mapping[str, Any]) -> list[str]:
         outcome = examples[code]["value"]["outcome"]
         rows.append((f"`{code}`", str(row.status), f"`{outcome}`", row.title))
     return [
-        '<a id="problems"></a>',
         "## Error codes",
         "Errors are returned as `application/problem+json`. See the "
         "[HTTP API guide](../guide/http-api.md#errors) for the response fields, and "

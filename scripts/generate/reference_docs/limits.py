@@ -54,7 +54,6 @@ class Section(NamedTuple):
 
     rows: list[str | tuple[str, int | str]]
     explanation: str = ""
-    former_anchor: str = ""  # Keeps released links working after the section is renamed.
 
 
 SECTIONS = {
@@ -65,7 +64,6 @@ SECTIONS = {
             "large_value_bytes_max",
             "content_type_bytes_max",
         ],
-        former_anchor="keys-and-values",
     ),
     "Operations on multiple keys": Section(
         [
