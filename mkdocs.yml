@@ -67,8 +67,6 @@ nav:
           - guide/work-queues.md
           - guide/queue-over-http.md
           - guide/client-in-production.md
-          - guide/client-testing.md
-          - guide/long-running-commands.md
           - guide/javascript.md
           - guide/openapi-and-postman.md
           - guide/embed-in-python.md
@@ -113,9 +111,7 @@ nav:
           - operate/systemd-maintenance.md
           - operate/kubernetes-maintenance.md
           - operate/credential-rotation.md
-          - operate/logging.md
-          - operate/compatibility.md
-          - operate/upgrade-earlier-releases.md
+          - operate/upgrade-notes.md
       - Runbooks:
           - operations.md
           - operate/recovery-systemd.md
@@ -139,7 +135,6 @@ nav:
       - reference/monitoring.md
       - reference/glossary.md
       - Details for users:
-          - reference/installation.md
           - reference/http-api-behavior.md
           - reference/python-client-behavior.md
           - reference/watches-leases-locks.md
@@ -147,9 +142,7 @@ nav:
           - reference/replicated-objects.md
           - reference/copy-rename-undo.md
           - reference/import-export.md
-          - reference/web-console.md
       - Details for operators:
-          - reference/deployment.md
           - reference/cluster.md
           - reference/security.md
           - reference/multi-tenancy.md

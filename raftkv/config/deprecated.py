@@ -1,6 +1,6 @@
 """Settings that an earlier release had. They still work, with a warning, but `--help` does not list them.
 
-Nothing may be removed from here: see docs/operate/compatibility.md. `client/deprecated.py` does the same for
+Nothing may be removed from here: see docs/operate/upgrade.md. `client/deprecated.py` does the same for
 the client.
 """
 

@@ -116,7 +116,7 @@ class PeerContext:
             host, _, _ = address.rpartition(":")
             if names_host(names, host.strip("[]")):
                 return None
-            expected += f", or its host {host} (if it has moved, see docs/reference/cluster.md)"
+            expected += f", or its host {host} (if it has moved, see docs/operate/membership.md)"
         else:
             expected += " (a host is enough only for a node whose own certificate does not contain its name)"
         return Rejection(

@@ -32,7 +32,7 @@ def _has_printed(app: Instance) -> bool:
 
 
 _PRODUCTION = "guide/client-in-production.md"
-_COMMANDS = "guide/long-running-commands.md"
+_COMMANDS = "guide/watches-leases-locks.md"
 EMBEDDED_MEMBERS = ("a", "b", "c")
 QUEUES = ("shop/letters", "shop/mail", "shop/sms")  # On a shared queue, one worker could take every job.
 

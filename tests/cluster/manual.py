@@ -24,7 +24,6 @@ PAGES = {
     "deploy/ceph.md": "",
     "reference/ceph.md": "",
     "operations.md": "Alert: Raftkv(Backup|Drill|Values|Store)",
-    "reference/disaster-recovery.md": "Recover from a .* backup store|Nodes started from outdated disks",
 }
 
 

@@ -25,10 +25,7 @@ from tests.support.waiting import HANG_S, wait_until
 pytestmark = pytest.mark.needs("namespaces", "systemd-nspawn", "curl")
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = [
-    (DOCS / name).read_text()
-    for name in ("deploy/systemd.md", "operate/systemd-maintenance.md", "deploy/ceph.md")
-]
+PAGES = [(DOCS / name).read_text() for name in ("deploy/systemd.md", "operate/systemd-maintenance.md")]
 SECTIONS = {title: text for page in PAGES for title, text in sections(page).items()}
 NAMES = ("kv1", "kv2", "kv3", "kv4", "kv5")
 FOUNDERS = NAMES[:3]
@@ -300,7 +297,9 @@ def test_the_guides_lead_to_a_tested_ceph_backup(tmp_path: Path) -> None:
     with workstation(tmp_path, FOUNDERS) as admin, running_ceph(HUB_ADDRESS) as ceph:
         (tmp_path / "ceph.conf").write_text(ceph.admin("config", "generate-minimal-conf"))
         admin.run(f"cp {ceph.keyring} ceph.client.raftkv.keyring")
-        admin.follow("Connect the cluster", "Check the cluster", "Connect an application", wheels=False)
+        admin.follow(
+            "Create the cluster with Ceph", "Check the cluster", "Connect an application", wheels=False
+        )
         (settings,) = blocks(SECTIONS["Change a setting"])
         admin.append("prod/kv1/raftkv.toml", settings.text)
         admin.install(["kv1"])

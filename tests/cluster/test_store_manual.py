@@ -14,7 +14,7 @@ NEEDS_OTHER_MACHINES = {
     "ceph orch host label add HOST raftkv",
     "ceph orch client-keyring set client.raftkv label:raftkv --owner UID:GID --mode 600",
     *commands_in(SECTIONS["deploy/ceph.md: With Helm"]),
-    *commands_in(SECTIONS["reference/ceph.md: With Rook"]),
+    *commands_in(SECTIONS["deploy/ceph.md: With Rook"]),
 }
 
 

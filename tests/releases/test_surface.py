@@ -21,7 +21,7 @@ PROBE = r"^compose > .* > healthcheck > timeout > was '3s'"
 APP_PROTOCOL = r"> ports > api > appProtocol is gone"
 # Helm deleted the pod before `helm test --logs` could read its log, so that command failed.
 TEST_POD = r"Pod kv-raftkv-test > metadata > annotations > helm.sh/hook-delete-policy "
-# A node is one process: see "Deprecated names" in docs/operate/compatibility.md.
+# A node is one process: see "Deprecated names" in docs/operate/upgrade.md.
 WORKERS = r"serve > defaults > --workers |^image > ENV > RAFTKV_WORKERS"
 # The document called every value that is JSON an `Item`, and a part of one JSON, so generated clients failed
 # on them. The fields of `Item` are still compared, under `GET /v1/kv`.
@@ -37,7 +37,7 @@ DELIBERATE = {
         # The second release rebuilt the deployments and their alerts. Its own are compared instead.
         r"^(rendered|chart defaults|compose) > ",
         r"^alerts > Raftkv(NoLeader|NodeDown) is gone",
-        # See "From 0.1.0" in docs/operate/upgrade-earlier-releases.md.
+        # See "From 0.1.0" in docs/operate/upgrade-notes.md.
         r"serve > defaults > --(route|snapshots-kept|snapshots-age-seconds-max) ",
         # It was listed with a flag that no node took.
         r"^limits > idempotency_key_bytes_max is gone",
@@ -67,7 +67,7 @@ DELIBERATE = {
         JSON_VALUES,
         # Only the package's own decorators called it, and the manual never named it.
         r"Replica > \.check_may_block is gone",
-        # See "Legacy behavior" in docs/operate/upgrade-earlier-releases.md.
+        # See "Legacy behavior" in docs/operate/upgrade.md.
         r"kv export > defaults > --format ",
         APP_PROTOCOL,
         ATTEMPTS,

@@ -21,7 +21,7 @@ from tests.support.waiting import HANG_S, wait_settled
 pytestmark = pytest.mark.needs("git history")
 
 # The results of the latest release that were wrong, as patterns for the differences in each part. Each has
-# its reason here, and a row in docs/operate/upgrade.md. A new release empties the lists.
+# its reason here, and a row in docs/operate/upgrade-notes.md. A new release empties the lists.
 CORRECTED: dict[str, list[str]] = {
     "rest": [],
     "etcd": [],

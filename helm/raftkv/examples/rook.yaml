@@ -1,4 +1,4 @@
-# Backs up to a Rook-managed Ceph cluster in the rook-ceph namespace. Follow docs/reference/ceph.md to create the pool, the user
+# Backs up to a Rook-managed Ceph cluster in the rook-ceph namespace. Follow docs/deploy/ceph.md to create the pool, the user
 # and a DNS name for the monitors, and to copy the Secret into the release namespace.
 snapshots:
   url: rados://raftkv/prod

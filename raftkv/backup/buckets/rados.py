@@ -151,7 +151,7 @@ def load_binding() -> Any:
             f"({error}). On Debian: apt-get install {PACKAGE}, which works only with the minor version of "
             "/usr/bin/python3. Then install raftkv with pipx's --python /usr/bin/python3 "
             "--system-site-packages, or in a checkout run scripts/venv again. For pyenv and uv, see "
-            "docs/reference/installation.md"
+            "docs/getting-started/install.md"
         ) from error
     return rados
 

@@ -208,7 +208,7 @@ SECTIONS = {
         "a single token can use at most half of the limit. "
         "If several tokens each fill their share with unacknowledged responses, the remainder can be too "
         "small for another team's large response, such as a 900 KB job. In that case, [upgrade those "
-        "clients](../operate/upgrade-earlier-releases.md#from-060) or raise `--idempotency-bytes-max`.\n\n"
+        "clients](../operate/upgrade-notes.md#from-060) or raise `--idempotency-bytes-max`.\n\n"
         "A long-lived key (one with an `idempotency_ttl`) uses about 330 bytes on every node, plus the "
         "size of any values in its response. The key is retained until it expires, even if its token is "
         "revoked. To see which tokens have long-lived keys, run `raftkv usage`.\n\n"
