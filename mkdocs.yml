@@ -55,6 +55,7 @@ nav:
       - getting-started/install.md
       - getting-started/tutorial.md
       - getting-started/concepts.md
+      - getting-started/caveats.md
       - getting-started/faq.md
       - getting-started/comparison.md
   - User guide:

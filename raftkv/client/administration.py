@@ -174,8 +174,8 @@ class Administration(Mixin):
         self, to: str | None = None, *, among: Sequence[str] | None = None, timeout_s: Duration | None = None
     ) -> Json:
         """Transfers leadership to the member specified in `to` and returns the new leader. If `to` is
-        omitted, the cluster selects the most suitable voter. Use `among` to restrict the candidates (requires
-        raftkv 0.7.0). Raises NotFound if the member does not exist, or ClientError if the transfer fails.
+        omitted, the cluster selects the most suitable voter. Use `among` to restrict the candidates.
+        Raises NotFound if the member does not exist, or ClientError if the transfer fails.
 
         >>> await client.transfer_leadership("n2")
         """

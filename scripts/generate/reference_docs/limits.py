@@ -154,7 +154,7 @@ SECTIONS = {
         "This is how quotas [isolate teams](multi-tenancy.md#shared-resources) from each other's "
         "writes. If "
         "other keys under your own prefix change frequently, also [save the progress of your "
-        "watch](../guide/python-client.md#watches).\n\n"
+        "watch](python-client-behavior.md#interrupted-watches-and-listings).\n\n"
         "An explicit compaction invalidates all watches at earlier revisions, regardless of their keys. "
         "After a restore, a cursor is valid only if its revision is within the retained cluster-wide "
         "history.",
@@ -171,14 +171,7 @@ SECTIONS = {
         "When the lease limit is reached, teams with fewer than 100,000 keys share a reserve of 100,000 "
         "additional leases. A further 100,000 are reserved for locks and explicitly created leases. For "
         "this purpose, a key belongs to the team identified by the longest matching prefix that has a "
-        "quota, or by its top-level prefix if no quota applies.\n\n"
-        "The owner of a lease is guaranteed to survive a node restart only if its token has a lease quota. A "
-        "lease whose owner is no longer known is omitted from the `leases` column of `raftkv usage`. If it "
-        "has no keys, it is also omitted when its owner runs `raftkv lease list`.\n\n"
-        "Lock names are hierarchical, as in etcd. The oldest expiring key under `NAME/` holds the lock "
-        "`NAME`. For example, `shop` waits for a lock or an expiring key named `shop/1`, but not `shop-1`. "
-        "Deleting the holder's key passes the lock on without revoking its lease. The Python client "
-        "follows only the lease, so it learns of this from its next fenced write.",
+        "quota, or by its top-level prefix if no quota applies.",
     ),
     "Idempotency keys": Section(
         [
@@ -207,8 +200,8 @@ SECTIONS = {
         "preserved across elections and restarts. A token cannot use more memory than remains free, so "
         "a single token can use at most half of the limit. "
         "If several tokens each fill their share with unacknowledged responses, the remainder can be too "
-        "small for another team's large response, such as a 900 KB job. In that case, [upgrade those "
-        "clients](../operate/upgrade-notes.md#from-060) or raise `--idempotency-bytes-max`.\n\n"
+        "small for another team's large response, such as a 900 KB job. In that case, have those clients "
+        "acknowledge their responses, or raise `--idempotency-bytes-max`.\n\n"
         "A long-lived key (one with an `idempotency_ttl`) uses about 330 bytes on every node, plus the "
         "size of any values in its response. The key is retained until it expires, even if its token is "
         "revoked. To see which tokens have long-lived keys, run `raftkv usage`.\n\n"
