@@ -132,12 +132,13 @@ class Program:
 
 LISTED_KEYS: Final = 1000
 PYTHON_PUT: Final = Program("put, 64 tasks", "put", 64, in_tasks=True, target=2, sides=(HTTP, ETCD, CONTROL))
+PYTHON_BLOCKING_PUT: Final = Program("blocking put", "put", target=0.75)
 PYTHON_CASES: Final = (
     PYTHON_PUT,
     Program("get, 64 tasks", "get", 64, in_tasks=True, target=2.5),
     Program("put, 16 threads", "put", 16),
     Program("get, 16 threads", "get", 16),
-    Program("blocking put", "put", target=0.75),
+    PYTHON_BLOCKING_PUT,
     Program("blocking get", "get", target=1),
     Program(f"list {LISTED_KEYS:,} keys", "list", target=1),
     Program("lock and unlock", "lock", target=1),

@@ -52,13 +52,15 @@ def _headlines(results: Results) -> str:
     bursts = (*cases.HEADLINES, cases.GET)
     rows = [
         *(row(case.name, case, cases.against_fastest_peer(results, case)) for case in bursts),
-        row(cases.PYTHON_PUT.name, cases.PYTHON_PUT, cases.PYTHON_PUT.against(ETCD)),
+        *(row(case.name, case, case.against(ETCD)) for case in (cases.PYTHON_PUT, cases.PYTHON_BLOCKING_PUT)),
         row("put, 64 clients, sustained", cases.SUSTAINED, cases.against_etcd(cases.SUSTAINED.name, RATE)),
     ]
-    ratio = "Median per-round ratio to the fastest other system"
-    table = markdown(["Requests per second", "raftkv", *PEERS, ratio], rows)
+    table = markdown(["Requests per second", "raftkv", *PEERS, "Ratio"], rows)
     return (
-        f"{table}\n\nEach system has three nodes and syncs every write. {results.about.machine}.\n"
+        f"{table}\n\n"
+        "The ratio compares raftkv with the fastest other system. It is the median of the ratios in each "
+        "round,\nso it can differ from the quotient of the medians in its row.\n\n"
+        f"Each system has three nodes and syncs every write. {results.about.machine}.\n"
         "Only the last row has TLS, authentication and snapshots; the others are short bursts.\n"
         f"{_default_build(results)}"
     )
@@ -68,12 +70,12 @@ def _default_build(results: Results) -> str:
     ratios = (
         results.ratio(cases.against_compiled(case, RATE, cases.INTERPRETED)) for case in cases.HEADLINES
     )
-    if not (shares := [ratio.median for ratio in ratios if ratio]):
+    if not (shares := [ratio.median for ratio in ratios if ratio and verdicts.is_clear(ratio)]):
         return ""
     return (
-        "The figures are for the [compiled build](docs/getting-started/install.md#the-compiled-build). "
-        "The interpreted\n"
-        f"build that `scripts/up` runs reaches {min(shares):.0%} to {max(shares):.0%} of its throughput."
+        "The figures are for the [compiled build](docs/getting-started/install.md#the-compiled-build).\n"
+        f"The interpreted build that `scripts/up` runs reaches {min(shares):.0%} to {max(shares):.0%} of its "
+        "throughput in the tests with a clear result."
     )
 
 

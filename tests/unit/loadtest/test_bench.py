@@ -195,6 +195,17 @@ def test_the_headlines_have_the_sustained_rate_and_the_default_build() -> None:
     assert "reaches 60% to 75%" in text
 
 
+def test_the_headlines_show_a_blocking_put_that_etcd_wins() -> None:
+    text = pages.texts(run_with(cases.PYTHON_BLOCKING_PUT.name, cases.ETCD, scaled(10)))["headlines"]
+    assert "| blocking put, from Python | 17,500 | **35,000** |  |  | 0.50 |" in text
+
+
+def test_the_headlines_leave_out_an_unclear_result_of_the_default_build() -> None:
+    texts = pages.texts(run_with(PUT.name, cases.INTERPRETED, scaled(0.5, 4)))
+    assert "unclear" in texts["builds"]
+    assert "reaches 75% to 75%" in texts["headlines"]
+
+
 class ScriptedCluster:
     """Each node's script has a character for each time that it is asked about snapshots: "r" while its
     first snapshot runs, or else the number that it has finished. The requests of slice n take 10 - n ms."""
