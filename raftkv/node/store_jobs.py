@@ -43,6 +43,7 @@ log = logging.getLogger("raftkv.backup")
 FLUSH_POLL_S: Final = 0.01
 PROBE_INTERVAL_S: Final = 2.0  # shorter than the time after which an unhealthy leader steps down
 PROBE_RETRY_S: Final = 1.0
+UNREACHABLE_S: Final = 5.0  # By then, both a probe and its retry have had two seconds to succeed.
 
 
 class StoreJobs:
@@ -69,6 +70,7 @@ class StoreJobs:
             executors.run,
             view.committed_membership,
             backup=lambda: self._backup,
+            is_unreachable=self._is_store_unreachable,
             enabled=settings.values_in_store,
             cache_bytes_max=settings.value_cache_bytes_max,
             mirror=settings.maintenance.mirror,
@@ -89,6 +91,9 @@ class StoreJobs:
         """Whether `store` is the one that the membership names as the cluster's."""
         recorded = self.values.recorded
         return recorded is not None and self.values.stores.of(recorded) is store
+
+    def _is_store_unreachable(self) -> bool:
+        return any(probe.finds_outage for probe in (self._store_probe, self._mirror_probe) if probe)
 
     def start(self, engine: Engine, local: DirectoryStore, supervisor: Supervisor, copy_of: str = "") -> None:
         """Starts the background jobs. `local` has the node's own snapshots, which the backup uploads.
@@ -303,6 +308,11 @@ class StoreProbe:
         """The time since the last probe succeeded. It grows while a probe hangs, and is 0 before the
         first."""
         return 0.0 if self._worked_at is None else now_s() - self._worked_at
+
+    @property
+    def finds_outage(self) -> bool:
+        """Whether this is the cluster's store, and its probes keep failing or hanging."""
+        return self.silent_s > UNREACHABLE_S and self._is_recorded(self._store)
 
     async def step(self) -> float:
         """Probes once, and returns the seconds until the next probe."""

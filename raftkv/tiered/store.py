@@ -30,6 +30,7 @@ from raftkv.kv.operations.values import NONCE_BITS, ReserveObject, ReserveUnique
 from raftkv.levels import WITH_STORED_VALUES
 from raftkv.model import Membership, StoreIdentity
 from raftkv.tiered.cache import Cache
+from raftkv.tiered.fallback import FallbackReader
 from raftkv.tiered.mirror_writer import MirrorWriter
 from raftkv.tiered.objects import Copies, Objects
 from raftkv.tiered.pool import Pool
@@ -49,6 +50,7 @@ class ValueStore:
     `store`, `mirror` and `enabled` are this node's `--snapshots`, `--mirror` and `--values-in-store`. A node
     reads offloaded values even if it is not enabled. `membership` returns the committed membership, and
     `backup` the backup to the store that is recorded there. Both return None until the cluster has formed.
+    `is_unreachable` returns whether this node's probes of that store keep failing.
 
     Use it on the event loop, except where a method says that it is for a thread or a pool.
     """
@@ -60,6 +62,7 @@ class ValueStore:
         membership: Callable[[], Membership | None],
         *,
         backup: Callable[[], Backup | None] = lambda: None,
+        is_unreachable: Callable[[], bool] = lambda: False,
         enabled: bool = False,
         cache_bytes_max: int = 256 << 20,
         mirror: BackupStore | None = None,
@@ -92,7 +95,14 @@ class ValueStore:
             background=Pool("values-mirror", 1, run, self._bind),
             transfers=Pool("values-copy", TRANSFER_THREADS, run, self._bind),
         )
-        self.cache = Cache(self.reads.submit, cache_bytes_max)
+
+        def with_fallback(pool: Pool, name: str, threads: int) -> FallbackReader:
+            fallback = Pool(name, threads, run, self._bind_to_mirror)
+            return FallbackReader(pool, fallback, lambda: bool(self._mirrors(self.recorded)), is_unreachable)
+
+        self.downloads = with_fallback(self.transfers, "values-fallback-transfer", TRANSFER_THREADS)
+        reader = with_fallback(self.reads, "values-fallback-read", READ_THREADS)
+        self.cache = Cache(reader.submit, cache_bytes_max)
 
     @property
     def backup(self) -> Backup | None:
@@ -178,13 +188,17 @@ class ValueStore:
         bucket = self.stores.of(membership.store).guarded  # It tells an unreadable object from an outage.
         return Copies(bucket, membership.cluster, partial(self._other_buckets, membership), on_lost)
 
+    def _mirrors(self, recorded: StoreIdentity | None) -> list[Bucket]:
+        """Returns the other stores that this node's flags name. While the cluster fails over to its mirror,
+        `--snapshots` names that."""
+        stores, current = self.stores, self.stores.of(recorded)
+        return [each.guarded for each in (stores.own, stores.mirror) if each and each is not current]
+
     def _other_buckets(self, membership: Membership) -> Iterator[Bucket]:
         """Yields every other place that may have an object. Those that take I/O to find come last."""
         stores, cluster = self.stores, membership.cluster
         current = stores.of(membership.store)
-        for store in (stores.own, stores.mirror):
-            if store is not None and store is not current:
-                yield store.guarded
+        yield from self._mirrors(membership.store)
         leaving = list(membership.leaving)
         if membership.store is not None and not stores.has_found(membership.store):
             leaving.append(membership.store)  # It may be at another address, or unencrypted.
@@ -204,6 +218,17 @@ class ValueStore:
         """Copies the membership for the threads. A pool calls this on the event loop, for each new job."""
         self._known = self._membership()
         return partial(self._call, job)
+
+    def _bind_to_mirror(self, job: Callable[[Copies], T]) -> Callable[[], T]:
+        """Like `_bind`, for a read that must send nothing to the recorded store."""
+        membership, mirrors = self._membership(), self._mirrors(self.recorded)
+
+        def read() -> T:
+            if membership is None or not mirrors:  # The cluster may have just switched stores.
+                raise NotReady("this node has no mirror to read from")
+            return job(Copies(mirrors[0], membership.cluster, lambda: mirrors[1:], on_lost=lambda _: None))
+
+        return read
 
     def _call(self, job: Callable[[Copies], T]) -> T:
         """Runs in a pool's thread."""

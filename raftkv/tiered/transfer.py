@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from raftkv.model import Reference
 from raftkv.system.futures import wait_for_any
+from raftkv.tiered.fallback import FallbackReader
 from raftkv.tiered.objects import PART_BYTES
 from raftkv.tiered.pool import Pool
 from raftkv.tiered.store import ValueStore
@@ -110,31 +111,35 @@ async def write_object(pool: Pool, number: int, parts: AsyncIterable[bytearray],
         copy.close()
 
 
-async def read_range(pool: Pool, reference: Reference, offsets: range) -> AsyncGenerator[bytes, None]:
+async def read_range(
+    reader: FallbackReader, reference: Reference, offsets: range
+) -> AsyncGenerator[bytes, None]:
     """Yields a range of a value, verified against its checksums and bypassing the cache. Raises
     StoreUnavailable or ValueLost.
 
     A whole value is also verified against its digest. That is known only at the end, so the last piece is
     held back: a client that gets all the bytes has got the right ones."""
     if len(offsets) < reference.length:
-        async with aclosing(_read_pieces(pool, reference, offsets)) as pieces:
+        async with aclosing(_read_pieces(reader, reference, offsets)) as pieces:
             async for piece in pieces:
                 yield piece
         return
     loop = asyncio.get_running_loop()
     digest = hashlib.sha256()
     left = reference.length
-    async with aclosing(_read_pieces(pool, reference, offsets)) as pieces:
+    async with aclosing(_read_pieces(reader, reference, offsets)) as pieces:
         async for piece in pieces:
             await loop.run_in_executor(None, digest.update, piece)
             left -= len(piece)
             if not left and digest.digest() != reference.digest:
                 # This reports the object for repair, and raises ValueLost.
-                await pool.submit(lambda objects: objects.reject(reference.object))
+                await reader.submit(lambda objects: objects.reject(reference.object))
             yield piece
 
 
-async def _read_pieces(pool: Pool, reference: Reference, offsets: range) -> AsyncGenerator[bytes, None]:
+async def _read_pieces(
+    reader: FallbackReader, reference: Reference, offsets: range
+) -> AsyncGenerator[bytes, None]:
     start, end = reference.offset + offsets.start, reference.offset + offsets.stop
     # Reads meet at multiples of READ_BYTES, so that none spans two parts, and no block is fetched twice.
     first_border = (start // READ_BYTES + 1) * READ_BYTES
@@ -143,7 +148,7 @@ async def _read_pieces(pool: Pool, reference: Reference, offsets: range) -> Asyn
     try:
         for low, high in pairwise(borders):
             job = methodcaller("read", reference.object, low, high - low)
-            reads.append(pool.submit(job, size=READS_IN_FLIGHT * (high - low)))
+            reads.append(reader.submit(job, size=READS_IN_FLIGHT * (high - low)))
             if len(reads) == READS_IN_FLIGHT:
                 yield await reads.popleft()
         while reads:

@@ -275,7 +275,7 @@ async def _chunks(request: Request, reference: Reference, offsets: range) -> Asy
         _transferring(request, min(DOWNLOAD_BYTES, len(offsets)), downloads),
         request.service.holds.reading(),
     ):
-        async with aclosing(read_range(values.transfers, reference, offsets)) as chunks:
+        async with aclosing(read_range(values.downloads, reference, offsets)) as chunks:
             chunk = await anext(chunks)
             yield b""
             while chunk:

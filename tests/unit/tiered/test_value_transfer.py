@@ -99,7 +99,7 @@ async def test_a_range_is_streamed_in_aligned_pieces(leader: Leader, monkeypatch
     leader.upload(b"a", value)
     reference = leader.machine.get(b"a").reference
 
-    pieces = [piece async for piece in transfer.read_range(leader.values.transfers, reference, offsets)]
+    pieces = [piece async for piece in transfer.read_range(leader.values.downloads, reference, offsets)]
 
     assert (b"".join(pieces), list(map(len, pieces))) == (bytes(offsets), sizes)
 
@@ -110,7 +110,7 @@ async def test_a_stream_of_wrong_bytes_never_ends_and_is_reported_to_the_scrub(
     monkeypatch.setattr(transfer, "READ_BYTES", 3)
     number = leader.upload(b"a", b"value")
     leader.objects(OLD).write(number, b"other")
-    pieces = transfer.read_range(leader.values.transfers, leader.machine.get(b"a").reference, range(5))
+    pieces = transfer.read_range(leader.values.downloads, leader.machine.get(b"a").reference, range(5))
 
     assert await anext(pieces) == b"oth"
     with pytest.raises(ValueLost, match="SHA-256"):
