@@ -149,8 +149,9 @@ def load_binding() -> Any:
         raise ConfigError(
             "a rados:// store requires Debian's Python binding for Ceph, and this Python can't load it "
             f"({error}). On Debian: apt-get install {PACKAGE}, which works only with the minor version of "
-            "/usr/bin/python3. Then install raftkv with pipx's --python /usr/bin/python3 "
-            "--system-site-packages, or in a checkout run scripts/venv again. For pyenv and uv, see "
+            "/usr/bin/python3. Then reinstall raftkv for that Python. In a checkout: "
+            "`PYTHON=/usr/bin/python3 scripts/venv`. With pipx: uninstall it, and install it with "
+            "--python /usr/bin/python3 --system-site-packages. For pyenv and uv, see "
             "docs/getting-started/install.md"
         ) from error
     return rados

@@ -245,7 +245,9 @@ def test_the_files_are_checked_before_connecting(binding, tmp_path: Path, text: 
 def test_a_missing_library_is_named_with_the_way_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "rados", None)
 
-    with pytest.raises(ConfigError, match=f"apt-get install {rados.PACKAGE}"):
+    with pytest.raises(
+        ConfigError, match=f"apt-get install {rados.PACKAGE}.*PYTHON=/usr/bin/python3 scripts/venv"
+    ):
         rados.load_binding()
 
 
