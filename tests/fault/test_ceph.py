@@ -584,3 +584,14 @@ def test_a_bucket_leaves_a_pool_whose_name_another_has_taken(ceph: Ceph) -> None
         running.write([("after", bytes(4 << 20))])
 
         assert fresh.names("") == ["after"]
+
+
+def test_a_listing_skips_foreign_names_that_are_not_utf_8(ceph: Ceph) -> None:
+    location, names = ceph.new_location(), [f"{letter}é" for letter in "abcdefghijklmnop"]
+    command = ["rados", "-c", ceph.directory / "ceph.conf", "-p", location.pool, "-N", location.namespace]
+    for foreign in (b"\xff", b"a\xe9"):
+        subprocess.run([*command, "create", foreign], check=True)
+
+    with contextlib.closing(RadosBucket(location)) as bucket:
+        bucket.write((name, b"") for name in names)
+        assert (bucket.names(""), bucket.names("a")) == (names, names[:1])

@@ -244,10 +244,10 @@ class RadosBucket:
             entries = io.list_objects()
             for _ in range(2):
                 heard_at = time.monotonic()
-                for entry in entries:
+                for name in _decoded_names(entries):
                     heard_at = time.monotonic()
-                    if entry.key.startswith(prefix):
-                        names.append(entry.key)
+                    if name is not None and name.startswith(prefix):
+                        names.append(name)
                 # Ceph's timer runs on a coarse clock, so by ours a timeout can fire slightly early.
                 if time.monotonic() - heard_at < OPERATION_S / 2:
                     return sorted(names)
@@ -340,6 +340,17 @@ class RadosBucket:
         """Yields an ioctx whose timeout suffices for a transfer of `size` bytes."""
         with self._timeouts.transfer(size) as factor, self._connections[factor].io() as io:
             yield io
+
+
+def _decoded_names(entries: Iterable[Any]) -> Iterator[str | None]:
+    """Yields None for an object whose name is not UTF-8, which is another application's. The binding raises
+    an error for it, but has moved past it by then."""
+    while True:
+        try:
+            yield from (entry.key for entry in entries)
+            return
+        except UnicodeDecodeError:
+            yield None
 
 
 def _has_bare_key(location: Location) -> bool:
