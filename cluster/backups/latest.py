@@ -5,27 +5,25 @@ Only a replay of the log shows which offloaded values that state needs, so it ta
 
 from __future__ import annotations
 
+import os
+import secrets
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from raftkv.backup.layout.snapshots import read_object_table
 from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import Recovered, Target
+from raftkv.backup.restore.recovery import Target
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup_repair.check import Check
-from raftkv.encryption import DiskKeys
+from raftkv.encryption import Altered, Cipher, encrypted_bytes, pieces_in
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
-from raftkv.journal.disk import OsDisk
 from raftkv.kv.operations.values.uploads import ReserveObject
-from raftkv.model import Membership
 from raftkv.node.drill import MEMORY_FACTOR
 from raftkv.service.resources import memory_available
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.directory import DirectoryStore
-from raftkv.snapshot.store import Reader, write_snapshot
 
 
 def has_later_log(timeline: Timeline) -> bool:
@@ -80,23 +78,63 @@ def verify_latest(check: Check, cluster: str) -> dict[str, Any]:
     }
 
 
-@contextmanager
-def as_snapshot(
-    recovered: Recovered, membership: Membership, directory: Path, keys: Sequence[bytes]
-) -> Iterator[tuple[Reader, Manifest]]:
-    """Writes a state as a temporary snapshot inside `directory`, dated by its last log entry.
+class ScratchSnapshot:
+    """A state as a temporary snapshot inside `directory`. It is a snapshot's `Destination` and its `Reader`.
 
     A download consists of snapshots only. With pieces of the log, a directory that receives regular downloads
     would report the entries between them as lost, and would need the values of every state in each piece.
+
+    The file has no name, so that it disappears even if the process is killed. It is encrypted with a key that
+    is never stored, because the backup itself may be encrypted.
     """
-    try:
-        with tempfile.TemporaryDirectory(prefix=".raftkv-download-", dir=directory) as scratch:
-            local = DirectoryStore(
-                OsDisk(Path(scratch)),
-                clock=lambda: (recovered.time_ms + 0.5) / 1000,  # The store rounds down to milliseconds.
-                keys=DiskKeys(tuple(keys), encrypts=bool(keys)),
-            )
-            with closing(local):
-                yield local, write_snapshot(local, recovered.machine, recovered.term, membership)
-    except OSError as error:
-        raise StoreUnavailable(f"can't write to {directory}: {error.strerror}", reason="io") from error
+
+    advice = "Check that disk, and download the backup again."
+
+    def __init__(self, directory: Path, time_ms: int) -> None:
+        self._directory, self._time_ms = directory, time_ms
+        self._cipher = Cipher(secrets.token_bytes(32), context=b"")
+        self._extents: dict[int, tuple[int, int]] = {}  # each chunk's offset, and its size before encryption
+        with self._translate_errors():
+            self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # `close` closes it.
+
+    def close(self) -> None:
+        with suppress(OSError):  # On a full disk, it fails again to write what nobody needs any more.
+            self._file.close()
+
+    def time_ms(self) -> int:
+        return self._time_ms
+
+    def begin(self, snapshot: str) -> Self:
+        return self
+
+    def write_chunk(self, number: int, data: bytes) -> None:
+        with self._translate_errors():
+            start = self._file.seek(0, os.SEEK_END)
+            self._file.write(self._cipher.encrypt(data, start))
+        self._extents[number] = start, len(data)
+
+    def commit(self, manifest: Manifest) -> None:
+        self._manifest = manifest
+
+    def abort(self) -> None:
+        self._extents.clear()
+
+    def manifest(self, snapshot: str) -> Manifest:
+        return self._manifest
+
+    def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
+        start, length = self._extents[number]
+        with self._translate_errors():
+            self._file.seek(start)
+            stored = self._file.read(encrypted_bytes(length))
+            return self._cipher.decrypt(stored, 0, pieces_in(length) - 1, start)[offset:][:size]
+
+    def location(self, name: str) -> str:
+        return f"the temporary copy of {name} in {self._directory}"
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, Altered) as error:
+            raise StoreUnavailable(f"can't write to {self._directory}: {error}", reason="io") from error

@@ -6,11 +6,12 @@ under `raftkv backup`, and still work here under their earlier names.
 
 from __future__ import annotations
 
+import shutil
 import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from msgspec.structs import replace
 from cluster.backups.branches import LossPolicy
 from cluster.backups.drill import drill
 from cluster.backups.freshness import NODE_S
-from cluster.backups.latest import as_snapshot, has_later_log, verify_latest
+from cluster.backups.latest import ScratchSnapshot, has_later_log, verify_latest
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import snapshot_has_values
 from cluster.commands.arguments import Number
@@ -41,11 +42,13 @@ from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_OTHER
 from cluster.commands.group import Group
+from cluster.commands.keys.interrupts import before_termination
 from cluster.commands.output import output_option, print_json, print_table
 from cluster.commands.progress import showing_progress
 from cluster.commands.wording import report, worded
 from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
+from raftkv.backup.expiry import pruning
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import NotRestorable, text_of
@@ -58,7 +61,7 @@ from raftkv.kv.image import Section
 from raftkv.rest.schemas.snapshots import describe_snapshot
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.loader import read_section
-from raftkv.snapshot.store import Reader
+from raftkv.snapshot.store import Reader, write_snapshot
 from raftkv.system.phrases import byte_size, counted, phrase
 from raftkv.tiered.objects import Objects
 
@@ -243,6 +246,8 @@ def copy_snapshot(
     """Downloads a snapshot with its offloaded values. `staleness` says why the snapshot may be missing recent
     writes. If it is None, `snapshots` is asked for the reason."""
     target = directory.absolute().as_uri()
+    for leftover in directory.glob(".raftkv-download-*"):  # from a stopped download of 0.9.0
+        shutil.rmtree(leftover, ignore_errors=True)
     with opened_store(target) as store, ExitStack() as stack:
         try:
             replayed = None
@@ -264,6 +269,7 @@ def copy_snapshot(
                 snapshots.note_damage(name)
             raise
         _describe_download(downloaded, manifest, tokens, staleness)
+        pruning.prune(downloaded)  # This removes only the chunks of downloads that were stopped.
         try:  # A copy with lost values stays: `restore --skip-lost-values` can use it.
             Check(store).snapshot(manifest.cluster, manifest.id)
         except SnapshotDamaged as error:
@@ -299,7 +305,8 @@ def _replay_log(
     if not recovered.entries or (membership := timeline.last_membership()) is None:
         return None
     target.bucket.prepare()
-    return stack.enter_context(as_snapshot(recovered, membership, directory, backup_keys()))
+    scratch = stack.enter_context(closing(ScratchSnapshot(directory, recovered.time_ms)))
+    return scratch, write_snapshot(scratch, recovered.machine, recovered.term, membership)
 
 
 def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
@@ -396,7 +403,11 @@ def drill_command(url: str, target: Target, nodes: int, loss: LossPolicy, copy: 
     Exits with code 0 if the states match, and with a nonzero code otherwise. Any corruption is recorded in
     the backup store so that the leader can repair it. All temporary data is removed afterward.
     """
-    with exit_on_raftkv_error(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
+    with (
+        exit_on_raftkv_error(),
+        tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory,
+        before_termination(partial(shutil.rmtree, directory, ignore_errors=True)),
+    ):
         try:
             checks = drill(
                 url,

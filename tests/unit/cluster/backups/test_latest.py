@@ -297,3 +297,21 @@ def test_a_download_is_where_its_location_says(source, tmp_path: Path, monkeypat
     location = location.format(tmp_path.as_uri())
     document_of("backup", "download", "latest", location, "--from", source.store.url)
     assert [document_of("backup", "verify", "--from", each)["index"] for each in (location, path)] == [12, 12]
+
+
+def test_a_stopped_download_leaves_no_hidden_copy(source: Source, tmp_path: Path, monkeypatch) -> None:
+    copy, at_the_stop = tmp_path / "copy", []
+    command = ("backup", "download", "latest", str(copy), "--from", source.store.url)
+    (copy / ".raftkv-download-old").mkdir(parents=True)
+
+    def stop(*_: object) -> None:
+        at_the_stop.extend(sorted(os.listdir(copy)))
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.backup.layout.publishing.commit", stop)
+        assert run(*command).exit_code != 0
+    (unfinished,) = copy.glob("objects/*.00000.0")
+    document_of(*command)
+
+    assert (at_the_stop, unfinished.exists()) == (["lock", "objects"], False)
