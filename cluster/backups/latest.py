@@ -10,8 +10,9 @@ import secrets
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from raftkv.backup.layout.snapshots import read_object_table
 from raftkv.backup.restore.moments import text_of
@@ -19,11 +20,21 @@ from raftkv.backup.restore.recovery import Target
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup_repair.check import Check
 from raftkv.encryption import Altered, Cipher, encrypted_bytes, pieces_in
-from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
+from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.kv.operations.values.uploads import ReserveObject
-from raftkv.node.drill import MEMORY_FACTOR
-from raftkv.service.resources import memory_available
+from raftkv.model import BOOTSTRAP_INDEX
+from raftkv.node.drill import MEMORY_SHARE
+from raftkv.service.resources import memory_available, memory_resident
 from raftkv.snapshot.codec import Manifest
+from raftkv.tiered.copying import THREADS
+
+# A replay leaves as much memory free as a drill, but at most this. A machine that is dedicated to backups
+# would otherwise need twice the memory of a node.
+RESERVE_BYTES_MAX: Final = 256 << 20
+
+
+class CannotReplay(Exception):
+    """This machine can't rebuild the latest state. That says nothing about the backup."""
 
 
 def has_later_log(timeline: Timeline) -> bool:
@@ -32,13 +43,37 @@ def has_later_log(timeline: Timeline) -> bool:
     return timeline.end_is_unknown or timeline.last_index > (0 if newest is None else newest.index)
 
 
-def fits_in_memory(timeline: Timeline) -> bool:
-    """These commands often run in a node's container, where running out of memory could kill the node."""
-    newest, available = timeline.catalogue.newest_intact, memory_available()
-    if newest is not None and available is not None:
-        with suppress(SnapshotDamaged, SnapshotMissing):
-            return MEMORY_FACTOR * timeline.snapshots.manifest(newest.snapshot).raw_bytes <= available
-    return True
+def within_free_memory(check: Check) -> Check:
+    """Returns a check that raises CannotReplay before it exhausts the memory. These commands often run in a
+    node's container, where that could kill the node.
+
+    Like a scheduled drill, it is limited by what it really uses, which the size of a log doesn't predict. It
+    measures that after each chunk and each range. The drill's RLIMIT_DATA needs a process of its own: a
+    failed allocation can abort librados, and zstd reports one as it reports damage.
+    """
+    available, resident = memory_available(), memory_resident() or 0
+    if available is None:
+        return check
+    reserve = min(available * (1 - MEMORY_SHARE), RESERVE_BYTES_MAX)
+
+    def enforce() -> None:
+        used = max(0, (memory_resident() or 0) - resident)
+        if min(available - used, memory_available() or 0) <= reserve:  # Other processes may have grown too.
+            raise CannotReplay("this machine has too little free memory to replay the log")
+
+    def progress(step: str, done: int, total: int) -> None:
+        enforce()
+        check.progress(step, done, total)
+
+    enforce()
+    return replace(check, progress=progress)
+
+
+def value_threads() -> int:
+    """Returns how many threads may read offloaded values. Several keep many parts in memory, and one only
+    the current part."""
+    available = memory_available()
+    return THREADS if available is None or available >= 2 * RESERVE_BYTES_MAX else 1
 
 
 def needs_replay(timeline: Timeline, manifest: Manifest) -> bool:
@@ -55,9 +90,28 @@ def needs_replay(timeline: Timeline, manifest: Manifest) -> bool:
     return True
 
 
-def verify_latest(check: Check, cluster: str) -> dict[str, Any]:
+def verify_latest(check: Check, timeline: Timeline) -> dict[str, Any]:
     """Describes the latest state, or raises the error that would stop its restore. `id` and `bytes` are those
-    of the snapshot that the restore starts from."""
+    of the snapshot that the restore starts from. Raises CannotReplay if a snapshot must be checked instead."""
+    try:
+        return _verify_state(within_free_memory(check), timeline.cluster)
+    except CannotReplay:
+        if timeline.catalogue.snapshots or not timeline.last_index:
+            raise
+    if damage := check.log_after(timeline.cluster, BOOTSTRAP_INDEX):
+        raise SnapshotDamaged(damage)
+    return {
+        "id": None,
+        "index": timeline.last_index,
+        "revision": timeline.last_revision,
+        "keys": None,
+        "bytes": 0,
+        "log_entries": timeline.last_index - BOOTSTRAP_INDEX,
+        "partial": True,
+    }
+
+
+def _verify_state(check: Check, cluster: str) -> dict[str, Any]:
     recovered = check.state(Target(cluster=cluster))
     machine, snapshot = recovered.machine, recovered.snapshot
     damaged = {each.snapshot for each in check.store.catalogue(cluster).snapshots if each.damage}

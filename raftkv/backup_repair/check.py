@@ -111,11 +111,11 @@ class Check:
                 with _if_possible():
                     StoredBackups(self.store.for_recording_damage(), cluster).verify_state(index)
 
-    def log_after(self, manifest: Manifest, later: Collection[StoredObject] = ()) -> str:
-        """If this is the newest snapshot, reads the log after it, and returns why the latest state can't be
+    def log_after(self, cluster: str, start: int, later: Collection[StoredObject] = ()) -> str:
+        """Unless a snapshot is newer, reads the log after `start`, and returns why the latest state can't be
         restored, or "". Unlike `state`, this needs little memory, but it can't tell which offloaded values
         that state needs. A node can, and passes the objects that are newer than the snapshot as `later`."""
-        timeline, index = Timeline(self.store, manifest.cluster), manifest.index
+        timeline, index = Timeline(self.store, cluster), start
         if any(each.index > index for each in timeline.catalogue.intact):
             return ""
         if index < timeline.last_index and (log := timeline.chain_with(index + 1)) is not None:
@@ -124,19 +124,19 @@ class Check:
                     index = log_range.head.last
         if index < timeline.last_index and timeline.is_current():
             with _if_possible():
-                StoredBackups(self.store.for_recording_damage(), manifest.cluster).verify_state(index + 1)
+                StoredBackups(self.store.for_recording_damage(), cluster).verify_state(index + 1)
             return f"entry {index + 1} of the log in {self.store.url} is missing or damaged"
         if timeline.end_is_unknown and timeline.catalogue.written_by_format > 1:
             return f"the newest part of the log in {self.store.url} is missing or damaged"
-        objects = Objects(self.store.guarded, manifest.cluster)
+        objects = Objects(self.store.guarded, cluster)
         archived = timeline.last_revision  # The backup still needs a value that was replaced after this.
         in_use = (each for each in later if each.live or each.revision > archived)
         sizes = {each.number: each.size for each in in_use if each.first_index <= index}
         if sizes and (lost := verify_values(Machine(), objects, self.progress, self.threads, sizes)):
             with _if_possible():
-                report_suspects(self.store, manifest.cluster, lost)
+                report_suspects(self.store, cluster, lost)
             return str(lost[min(lost)])
-        return LOST_VALUES if index > manifest.index and timeline.lacks_values(index) else ""
+        return LOST_VALUES if index > start and timeline.lacks_values(index) else ""
 
     def problem_with_values(self, cluster: str, machine: Machine) -> str:
         """Verifies the offloaded values of a state, and records any damage. Returns why the state is not
@@ -163,7 +163,7 @@ class Check:
         if copy_to is None:
             lost = verify_values(machine, objects, self.progress, self.threads, sizes)
         else:
-            lost = copy_values(machine, objects, copy_to, self.progress, sizes)
+            lost = copy_values(machine, objects, copy_to, self.progress, sizes, self.threads)
         # A copy skips what its target has already, so its success proves nothing about this store.
         self.record_values(cluster, machine, lost, read=sizes if copy_to is None else ())
         if lost and self.on_lost_key is not None:

@@ -37,6 +37,7 @@ NICENESS: Final = 19  # the lowest priority
 OOM_SCORE_ADJUSTMENT: Final = "1000"  # the highest, so that the OOM killer picks this process first
 ARCHIVE_TIMEOUT_S: Final = 60.0  # how long the newest entries may take to reach the store
 POLL_INTERVAL_S: Final = 0.5
+MEMORY_SHARE: Final = 0.5  # A drill may use this share of the memory that is available when it starts.
 # A restored state takes up to 2.5 times the size of the data. The base covers the interpreter.
 MEMORY_FACTOR: Final = 3
 MEMORY_BYTES_BASE: Final = 128 * MIB

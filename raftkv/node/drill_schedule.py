@@ -24,7 +24,7 @@ import msgspec
 from raftkv.backup.buckets.rados import with_current_monitors
 from raftkv.backup.status import DrillStatus
 from raftkv.errors import RaftkvError
-from raftkv.node.drill import Request
+from raftkv.node.drill import MEMORY_SHARE, Request
 from raftkv.raft.engine import Engine
 from raftkv.snapshot.codec import Manifest
 from raftkv.system.build import VersionReplaced, check_version
@@ -35,7 +35,6 @@ log = logging.getLogger("raftkv.backup")
 FIRST_DELAY_S: Final = 600.0  # delay after a start or role change, so that many restarts cause few drills
 POLL_INTERVAL_S: Final = 1.0
 SECONDS_MAX: Final = 6 * 3600.0  # per drill
-MEMORY_SHARE: Final = 0.5  # A drill may use this share of the memory that is available when it starts.
 MEMORY_BYTES_MAX: Final = 1 << 30  # used if the available memory is unknown
 
 

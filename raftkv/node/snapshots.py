@@ -200,7 +200,9 @@ class Snapshots:
                 later.append(each)
             if count % OBJECTS_AT_ONCE == 0:
                 await asyncio.sleep(0)
-        check_log = partial(Check(published.store, threads=1).log_after, manifest, later)
+        check_log = partial(
+            Check(published.store, threads=1).log_after, manifest.cluster, manifest.index, later
+        )
         return await self._executors.call_store(check_log, timeout_s=None)
 
     def verified_share(self, name: str) -> float:

@@ -115,6 +115,7 @@ def copy_values(
     target: Objects,
     progress: Progress,
     sizes: dict[int, int] | None = None,
+    threads: int = THREADS,
 ) -> Lost:
     """Copies the parts that `target` lacks. A damaged part is copied as it is, since most of its values may
     still be readable. `sizes` is as for `verify_values`. Raises StoreUnavailable."""
@@ -130,7 +131,7 @@ def copy_values(
                 target.bucket.write([(name, damaged)])
         return source.read_part(number, part, size)  # This raises the source's error, not the target's.
 
-    return _supply_state(machine, source, copy, partial(progress, "copying the values"), THREADS, sizes)
+    return _supply_state(machine, source, copy, partial(progress, "copying the values"), threads, sizes)
 
 
 def verify_values(

@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 from click.core import ParameterSource
@@ -24,7 +24,14 @@ from msgspec.structs import replace
 from cluster.backups.branches import LossPolicy
 from cluster.backups.drill import drill
 from cluster.backups.freshness import NODE_S
-from cluster.backups.latest import ScratchSnapshot, has_later_log, verify_latest
+from cluster.backups.latest import (
+    CannotReplay,
+    ScratchSnapshot,
+    has_later_log,
+    value_threads,
+    verify_latest,
+    within_free_memory,
+)
 from cluster.backups.progress import ProgressBar
 from cluster.backups.values import snapshot_has_values
 from cluster.commands.arguments import Number
@@ -53,6 +60,7 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import NotRestorable, text_of
 from raftkv.backup.restore.recovery import LATEST, Target
+from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import Download, load_download, save_download
 from raftkv.backup_repair.check import Check
 from raftkv.client import ClientError, SyncClient
@@ -193,7 +201,7 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
         defaults = {"log_entries": 0, "bypassed_damage": [], "partial": False}
         print_json({field: document.get(field, defaults.get(field)) for field in (*_VERIFIED, *defaults)})
         return
-    keys = counted(document["keys"], "key")
+    keys = "keys not counted" if document["keys"] is None else counted(document["keys"], "key")
     if document["id"] is None:
         size = counted(document["log_entries"], "entry", "entries")
     else:
@@ -206,11 +214,14 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
 
 def _verify_latest(snapshots: Snapshots) -> Mapping[str, Any]:
     with exit_on_raftkv_error():
-        with snapshots.replayable("the latest state is not rebuilt") as found:
-            if found is not None:
-                store, timeline = found
-                with checking(store) as check:
-                    return verify_latest(check, timeline.cluster)
+        try:
+            with snapshots.replayable() as found:
+                if found is not None:
+                    store, timeline = found
+                    with checking(store) as check:
+                        return verify_latest(check, timeline)
+        except CannotReplay as reason:
+            warn(f"the latest state is not rebuilt, because {reason}")
         document = snapshots.verify(LATEST)
         if damage := document.get("log_damage"):
             raise SnapshotDamaged(f"{document['id']} is intact, but the latest state is not: {damage}")
@@ -249,56 +260,88 @@ def copy_snapshot(
     for leftover in directory.glob(".raftkv-download-*"):  # from a stopped download of 0.9.0
         shutil.rmtree(leftover, ignore_errors=True)
     with opened_store(target) as store, ExitStack() as stack:
+        latest = _Latest()
         try:
-            replayed = None
-            try:
-                replayed = _replay_log(snapshots, store, directory, stack) if name == LATEST else None
-            except NotRestorable as error:  # The snapshot alone is better than no backup.
-                staleness = f"the writes after this snapshot are missing: {error.reason}"
-            reader, manifest = replayed or snapshots.reader(name)
-            # The values and tokens are fetched before the snapshot is copied. Otherwise a failed download
-            # would become the newest state in DIRECTORY, without its values or the record of revoked tokens.
-            problem = _download_values(snapshots, reader, manifest, store)
-            staleness = snapshots.staleness(manifest) if staleness is None else staleness
-            has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
-            tokens = snapshots.tokens(manifest.cluster) if has_tokens else None
-            downloaded = PublishedSnapshots(store, manifest.cluster)
-            downloaded.copy(reader, manifest.id)
+            if name == LATEST:
+                latest = _find_latest(snapshots, store, directory, stack)
+            reader, manifest = latest.replayed or snapshots.reader(name)
+            staleness = latest.damage or (snapshots.staleness(manifest) if staleness is None else staleness)
+            stale = staleness or latest.omission(manifest)
+            problem = _copy(snapshots, reader, manifest, store, stale)
         except SnapshotDamaged:
-            if replayed is None:
+            if latest.replayed is None:
                 snapshots.note_damage(name)
             raise
-        _describe_download(downloaded, manifest, tokens, staleness)
-        pruning.prune(downloaded)  # This removes only the chunks of downloads that were stopped.
         try:  # A copy with lost values stays: `restore --skip-lost-values` can use it.
-            Check(store).snapshot(manifest.cluster, manifest.id)
+            Check(store, threads=value_threads()).snapshot(manifest.cluster, manifest.id)
         except SnapshotDamaged as error:
             raise SnapshotDamaged(problem or str(error)) from error
+    _report_download(manifest, target, output, stale, is_dated=not staleness)
+
+
+def _report_download(manifest: Manifest, url: str, output: str, stale: str, *, is_dated: bool) -> None:
+    """A snapshot `is_dated` if it is known to have every write up to its own time."""
     if output == "json":
-        print_json({**describe_snapshot(manifest), "store": target, "stale": staleness or None})
+        print_json({**describe_snapshot(manifest), "store": url, "stale": stale or None})
     else:
-        report(phrase(f"{manifest.id}: ", byte_size(manifest.bytes), f", now in {target}"))
-        end = f"revision {manifest.revision}" if staleness else text_of(time_of(manifest.id))
+        report(phrase(f"{manifest.id}: ", byte_size(manifest.bytes), f", now in {url}"))
+        end = text_of(time_of(manifest.id)) if is_dated else f"revision {manifest.revision}"
         click.echo(f"It has what was written up to {end}")
-    if staleness:
-        warn(f"the backup may be stale: {staleness}")
+    if stale:
+        warn(f"the backup may be stale: {stale}")
+
+
+class _Latest(NamedTuple):
+    """What a download has found of the latest state. The newest snapshot alone is better than no backup."""
+
+    replayed: tuple[Reader, Manifest] | None = None  # Without it, a stored snapshot is downloaded.
+    damage: str = ""  # why no machine can replay the log
+    skips_log: bool = False  # whether only this machine can't
+    revision: int = 0  # The cluster has reached at least this one.
+
+    def omission(self, manifest: Manifest) -> str:
+        """Says which later writes the snapshot is missing, or returns ""."""
+        if self.skips_log:
+            return f"the writes after revision {manifest.revision} were not downloaded"
+        if self.revision > manifest.revision:
+            return (
+                f"it ends at revision {manifest.revision}, but the cluster had reached {self.revision}. To "
+                "include every write, use `raftkv backup create DIRECTORY`"
+            )
+        return ""
+
+
+def _find_latest(snapshots: Snapshots, target: BackupStore, directory: Path, stack: ExitStack) -> _Latest:
+    """A replayed snapshot lasts as long as `stack`."""
+    revision = snapshots.expected_revision()
+    try:
+        with snapshots.replayable() as found:
+            if found is not None:
+                source, timeline = found
+                replayed = _replay_log(snapshots, source, timeline, target, directory, stack)
+                return _Latest(replayed, revision=max(revision, timeline.last_revision))
+    except NotRestorable as error:
+        return _Latest(damage=f"the writes after this snapshot are missing: {error.reason}")
+    except CannotReplay as reason:
+        warn(f"the writes after the newest snapshot are not downloaded, because {reason}")
+        return _Latest(skips_log=True)
+    return _Latest(revision=revision)
 
 
 def _replay_log(
-    snapshots: Snapshots, target: BackupStore, directory: Path, stack: ExitStack
+    snapshots: Snapshots,
+    source: BackupStore,
+    timeline: Timeline,
+    target: BackupStore,
+    directory: Path,
+    stack: ExitStack,
 ) -> tuple[Reader, Manifest] | None:
-    """Returns the latest state as a snapshot that lasts as long as `stack`, or None to use the newest stored
-    one. Raises NotRestorable."""
-    found = stack.enter_context(
-        snapshots.replayable("the writes after the newest snapshot are not downloaded")
-    )
-    if found is None:
-        return None
-    source, timeline = found
+    """Returns the latest state as a snapshot that is dated by its last log entry, or None to use the newest
+    stored one. Raises NotRestorable or CannotReplay."""
     if not has_later_log(timeline):
         return None
     with checking(source) as check:
-        recovered = check.state(Target(cluster=timeline.cluster))
+        recovered = within_free_memory(check).state(Target(cluster=timeline.cluster))
     base = recovered.snapshot
     if base is not None and base.state_hash and base.state_hash == recovered.machine.state_hash.hex():
         return snapshots.reader(base.id)  # The later entries, such as those of an election, changed nothing.
@@ -309,6 +352,22 @@ def _replay_log(
     return scratch, write_snapshot(scratch, recovered.machine, recovered.term, membership)
 
 
+def _copy(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore, stale: str) -> str:
+    """Returns a description of the lost values, or "".
+
+    The values and tokens are fetched before the snapshot is copied. Otherwise a failed download would become
+    the newest state in `store`, without its values or the record of revoked tokens.
+    """
+    problem = _download_values(snapshots, reader, manifest, store)
+    has_tokens = bool(read_section(reader, manifest, Section.TOKENS))
+    tokens = snapshots.tokens(manifest.cluster) if has_tokens else None
+    downloaded = PublishedSnapshots(store, manifest.cluster)
+    downloaded.copy(reader, manifest.id)
+    _describe_download(downloaded, manifest, tokens, stale)
+    pruning.prune(downloaded)  # This removes only the chunks of downloads that were stopped.
+    return problem
+
+
 def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, store: BackupStore) -> str:
     """Copies the values that the snapshot refers to. Returns a description of the lost ones, or ""."""
     if not snapshot_has_values(reader, manifest):
@@ -316,7 +375,8 @@ def _download_values(snapshots: Snapshots, reader: Reader, manifest: Manifest, s
     with snapshots.store() as source, ProgressBar(click.echo) as bar:
         store.identify(manifest.cluster, recorded=None)
         target = Objects(store.bucket, manifest.cluster)
-        return Check(source, progress=bar.show).problem_with_snapshot_values(manifest, target, reader)
+        check = Check(source, progress=bar.show, threads=value_threads())
+        return check.problem_with_snapshot_values(manifest, target, reader)
 
 
 def _describe_download(

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import click
 
 from cluster.backups.freshness import NODE_S, describe_staleness
-from cluster.backups.latest import fits_in_memory, has_later_log, needs_replay
+from cluster.backups.latest import CannotReplay, has_later_log, needs_replay, value_threads
 from cluster.backups.node_snapshots import NodeReader
 from cluster.backups.progress import ProgressBar
 from cluster.backups.restore import open_store
@@ -69,9 +69,12 @@ class Snapshots(Protocol):
         newest snapshot, the field `log_damage` says what is wrong with the log after it, if anything. For
         "latest", `partial` is true if a restore may need something that was not read."""
 
-    def replayable(self, consequence: str) -> AbstractContextManager[tuple[BackupStore, Timeline] | None]:
-        """Opens the backups for a replay of their log. Yields None if this machine can't do that, and warns
-        of the `consequence` if there are writes after the newest snapshot."""
+    def replayable(self) -> AbstractContextManager[tuple[BackupStore, Timeline] | None]:
+        """Opens the backups for a replay of their log, or yields None if the newest snapshot has to do. It
+        raises CannotReplay, from the block too, only if there may be writes after that snapshot."""
+
+    def expected_revision(self) -> int:
+        """Returns the revision that a complete backup must have, or 0 if that is whatever the store has."""
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         """Opens the snapshot for copying."""
@@ -133,7 +136,7 @@ class _NodeSnapshots:
         return opened_store(store_of(self._client.status()))
 
     @contextmanager
-    def replayable(self, consequence: str) -> Iterator[tuple[BackupStore, Timeline] | None]:
+    def replayable(self) -> Iterator[tuple[BackupStore, Timeline] | None]:
         newest, node, found = self._newest, self._status, None
         with ExitStack() as stack:
             if node is not None and node.get("archive"):
@@ -146,11 +149,17 @@ class _NodeSnapshots:
                     archived = (node.get("log_archive") or {}).get("index") or 0
                     if Timeline(store, node["cluster_id"]).last_index < archived:
                         raise SnapshotMissing(f"here, the log in {store.url} ends before entry {archived}")
-                    found = stack.enter_context(source.replayable(consequence))
+                    found = stack.enter_context(source.replayable())
                 except RaftkvError as error:
                     if newest is None or node["revision"] > newest["revision"]:
-                        warn(f"{consequence}, because this machine can't read the backup store: {error}")
+                        raise CannotReplay(f"this machine can't read the backup store: {error}") from error
             yield found
+
+    def expected_revision(self) -> int:
+        """A working log archive is always a moment behind a busy cluster, which doesn't make it stale."""
+        node = self._status or {}
+        log = node.get("log_archive")
+        return 0 if log and log["state"] not in ("lagging", "failing") else int(node.get("revision", 0))
 
     def note_damage(self, name: str) -> None:
         """Does nothing, because the node has already recorded the damage."""
@@ -272,17 +281,21 @@ class _StoreSnapshots:
     def verify(self, name: str) -> Mapping[str, Any]:
         with checking(self._store) as check:
             manifest = check.snapshot(self._snapshots.cluster, self._resolved(name))
-            damage = check.log_after(manifest) if name == "latest" else ""
+            damage = check.log_after(manifest.cluster, manifest.index) if name == "latest" else ""
         is_partial = name == "latest" and needs_replay(Timeline(self._store, manifest.cluster), manifest)
         return {**describe_snapshot(manifest), "log_damage": damage, "partial": is_partial}
 
     @contextmanager
-    def replayable(self, consequence: str) -> Iterator[tuple[BackupStore, Timeline] | None]:
+    def replayable(self) -> Iterator[tuple[BackupStore, Timeline] | None]:
         timeline = Timeline(self._store, self._snapshots.cluster)
-        fits = fits_in_memory(timeline)
-        if not fits and has_later_log(timeline):
-            warn(f"{consequence}, because this machine has too little free memory to replay the log")
-        yield (self._store, timeline) if fits else None
+        try:
+            yield self._store, timeline
+        except CannotReplay:
+            if has_later_log(timeline):
+                raise
+
+    def expected_revision(self) -> int:
+        return 0
 
     def store(self) -> AbstractContextManager[BackupStore]:
         return nullcontext(self._store)
@@ -389,7 +402,10 @@ def checking(store: BackupStore) -> Iterator[Check]:
     prints_json = click.get_current_context().params.get("output") == "json"
     with ProgressBar(partial(click.echo, err=prints_json)) as bar:
         yield Check(
-            store, progress=bar.show, on_lost_key=lambda key: bar.report(f"lost: {escaped(key_text(key))}")
+            store,
+            progress=bar.show,
+            on_lost_key=lambda key: bar.report(f"lost: {escaped(key_text(key))}"),
+            threads=value_threads(),
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import random
@@ -24,6 +25,7 @@ from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
 from raftkv.raft.membership import encode_membership
+from raftkv.rest.schemas.snapshots import describe_snapshot
 from tests.campaigns.backup_checks import URL, Past
 from tests.sim.bucket import MemoryBucket
 from tests.support.seeds import seeds
@@ -31,6 +33,7 @@ from tests.unit.backup_samples import TERM, Source, same_state
 from tests.unit.cluster.backups.test_checks import member
 from tests.unit.cluster.backups.test_lost_values import copy_of_store
 from tests.unit.cluster.commands.test_cli import node, run, run_against
+from tests.unit.cluster.commands.test_snapshot_cli import serving
 from tests.unit.fake_node import Reply
 from tests.unit.leader import OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP
@@ -315,3 +318,74 @@ def test_a_stopped_download_leaves_no_hidden_copy(source: Source, tmp_path: Path
     document_of(*command)
 
     assert (at_the_stop, unfinished.exists()) == (["lock", "objects"], False)
+
+
+def limit_memory(monkeypatch, *, available_mib: int, mib_per_step: int) -> None:
+    monkeypatch.setattr(latest, "memory_available", lambda: available_mib << 20)
+    monkeypatch.setattr(latest, "memory_resident", itertools.count(0, mib_per_step << 20).__next__)
+
+
+@pytest.mark.parametrize(
+    ("available_mib", "mib_per_step", "fits"), [(100, 10, True), (100, 20, False), (10_000, 2_000, True)]
+)
+def test_a_download_whose_log_outgrows_the_memory_is_stale(
+    source: Source, tmp_path: Path, monkeypatch, available_mib: int, mib_per_step: int, fits: bool
+) -> None:
+    limit_memory(monkeypatch, available_mib=available_mib, mib_per_step=mib_per_step)
+    source.publish(8)
+
+    downloaded = document_of("backup", "download", "latest", tmp_path / "copy", "--from", source.store.url)
+
+    assert (downloaded["index"], downloaded["stale"] is None) == (12 if fits else 8, fits)
+    assert document_of("backup", "status", "--from", tmp_path / "copy")["stale"] == downloaded["stale"]
+    assert not source.snapshots.catalogue().damage
+
+
+def test_a_current_snapshot_needs_no_memory_for_a_replay(source: Source, tmp_path: Path, monkeypatch) -> None:
+    limit_memory(monkeypatch, available_mib=0, mib_per_step=0)
+    source.publish(12)
+    for command in (("verify",), ("download", "latest", str(tmp_path / "copy"))):
+        result = run("backup", *command, "--from", source.store.url)
+        assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_a_log_that_outgrows_the_memory_is_still_read(source: Source, tmp_path: Path, monkeypatch) -> None:
+    limit_memory(monkeypatch, available_mib=100, mib_per_step=30)
+    assert run("backup", "verify", "--from", source.store.url).stdout.startswith("log: partly verified: ")
+    lose(tmp_path, "*09.range")
+    assert run("backup", "verify", "--from", source.store.url).exit_code == 1
+
+
+@pytest.mark.parametrize("later_writes", [0, 1])
+@pytest.mark.parametrize(
+    ("store", "log_state", "omits"),
+    [
+        (None, None, True),
+        ("unmounted", "current", True),
+        ("store", None, True),
+        ("store", "failing", True),
+        ("store", "current", False),
+        ("store", "standby", False),
+    ],
+)
+def test_a_download_through_a_node_says_if_it_omits_writes(
+    source: Source, tmp_path: Path, store, log_state, omits: bool, later_writes: int
+) -> None:
+    snapshot = source.publish(12)
+    listing = Reply(200, json.dumps({"snapshots": [describe_snapshot(snapshot)]}).encode())
+    files = serving(tmp_path / "local", snapshot)
+    respond = member(
+        lambda request: listing if request.target == "/v1/snapshots" else files(request),
+        archive=store and {"store": (tmp_path / store).as_uri()},
+        log_archive=log_state and {"state": log_state},
+        revision=snapshot.revision + later_writes,
+        ready=True,
+    )
+
+    with node(respond) as fake:
+        named, newest = (
+            document_of("backup", "download", name, tmp_path / "copy", "--endpoints", fake.url)["stale"]
+            for name in (snapshot.id, "latest")
+        )
+
+    assert (named, newest is not None) == (None, omits and later_writes > 0)
