@@ -92,7 +92,7 @@ def needs_replay(timeline: Timeline, manifest: Manifest) -> bool:
 
 def verify_latest(check: Check, timeline: Timeline) -> dict[str, Any]:
     """Describes the latest state, or raises the error that would stop its restore. `id` and `bytes` are those
-    of the snapshot that the restore starts from. Raises CannotReplay if a snapshot must be checked instead."""
+    of the snapshot that the restore starts from. Raises CannotReplay if a snapshot has to do."""
     try:
         return _verify_state(within_free_memory(check), timeline.cluster)
     except CannotReplay:

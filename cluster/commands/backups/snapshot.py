@@ -75,6 +75,11 @@ from raftkv.tiered.objects import Objects
 
 _COLUMNS = ("id", "index", "term", "revision", "time", "keys", "bytes")
 _VERIFIED = ("id", "index", "revision", "time", "keys", "bytes")
+_NO_BACKUP = (
+    "there is no backup, because the node has no backup store. This checks only a snapshot on its own disk, "
+    "without any later writes. Start the nodes with --snapshots URL, or run `raftkv backup create DIRECTORY` "
+    "and verify that with --from"
+)
 _ID = click.argument("name", metavar="ID")
 
 
@@ -167,12 +172,18 @@ def inspect(name: str, output: str, snapshots: Snapshots) -> None:
     epilog="""\b
 Examples:
   raftkv backup verify latest
-  raftkv backup verify latest --from rados://raftkv/prod && echo ok"""
+  raftkv backup verify --strict --from rados://raftkv/prod && echo ok"""
 )
 @click.argument("name", metavar="[ID]", default="latest")
+@click.option(
+    "--strict",
+    is_flag=True,
+    help="Fail if the cluster has no backup store, or if the backup is only partly verified. Use this in "
+    "scheduled jobs.",
+)
 @output_option
 @with_snapshots
-def verify(name: str, output: str, snapshots: Snapshots) -> None:
+def verify(name: str, strict: bool, output: str, snapshots: Snapshots) -> None:
     """Verify that a backup can be restored.
 
     By default, the command reads everything that a restore of the latest state needs: a snapshot, the log
@@ -182,13 +193,36 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
     Any corruption is recorded in the backup store. With --from, the command lists all keys whose values are
     lost.
     """
-    started_at = time.monotonic()
+    ctx, started_at = click.get_current_context(), time.monotonic()
+    is_backup = snapshots.is_backup(name)
+    if is_backup is False:
+        warn(_NO_BACKUP)
     document = _verify_latest(snapshots) if name == LATEST else snapshots.verify(name)
     seconds = time.monotonic() - started_at
+    _report_findings(document, is_named=ctx.get_parameter_source("name") is not ParameterSource.DEFAULT)
+    verdict = "partly verified" if document.get("partial") else "sound"
+    # An ID and `snapshot verify` ask only about a snapshot, which can be sound without being a backup.
+    if is_backup is False and name == LATEST and ctx.parent is not None and ctx.parent.info_name == "backup":
+        verdict, document = "not a backup", {**document, "partial": True}
+    _print_verified(document, verdict, seconds, output)
+    if strict and (shortfall := _shortfall(document, is_backup=is_backup)):
+        click.echo(f"raftkv: {shortfall}", err=True)
+        sys.exit(EXIT_OTHER)
+
+
+def _shortfall(document: Mapping[str, Any], *, is_backup: bool | None) -> str:
+    """Says why a check that found no damage doesn't prove that there is a backup, or returns ""."""
+    if is_backup is None:
+        return "the node did not report whether it has a backup store. Try again, or use --from"
+    if not is_backup:
+        return "no backup was verified"
+    return "the backup is only partly verified" if document.get("partial") else ""
+
+
+def _report_findings(document: Mapping[str, Any], *, is_named: bool) -> None:
     for damage in document.get("bypassed_damage", ()):
         warn(f"a restore succeeds only by skipping a damaged snapshot: {damage}")
     # Whoever names a snapshot asks about that snapshot too, and may alert on the exit code.
-    is_named = click.get_current_context().get_parameter_source("name") is not ParameterSource.DEFAULT
     if is_named and document.get("bypassed_damage"):
         click.echo("raftkv: the latest snapshot is damaged. Run `raftkv backup create`", err=True)
         sys.exit(EXIT_OTHER)
@@ -197,6 +231,9 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
             "the writes after the newest snapshot are not fully verified. Run `raftkv backup create` first, "
             "or use --from on a machine with as much free memory as a node"
         )
+
+
+def _print_verified(document: Mapping[str, Any], verdict: str, seconds: float, output: str) -> None:
     if output == "json":
         defaults = {"log_entries": 0, "bypassed_damage": [], "partial": False}
         print_json({field: document.get(field, defaults.get(field)) for field in (*_VERIFIED, *defaults)})
@@ -206,7 +243,6 @@ def verify(name: str, output: str, snapshots: Snapshots) -> None:
         size = counted(document["log_entries"], "entry", "entries")
     else:
         size = byte_size(document["bytes"])
-    verdict = "partly verified" if document.get("partial") else "sound"
     report(phrase(f"{document['id'] or 'log'}: {verdict}: ", keys, ", ", size, f", in {seconds:.1f} s"))
     if document.get("log_entries"):
         click.echo(f"raftkv: that includes the log up to revision {document['revision']}", err=True)

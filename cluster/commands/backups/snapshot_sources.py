@@ -69,6 +69,9 @@ class Snapshots(Protocol):
         newest snapshot, the field `log_damage` says what is wrong with the log after it, if anything. For
         "latest", `partial` is true if a restore may need something that was not read."""
 
+    def is_backup(self, name: str) -> bool | None:
+        """Whether the snapshot is in a backup store, and not only on a node's disk. None means unknown."""
+
     def replayable(self) -> AbstractContextManager[tuple[BackupStore, Timeline] | None]:
         """Opens the backups for a replay of their log, or yields None if the newest snapshot has to do. It
         raises CannotReplay, from the block too, only if there may be writes after that snapshot."""
@@ -123,6 +126,10 @@ class _NodeSnapshots:
         if "log_damage" in document:  # A node that is cut off doesn't know which values the log needs.
             return {**document, "partial": not node["ready"]}
         return {**document, "partial": node["revision"] != document["revision"]}  # a node before 0.9.0
+
+    def is_backup(self, name: str) -> bool | None:
+        node = self._status if name == "latest" else self._read_status()
+        return None if node is None else bool(node.get("archive"))
 
     def _verify(self, name: str, node: str | None = None) -> Mapping[str, Any]:
         with showing_progress("verifying the snapshot") as on_progress:
@@ -203,9 +210,11 @@ class _NodeSnapshots:
 
     @cached_property
     def _status(self) -> Mapping[str, Any] | None:
-        if self._newest is None or cluster_of(self._newest["id"]):
-            with suppress(ClientError):
-                return self._client.status(self._client.node)
+        return self._read_status() if self._newest is None or cluster_of(self._newest["id"]) else None
+
+    def _read_status(self) -> Mapping[str, Any] | None:
+        with suppress(ClientError):
+            return self._client.status(self._client.node)
         return None
 
     def _resolved(self, name: str) -> str:
@@ -284,6 +293,9 @@ class _StoreSnapshots:
             damage = check.log_after(manifest.cluster, manifest.index) if name == "latest" else ""
         is_partial = name == "latest" and needs_replay(Timeline(self._store, manifest.cluster), manifest)
         return {**describe_snapshot(manifest), "log_damage": damage, "partial": is_partial}
+
+    def is_backup(self, name: str) -> bool:
+        return True
 
     @contextmanager
     def replayable(self) -> Iterator[tuple[BackupStore, Timeline] | None]:

@@ -389,3 +389,32 @@ def test_a_download_through_a_node_says_if_it_omits_writes(
         )
 
     assert (named, newest is not None) == (None, omits and later_writes > 0)
+
+
+@pytest.mark.parametrize("strict", [(), ("--strict",)])
+@pytest.mark.parametrize(
+    ("command", "verdict"),
+    [
+        ("backup verify", "not a backup"),
+        ("backup verify latest", "not a backup"),
+        ("backup verify ID", "sound"),
+        ("snapshot verify latest", "sound"),
+    ],
+)
+def test_a_snapshot_on_a_nodes_disk_is_no_backup(source: Source, command: str, verdict: str, strict) -> None:
+    entry = describe_snapshot(source.publish(8))
+    reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
+
+    with node(member(lambda _: reply, archive=None)) as fake:
+        result = run_against(fake, *command.replace("ID", entry["id"]).split(), *strict)
+
+    assert (result.exit_code, result.stdout.split(": ")[1]) == (len(strict), verdict)
+    assert "no backup store" in result.stderr
+
+
+@pytest.mark.parametrize(("memory_bytes", "code"), [(0, 1), (None, 0)])
+def test_a_strict_verify_fails_if_it_is_partial(source: Source, monkeypatch, memory_bytes, code: int) -> None:
+    monkeypatch.setattr(latest, "memory_available", lambda: memory_bytes)
+    command = ("backup", "verify", "--from", source.store.url)
+    assert run(*command).exit_code == 0
+    assert run(*command, "--strict").exit_code == run(*command, "--strict", "-o", "json").exit_code == code
