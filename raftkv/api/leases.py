@@ -81,6 +81,7 @@ async def acquire_lock(request: Request, lock: View, wanted: LockRequest) -> Acq
         with request.pipeline.accounting.waiting(request.client):
             return await acquire(request.service, wanted, client)
     except LockHeld as error:
+        request.refund_if_waited()
         if not request.caller.may_all("read", wanted.prefix):
             error.holder = ""  # It is the value of a key that the caller may not read.
         raise

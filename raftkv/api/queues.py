@@ -133,6 +133,8 @@ class JobRequest:
                 claimed = await self._claim_next(worker)
                 self.waiters = worker.others_waiting
             if claimed is None:
+                if not self.dead_letters:
+                    self._request.refund_if_waited()
                 return None
             permit_another(self._request, Get(claimed.job.key))  # This names the job in the audit log.
             if 0 < self._attempts_max < claimed.attempt:

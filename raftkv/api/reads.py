@@ -65,6 +65,8 @@ async def has_changed(request: Request, keys: RangeView, within: Range) -> bool:
     if changed:  # the change may have woken many requests
         request.extend_deadline(LONG_POLL_GRACE_S)
         await time_slices.take(request)
+    else:
+        request.refund_if_waited()
     request.recheck_rights()
     return changed
 

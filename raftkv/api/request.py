@@ -59,6 +59,8 @@ from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import JSON, Response
 
 PERCENT: Final = ord("%")
+# A shorter poll counts against the rate limit, or a tight loop of them would escape it.
+FREE_WAIT_S_MIN: Final = 0.5
 _Body = TypeVar("_Body")
 _Result = TypeVar("_Result")
 
@@ -540,6 +542,12 @@ class Request:
     def exclude_from_latency(self, seconds: float) -> None:
         """Leaves a wait that is not the server's fault, such as a long poll, out of the measured duration."""
         self.excluded_s += seconds
+
+    def refund_if_waited(self) -> None:
+        """Call this when a long poll ends without a result. If it has really waited, it does not count
+        against the rate limit, which idle clients would otherwise use up."""
+        if self.excluded_s >= FREE_WAIT_S_MIN and self.caller.bucket is not None:
+            self.caller.bucket.give_back()
 
     def published_url(self, member: str) -> str | None:
         """Returns the URL at which this client reaches the member, unless that is the advertised one."""
