@@ -10,6 +10,9 @@ not succeeded to the usual retry loop. A call is sent again, alone, only if it h
 
 A proxy may not forward the route, and its error doesn't say whether the calls have run. So an empty batch,
 the *probe*, must succeed before the first real one, and again after one has failed.
+
+Only a response shows whether a node has the route at all. So the first few calls to an endpoint are sent
+individually, and the rest of a burst waits for one of them, instead of opening a connection for each call.
 """
 
 from __future__ import annotations
@@ -30,15 +33,18 @@ from raftkv.client.credentials import Credentials
 from raftkv.client.responses import Response, problem_of
 from raftkv.client.retry import ATTEMPT_TIMED_OUT
 from raftkv.client.transport.attempt import Attempt
-from raftkv.client.transport.connections import Connections, NoResponse, has_lines
+from raftkv.client.transport.connections import CONNECT_SECONDS, Connections, NoResponse, has_lines
 from raftkv.client.transport.sessions import Link, Purpose
 
 # With two batches in progress, the client handles one while the node handles the other.
 CALLS_MAX: Final = 32
 CALL_BYTES_MAX: Final = 4 << 10  # On a slow link, a larger target and body would delay the other calls.
+FIRST_CALLS: Final = 8  # Their connections are enough for the batches of all writes that can be in flight.
+# A call waits at most this part of its timeout for others to connect. That leaves time to send it alone.
+CONNECT_WAIT_SHARE: Final = 0.25
 PROBE_TIMEOUT_S: Final = 10.0
 PROBE_WAIT_SHARE: Final = 0.1  # A batch waits at least this part of its attempt timeout for the probe.
-PROBE_ROUND_TRIPS: Final = 4  # The probe may have to open a TLS connection first.
+PROBE_ROUND_TRIPS: Final = 4  # It also waits this many times as long as the latest request took.
 # After a batch or a probe has failed, calls are sent individually for a while.
 PAUSE_S_FIRST: Final = 1.0
 PAUSE_S_MAX: Final = 600.0
@@ -91,8 +97,12 @@ class Batcher:
         if route is None:
             route = self._routes[attempt.origin] = _Route(self.connections, attempt.origin)
         is_small = len(call.target) + len(call.body) <= CALL_BYTES_MAX
-        if not (may_share and is_small and self._is_enabled and route.is_usable):
-            _Batch(self, route, purpose, pinned).add(call, attempt, due_at)
+        may_share = may_share and is_small and self._is_enabled
+        if not (may_share and route.is_usable):
+            alone = _Batch(self, route, purpose, pinned)
+            alone.add(call, attempt, due_at)
+            if may_share:
+                route.note_individual_request(alone.task)
             return
         # Reads are kept apart, so that none waits for a disk if a proxy buffers the response.
         kind = route, pinned, call.method == "GET", self.connections.is_instrumented and _context_identity()
@@ -118,18 +128,27 @@ class _Route:
     def __init__(self, connections: Connections, origin: str) -> None:
         self.url = URL(f"{origin}/v1/multiplex", encoded=True)
         # Whether the node has advertised the route. An older one would count a batch as an error.
-        self._is_offered = False
+        self._is_offered: bool | None = None  # None until the first response
+        self._first_calls: set[asyncio.Task[None]] = set()  # These await that response.
         self.is_verified = False
         self._connections = connections
         self._clock = asyncio.get_running_loop().time
         self._probe: asyncio.Task[None] | None = None
+        self._probe_connected_by = -math.inf  # It is set when the probe finds no idle connection.
         self._paused_until = -math.inf
         self._pause_s = PAUSE_S_FIRST
         self._latency_s = 0.0  # how long the latest individual request took
 
     @property
     def is_usable(self) -> bool:
+        if self._is_offered is None:
+            return len(self._first_calls) >= FIRST_CALLS
         return self._is_offered and (self.is_verified or self._clock() >= self._paused_until)
+
+    def note_individual_request(self, task: asyncio.Task[None]) -> None:
+        if self._is_offered is None:
+            self._first_calls.add(task)
+            task.add_done_callback(self._first_calls.discard)
 
     def note_individual_response(self, response: Response, sent_at: float) -> None:
         self._is_offered = "raftkv-multiplex" in response.headers
@@ -144,24 +163,38 @@ class _Route:
             self._paused_until = self._clock() + self._pause_s
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
 
-    async def verify(self, attempt_timeout_s: float) -> bool:
+    async def verify(self, attempt_timeout_s: float, deadline: float) -> bool:
         """Returns whether the probe has succeeded soon enough. A slow one continues, for later batches.
 
         Giving up is expensive, because each call of a burst then opens its own connection. So the wait is
         longer if ordinary requests are slow too, which shows that the link is the cause, and not a proxy.
         """
+        connect_wait_s = CONNECT_WAIT_SHARE * (deadline - self._clock())
+        connect_deadline = self._clock() + connect_wait_s
+        if self._is_offered is None and self._first_calls:
+            await asyncio.wait(self._first_calls, timeout=connect_wait_s, return_when=asyncio.FIRST_COMPLETED)
+        if not self._is_offered:
+            return False
         expected_s = min(PROBE_ROUND_TRIPS * self._latency_s, attempt_timeout_s)
         wait_s = max(expected_s, PROBE_WAIT_SHARE * attempt_timeout_s)
         if self._probe is None or self._probe.done():
             self._probe = asyncio.Task(self._send_probe())
         await asyncio.wait([self._probe], timeout=wait_s)
+        if (extra_s := min(self._probe_connected_by + wait_s, connect_deadline) - self._clock()) > 0:
+            await asyncio.wait([self._probe], timeout=extra_s)
         return self.is_verified
 
+    def _note_probe_connecting(self, _queued_s: float) -> None:
+        """Allows for the whole connect timeout, because a TCP proxy accepts before it has reached a node."""
+        self._probe_connected_by = self._clock() + CONNECT_SECONDS
+
     async def _send_probe(self) -> None:
+        link = Link()
+        link.on_dequeued = self._note_probe_connecting
         with suppress(NoResponse, TimeoutError, RuntimeError):  # The client may have been closed.
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 response = await self._connections.multiplex(
-                    self.url, b'{"requests":[]}', _HEADERS, link=Link(), on_lines=lambda *_: False
+                    self.url, b'{"requests":[]}', _HEADERS, link=link, on_lines=lambda *_: False
                 )
             self.is_verified = has_lines(response.status, response.headers)
         if not self.is_verified:
@@ -190,8 +223,8 @@ class _Batch:
         self._has_response = False
         self._due_at = math.inf  # One timer serves all calls. Those that it wakes early continue to wait.
         # The loop's task factory may be eager, and would then send the batch before its first call is added.
-        self._task = asyncio.Task(self._run())
-        self._task.add_done_callback(self._on_task_done)
+        self.task = asyncio.Task(self._run())
+        self.task.add_done_callback(self._on_task_done)
 
     @property
     def is_full(self) -> bool:
@@ -211,7 +244,7 @@ class _Batch:
         if attempt.is_superseded and len(self._sent) > 1 and not self._has_response:
             self._route.note_failure()  # A proxy may be holding back the response.
         if self._sent and not (self._calls and self._link.established):
-            self._task.cancel()
+            self.task.cancel()
             self._move_all(may_share=True)
 
     def _move(self, attempt: Attempt, *, may_share: bool = False) -> None:
@@ -236,9 +269,8 @@ class _Batch:
     async def _run(self) -> None:
         self._batcher.seal(self, self._kind)
         attempt_timeout_s = self._due_at - self._link.started_at
-        needs_probe = len(self._calls) > 1 and not self._route.is_verified
-        if needs_probe and not await self._route.verify(attempt_timeout_s):
-            self._move_all()
+        if len(self._calls) > 1 and not self._route.is_verified:
+            await self._wait_for_route(attempt_timeout_s)
         self._link.start()
         for attempt in list(self._calls):
             if attempt.waiter.cancelled():
@@ -262,6 +294,16 @@ class _Batch:
         finally:
             timer.cancel()
             self._sent = []
+
+    async def _wait_for_route(self, attempt_timeout_s: float) -> None:
+        """Sends the calls individually unless the route works. Meanwhile, they fail over as usual."""
+        timer = asyncio.get_running_loop().call_at(self._due_at, self._wake_all)
+        deadline = min(attempt.deadline for attempt in self._calls)
+        try:
+            if not await self._route.verify(attempt_timeout_s, deadline):
+                self._move_all()
+        finally:
+            timer.cancel()
 
     async def _send_individually(self, attempt: Attempt) -> None:
         call = self._calls[attempt]

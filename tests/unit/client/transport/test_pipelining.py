@@ -13,7 +13,7 @@ from raftkv.client.responses import Response
 from raftkv.client.transport import pipelining
 from raftkv.client.transport.connections import NoResponse
 from raftkv.client.transport.requests import requests_of
-from tests.unit.client.virtual import NEVER_S, Nodes, in_virtual_time, now_s, ok, refusal
+from tests.unit.client.virtual import N1, N2, NEVER_S, Nodes, in_virtual_time, now_s, ok, refusal
 
 LINES = Response(200, {"content-type": "application/x-ndjson"}, b"")
 ALONE = ok({"raftkv-multiplex": "1"}, revision=1)
@@ -181,3 +181,48 @@ async def test_a_slow_call_holds_only_its_own_slot() -> None:
         _, *fast = (asyncio.create_task(nodes.client.get("k")) for _ in range(pipelining.CALLS_MAX))
         await asyncio.gather(*fast)
     assert now_s() == 0
+
+
+async def burst(nodes: Nodes, count: int = 200, timeout_s: float = 15) -> None:
+    await asyncio.gather(*(nodes.client.put(f"k{n}", "", timeout_s=timeout_s) for n in range(count)))
+
+
+@pytest.mark.parametrize("connect_s", [0, 0.3, 2])
+@in_virtual_time
+async def test_the_burst_of_a_new_client_is_pipelined(connect_s: float) -> None:
+    nodes = Multiplexing()
+    nodes.delay_s = connect_s
+    await burst(nodes)
+    assert (len(nodes.attempts), now_s()) == (pipelining.FIRST_CALLS, connect_s)
+
+
+@pytest.mark.parametrize(
+    ("count", "timeout_s", "ends_at"), [(pipelining.FIRST_CALLS, 15, 0.7), (200, 15, 1.4), (200, 1, 0.95)]
+)
+@in_virtual_time
+async def test_a_first_burst_reaches_a_slow_older_node_in_time(count, timeout_s, ends_at) -> None:
+    nodes = Nodes(ok(revision=1))
+    requests_of(nodes.client).connections.multiplex = lambda *_, **__: pytest.fail("it has no such route")
+    nodes.delay_s = 0.7
+    await burst(nodes, count, timeout_s)
+    assert (len(nodes.attempts), now_s()) == (count, ends_at)
+
+
+@in_virtual_time
+async def test_a_first_burst_leaves_a_paused_node_as_soon_as_a_single_call_does() -> None:
+    nodes = Nodes(endpoints=(N1, N2))
+    nodes.respond = lambda attempt: ALONE if attempt.node == N2 else None
+    await burst(nodes)
+    assert now_s() < 2.6
+
+
+@pytest.mark.parametrize(("probe_s", "batches", "ends_at"), [(0.9, 1, 0.9), (NEVER_S, 0, 1.25)])
+@in_virtual_time
+async def test_a_probe_gets_time_to_connect(probe_s: float, batches: int, ends_at: float) -> None:
+    async def connect_first(*arguments, link, **options) -> Response:
+        link.note_dequeued()
+        return await nodes._multiplex(*arguments, link=link, **options)
+
+    nodes = Multiplexing()
+    nodes.probe, requests_of(nodes.client).connections.multiplex = (probe_s, LINES), connect_first
+    assert (await nodes.put(9, 9), len(nodes.batches), now_s()) == ([Written] * 2, batches, ends_at)
