@@ -19,6 +19,7 @@ from raftkv.client.durations import Duration
 from raftkv.client.iterators import LikeAsyncGenerator
 from raftkv.client.lineage import Lineage
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
+from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import Mixin, Requests
 from raftkv.client.watching import OpenWatch, Update, follow, follow_across_clusters
 from raftkv.system.clock import now_s
@@ -232,7 +233,7 @@ class Mirror:
                     async for update in updates:
                         self._apply(update)
             except ClientError as error:
-                if self.error is None:
+                if self._error is None or cause_of(error) != cause_of(self._error):
                     log.warning("mirror_interrupted prefix=%r reason=%s", self.prefix, error)
                 self._error = error
                 self._notify()

@@ -29,6 +29,7 @@ from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of
 from raftkv.client.reads import Reads
 from raftkv.client.responses import ClientError, Item, NotFound, PreconditionFailed, Unavailable, transient
+from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import requests_of
 from raftkv.client.writes import Writes
 from raftkv.system.threads import FORKED
@@ -40,6 +41,8 @@ CHECK_INTERVAL_S_MAX: Final = 3.0  # A deleted key is restored within this time,
 # restore the key first.
 STANDBY_S: Final = CHECK_INTERVAL_S_MAX + 1
 RETRY_S: Final = 1.0
+
+_LOSSES: Final = ("key_lost", "lease_lost", "lease_not_found")
 
 
 class Registrations(Reads, Writes, Coordination):
@@ -101,6 +104,7 @@ class Registration:
         self._has_checked = False
         self._is_superseded = False
         self._error: Exception | None = None
+        self._logged_cause = ""
 
         self._pid: int | None = None  # It is set only during the block.
         self._task: asyncio.Task[None] | None = None
@@ -244,9 +248,7 @@ class Registration:
             self._report_success(written.revision)
         else:
             problem = transient("superseded", f"another instance has taken over, with lease {item.lease}")
-            self._report_failure(
-                PreconditionFailed(problem, item.mod_revision), is_new=not self._is_superseded
-            )
+            self._report_failure(PreconditionFailed(problem, item.mod_revision))
             self._is_superseded = True
 
     async def _read_key(self) -> Item | None:
@@ -272,9 +274,13 @@ class Registration:
         self._written_revision, self._is_superseded, self._error = revision, False, None
         self._notify()
 
-    def _report_failure(self, error: Exception, *, is_new: bool = False) -> None:
-        """Logs only the first of consecutive failures, unless a later one `is_new`."""
-        if self._error is None or is_new:
+    def _report_failure(self, error: Exception) -> None:
+        """Logs the first of consecutive failures, and each change of their cause. Losing the key or the lease
+        is no such change, because it follows from any failure that lasts."""
+        is_loss = isinstance(error, ClientError) and error.problem.code in _LOSSES
+        cause = "" if is_loss else cause_of(error)
+        if self._error is None or cause not in ("", self._logged_cause):
+            self._logged_cause = cause
             if self._written_revision:
                 log.warning("registration_lost key=%r reason=%s", self.key, error)
             elif not self._wait:  # Otherwise, entering the block raises the error.

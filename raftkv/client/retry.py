@@ -35,6 +35,7 @@ from raftkv.client.responses import (
     Unavailable,
     deadline_exceeded,
     error_of,
+    is_proxy_outage,
     not_a_raftkv,
     problem_of,
     transient,
@@ -158,8 +159,7 @@ class Attempts:
     @property
     def is_at_limit(self) -> bool:
         """Whether the latest attempt has met a limit, of this process or of a node."""
-        last = self._last
-        return last is not None and (last.code == CLIENT_LIMIT or last.status == HTTPStatus.TOO_MANY_REQUESTS)
+        return self._last is not None and _is_limit(self._last)
 
     @property
     def is_unauthenticated(self) -> bool:
@@ -205,6 +205,20 @@ class Attempts:
         self._retries = min(self._retries + 1, BACKOFF_DOUBLINGS_MAX)
         log.debug("retry code=%s reason=%s", problem.code, problem.detail)
         return Again(max(delay_s_min, ceiling * self._random.uniform(0.5, 1.0)))
+
+
+def cause_of(error: Exception) -> str:
+    """Classifies a failure of a task that retries indefinitely, and logs whenever the cause changes. An
+    outage is one cause, although its errors vary from node to node and from one attempt to the next."""
+    if not isinstance(error, ClientError):
+        return type(error).__name__
+    is_at_limit = _is_limit(error.problem) or error.problem.status == HTTPStatus.INSUFFICIENT_STORAGE
+    is_unserved = isinstance(error, Unavailable | OutcomeUnknown) and not is_at_limit
+    return "outage" if is_unserved or is_proxy_outage(error) else error.problem.code
+
+
+def _is_limit(problem: Problem) -> bool:
+    return problem.code == CLIENT_LIMIT or problem.status == HTTPStatus.TOO_MANY_REQUESTS
 
 
 def _with_last_response(problem: Problem, response: Problem) -> Problem:

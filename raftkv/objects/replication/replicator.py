@@ -22,6 +22,7 @@ from raftkv.client import BadRequest, ClientError
 from raftkv.client.headroom import is_out_of_space
 from raftkv.client.lineage import Lineage
 from raftkv.client.responses import Unavailable, is_proxy_outage, transient
+from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import Requests
 from raftkv.client.watching import Update, follow_across_clusters
 from raftkv.objects.calls import Call
@@ -348,6 +349,7 @@ class _LogWatch:
         self._monitor = monitor
         self._timing = timing
         self.connected = False  # whether an update has arrived since the last outage, until the stop
+        self._cause = ""  # why the watch last failed
         self._task: asyncio.Task[None] | None = None  # None before the start
 
     def start(self) -> None:
@@ -389,7 +391,7 @@ class _LogWatch:
             except ClientError as error:
                 if not self._player.is_loaded:
                     raise
-                if self.connected:
+                if self.connected or cause_of(error) != self._cause:
                     log.warning("replica_interrupted prefix=%r reason=%s", self._prefix, error)
-                self.connected = False
+                self.connected, self._cause = False, cause_of(error)
                 await asyncio.sleep(self._timing.retry_s)
