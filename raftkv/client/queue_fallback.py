@@ -6,7 +6,6 @@ This is deliberately simple: each claim lists all other claims, and every change
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -22,6 +21,7 @@ from raftkv.client.queue_protocol import (
     QueueClient,
     RetryPolicy,
     is_absent,
+    is_job,
     is_too_large,
     is_unreadable,
     log_dead_letter,
@@ -47,10 +47,7 @@ TRIED_JOBS: Final = 32  # If other workers claim all of these first, the queue i
 DEAD_LETTER_RETRY_S: Final = 60.0
 UNREADABLE_RETRY_S: Final = 60.0
 
-# The keys of a queue such as `shop/jobs` are not jobs of the queue `shop`.
-_NESTED_KEY: Final = re.compile(
-    r"(?:\A|/)(?:last\Z|spare/|(?:jobs|taken|fence|attempts|errors|dead)/[0-9]{12})"
-)
+_LONGEST_LEASE: Final = "7fffffffffffffff"
 _TTL_S_MIN: Final = 0.1
 _DOUBLINGS_MAX: Final = 64
 _JITTER_MIN: Final = 0.8
@@ -76,7 +73,9 @@ class QueueTransactions:
             self._may_read = await self._has_read_grant()
         while True:
             keys = await next_keys(client, self._name)
-            condition = keys.are_unused() if self._may_read else []
+            # Naming the longest key of a claim makes the node reject a job that no worker could claim.
+            can_be_claimed = Compare(keys.fence_prefix + _LONGEST_LEASE, "exists", "==", False)
+            condition = [*keys.are_unused(), can_be_claimed] if self._may_read else []
             if not condition and not await is_absent(client, keys.job):
                 continue
             try:
@@ -128,7 +127,7 @@ class QueueTransactions:
         async with aclosing(self._client.list(folders.job, keys_only=True)) as items:
             async for item in items:
                 keys = JobKeys(self._name, item.key.removeprefix(folders.job))
-                if keys.claim not in claimed and not _NESTED_KEY.search(keys.number):
+                if keys.claim not in claimed and is_job(keys.number):
                     ready.append(keys)
                 if len(ready) == TRIED_JOBS:
                     break

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import logging
 import math
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
@@ -41,6 +42,9 @@ BACKOFF_S_MAX: Final = 300.0
 # A node may claim a job for a poll of this age without asking back (`FRESH_S` in `queue_waiters.py`).
 FRESH_POLL_S: Final = 0.15
 
+_NESTED_KEY: Final = re.compile(
+    r"(?:\A|/)(?:last\Z|spare/|(?:jobs|taken|fence|attempts|errors|dead)/[0-9]{12})"
+)
 _DIGITS_MAX: Final = 19
 _TTL_S_MAX: Final = 365 * 86_400
 _ATTEMPTS_LIMIT: Final = (1 << 31) - 1  # the highest that a node accepts
@@ -51,7 +55,7 @@ class QueueClient(Reads, Transactions, Watching, Writes, Coordination):
 
 
 class JobKeys:
-    """The keys of the job with this ID, or with this padded number. They need not exist."""
+    """The keys of the job with this ID, or with exactly this name. They need not exist."""
 
     def __init__(self, queue: str, id: int | str) -> None:
         self.number = number = id if isinstance(id, str) else f"{id:012}"
@@ -63,13 +67,23 @@ class JobKeys:
         self.dead = f"{queue}/dead/{number}"
 
     @property
-    def id(self) -> int | None:
-        return int(self.number) if self.number.isdecimal() else None
+    def id(self) -> int | str:
+        return id_of(self.number)
 
     def are_unused(self) -> list[Compare]:
         """Returns the condition under which a job with this ID inherits nothing from another."""
         keys = (self.job, self.dead, self.claim, self.attempts, self.error)
         return [Compare(key, "exists", "==", False) for key in keys]
+
+
+def id_of(name: str) -> int | str:
+    """Returns the ID of the job `QUEUE/jobs/NAME`. One that was written as a key can have any name."""
+    return int(name) if name.isdecimal() else name
+
+
+def is_job(name: str) -> bool:
+    """Whether `QUEUE/jobs/NAME` is a job. The keys of a queue such as `shop/jobs` are not jobs of `shop`."""
+    return not _NESTED_KEY.search(name)
 
 
 class Invited:
@@ -206,9 +220,9 @@ class QueueRequests:
         return {**self._query, "lease": claim.lease, "token": claim.token}
 
 
-def log_dead_letter(queue: str, id: int | None, attempts: int) -> None:
+def log_dead_letter(queue: str, id: int | str | None, attempts: int) -> None:
     """The error is not logged, because it may quote the job."""
-    log.warning("dead_letter queue=%r id=%s attempts=%d", queue, id, attempts)
+    log.warning("dead_letter queue=%r id=%r attempts=%d", queue, id, attempts)
 
 
 def count_of(value: bytes | None) -> int:

@@ -43,7 +43,9 @@ from raftkv.client.queue_protocol import (
     QueueRequests,
     RetryPolicy,
     count_of,
+    id_of,
     is_absent,
+    is_job,
     is_too_large,
     is_unreadable,
     is_unsupported,
@@ -121,12 +123,20 @@ class Job(_WithLease):
 
     @property
     def name(self) -> str:
-        queue, _, number = self.key.rpartition("/jobs/")
-        return f"{queue}/fence/{number}"
+        return self._keys.fence_prefix.removesuffix("/")
 
     @property
-    def id(self) -> int:
-        return int(self.key.rpartition("/")[2])
+    def id(self) -> int | str:
+        """The number that `put` returned. A job that was written directly to a key such as
+        `QUEUE/jobs/film.mp4` has its name as its ID."""
+        return self._keys.id
+
+    @property
+    def _keys(self) -> JobKeys:
+        if hasattr(self, "_lease"):  # The key alone is ambiguous if the job's name contains `/jobs/`.
+            return self._lease.keys
+        queue, _, name = self.key.rpartition("/jobs/")
+        return JobKeys(queue, name)
 
     @property
     def held(self) -> bool:
@@ -146,7 +156,7 @@ class JobStatus:
     failed. `value` is empty for a large value, and for one that the backup store can't deliver. In
     the latter case, `error` says so."""
 
-    id: int
+    id: int | str
     state: JobState
     attempts: int
     error: str
@@ -290,12 +300,12 @@ class Queue:
                 for item in items:
                     number = item.key.removeprefix(f"{self._name}/{folder}/")
                     job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
-                    if state in (None, job_state) and number.isdecimal():
+                    if state in (None, job_state) and is_job(number):
                         error = (errors.get(number) or b"").decode(errors="replace")
                         if loss := losses.pop(item.key, ""):
                             error = f"{error}; {loss}" if error else loss
                         tried = attempts.get(number, 0)
-                        yield JobStatus(int(number), job_state, tried, error, item.value or b"")
+                        yield JobStatus(id_of(number), job_state, tried, error, item.value or b"")
 
             for folder, listing in folders.items():
                 async for first in listing:
@@ -303,10 +313,17 @@ class Queue:
 
         return PagedIterator(pages)
 
-    async def retry(self, id: int) -> None:
+    async def retry(self, id: int | str) -> None:
         """Moves a dead letter back to the queue and resets its attempt count. Raises NotFound if the dead
         letter does not exist."""
-        client, keys = self._client, JobKeys(self._name, id)
+        for keys in self._keys_for(id):
+            if await self._retry(keys):
+                return
+        raise self._not_found(f"dead letter {id}")
+
+    async def _retry(self, keys: JobKeys) -> bool:
+        """Returns False if there is no such dead letter."""
+        client = self._client
         # The value passes through a file, because a large one may not fit into memory.
         with tempfile.SpooledTemporaryFile(TRANSACTION_VALUE_BYTES) as file:
             try:
@@ -314,15 +331,14 @@ class Queue:
                     while block := await dead.read(BLOCK_BYTES):
                         await in_thread(partial(file.write, block))
             except NotFound:
-                raise self._not_found(f"dead letter {id}") from None
+                return False
             target, deleted = keys, [Delete(keys.dead), Delete(keys.attempts), Delete(keys.error)]
             if not await is_absent(client, keys.job):  # After a revert, another job can have this ID.
                 target, deleted = await unused_keys(client, self._name), [Delete(keys.dead)]
             unchanged = Compare(keys.dead, "mod_revision", "==", dead.revision)
             may_fit = dead.sha256 is None or dead.size <= TRANSACTION_VALUE_BYTES
             requeue = self._requeue if may_fit else self._requeue_by_upload
-            if not await requeue(target, file, unchanged, deleted):
-                raise self._not_found(f"dead letter {id}")
+            return await requeue(target, file, unchanged, deleted)
 
     async def _requeue(
         self, keys: JobKeys, file: IO[bytes], unchanged: Compare, deleted: list[Delete]
@@ -354,16 +370,22 @@ class Queue:
             result = await client.txn([unchanged], [detach, *deleted], lock=lock)
             return result.succeeded
 
-    async def delete(self, id: int) -> None:
+    async def delete(self, id: int | str) -> None:
         """Deletes a job or a dead letter. A worker that is processing the job receives LockLost. Raises
         NotFound if the job does not exist."""
-        keys = JobKeys(self._name, id)
-        job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
-        fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
-        result = await self._client.txn(success=[*map(Delete, job_keys), fences])
-        job, dead, *_ = result.responses
-        if not job["deleted"] and not dead["deleted"]:
-            raise self._not_found(f"job {id}")
+        for keys in self._keys_for(id):
+            job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
+            fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
+            result = await self._client.txn(success=[*map(Delete, job_keys), fences])
+            job, dead, *_ = result.responses
+            if job["deleted"] or dead["deleted"]:
+                return
+        raise self._not_found(f"job {id}")
+
+    def _keys_for(self, id: int | str) -> list[JobKeys]:
+        """Returns where the job may be. If it was written as a key, its number may not be padded."""
+        names = dict.fromkeys((JobKeys(self._name, id).number, str(id)))
+        return [JobKeys(self._name, name) for name in names if is_job(name)]
 
     async def _claim(self, until: float) -> tuple[Claim, _Protocol]:
         """Returns a claim with its value, and the implementation (requests or the fallback) that made it and
@@ -575,6 +597,7 @@ class _JobLease:
     def __init__(self, client: QueueClient, claim: Claim, ttl_s: float) -> None:
         self._client = client
         self._claim = claim
+        self.keys = claim.keys
         self._ttl_s = ttl_s
         self._final_cause = ""  # Once it is set, the claim is no longer held.
         self._is_lost = False

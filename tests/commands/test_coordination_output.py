@@ -31,3 +31,16 @@ def test_queue_commands_print_json(raftkv_node) -> None:
     run("queue work mail --count 1 --attempts 1 --ttl 300 -- false")
     assert json.loads(run("queue retry mail --all -o json"))["retried"] == 1
     assert json.loads(run("queue delete mail 1 2 -o json")) == {"deleted": 2}
+
+
+def test_queue_commands_accept_jobs_with_names(raftkv_node, tmp_path) -> None:
+    for name in ("a\0", "film.mp4"):
+        raftkv_node.client.put(f"mail/jobs/{name}", "")
+    script = f"echo $RAFTKV_JOB_ID >> {tmp_path}/ids; false"
+    run(f"queue work mail --count 2 --attempts 1 --ttl 300 -- sh -c '{script}'")
+    assert (tmp_path / "ids").read_text() == "film.mp4\n"
+    assert "a\\u0000" in run("queue list mail --state dead")
+    run("queue retry mail film.mp4")
+    assert json.loads(run("queue list mail --state ready -o json"))["id"] == "film.mp4"
+    run("queue delete mail film.mp4")
+    assert run("queue retry mail --all") == "retried 1\n"

@@ -348,7 +348,7 @@ async def test_jobs_that_were_written_by_hand_are_delivered_in_key_order(client:
     await queue.put("numbered")
     await client.txn(success=[Put(f"mail/jobs/{name}", name) for name in ("0-urgent", "a/b", "failing")])
     await client.put("mail/attempts/README", "text")
-    assert [job.id for job in await list_jobs(queue)] == [1]
+    assert [job.id for job in await list_jobs(queue)] == ["0-urgent", 1, "a/b", "failing"]
     for expected in (b"0-urgent", b"numbered", b"a/b"):
         async with queue.take() as job:
             assert job.value == expected
@@ -397,3 +397,36 @@ async def test_a_job_that_has_inherited_the_attempts_of_a_dead_letter_still_runs
 async def test_a_worker_leaves_a_nested_queue_alone(client: Client) -> None:
     await client.queue("mail/jobs").put("inner")
     assert await take_all(client.queue("mail")) == []
+
+
+async def test_a_job_with_any_name_is_listed_retried_and_deleted_by_its_id(client: Client) -> None:
+    queue = client.queue("mail", ttl_s=HOUR_S, attempts_max=1)
+    for id in ("film.mp4", "2024/01", "a/jobs/b", "1_0", 7):
+        await client.put(f"mail/jobs/{id}", "")
+        with suppress(KeyError):
+            async with queue.take() as job:
+                await client.delete("mail/fenced", lock=job)
+                raise KeyError
+        assert [job.id] == [dead.id for dead in await list_jobs(queue, "dead")] == [id]
+        await queue.retry(id)
+        assert await keys(client) == [f"mail/jobs/{id}"]
+        await queue.delete(id)
+        assert await keys(client) == []
+
+
+async def test_the_keys_of_a_nested_queue_are_no_named_jobs(client: Client) -> None:
+    await client.queue("mail/jobs").put("")
+    await client.queue("mail/dead/old").put("")
+    assert await list_jobs(client.queue("mail")) == []
+    with pytest.raises(NotFound):
+        await client.queue("mail").delete("last")
+
+
+@pytest.mark.parametrize("raftkv_settings", [{"key_bytes_max": 64}])
+async def test_a_queue_accepts_only_jobs_that_can_be_claimed(client: Client, raftkv_settings: dict) -> None:
+    longest = "mail/".ljust(64 - len("/fence/000000000001/7fffffffffffffff"), "x")
+    await client.queue(longest).put("job")
+    async with client.queue(longest, ttl_s=HOUR_S).take() as job:
+        assert job.value == b"job"
+    with pytest.raises(BadRequest, match="key_too_large"):
+        await client.queue(longest + "x").put("job")

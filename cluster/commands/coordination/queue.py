@@ -27,7 +27,7 @@ from cluster.commands.group import Group
 from cluster.commands.output import escaped, output_option, preview, print_json, print_table
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import BadRequest, ClientError, Job, LockLost, NotFound, OverQuota, SyncClient
-from raftkv.client.encoding import fields_of_value
+from raftkv.client.encoding import fields_of_key, fields_of_value
 from raftkv.client.headroom import Headroom
 from raftkv.client.queue_protocol import BACKOFF_S, BACKOFF_S_MAX, is_too_large, is_unreadable
 from raftkv.client.queues import (
@@ -38,7 +38,16 @@ from raftkv.client.queues import (
     growths_of_retry,
 )
 
-_ID = Number(1)
+
+class _JobId(Number):
+    """A job's number, or the name of a job that was written as a key."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        text = str(value).strip()
+        return value if text and not text.isdecimal() else super().convert(value, param, ctx)
+
+
+_ID = _JobId(1)
 
 
 class CommandFailed(Exception):
@@ -162,6 +171,8 @@ def _attempts_max(attempts: int) -> int | None:
 
 def _run(supervisor: Supervisor, job: Job) -> None:
     """Raises CommandFailed unless the command succeeds. That makes `take` count a failed attempt."""
+    if "\0" in str(job.id):
+        raise CommandFailed("its name contains a NUL character, which no environment variable can hold")
     variables = {"RAFTKV_JOB_ID": str(job.id), "RAFTKV_JOB_ATTEMPT": str(job.attempt)}
     variables |= {"RAFTKV_JOB_LOCK": job.name, "RAFTKV_JOB_TOKEN": str(job.token)}
     try:
@@ -190,11 +201,15 @@ def list_(name: str, state: JobState | None, output: str, client: SyncClient) ->
     """
     jobs = client.queue(name).jobs(state)
     if output == "table":
-        rows = [(job.id, job.state, job.attempts, preview(job.value), escaped(job.error)) for job in jobs]
+        rows = [
+            (_printable(job.id), job.state, job.attempts, preview(job.value), escaped(job.error))
+            for job in jobs
+        ]
         print_table(("id", "state", "attempts", "value", "error"), rows)
         return
     for job in jobs:
-        fields: dict[str, Any] = {"id": job.id, "state": job.state, "attempts": job.attempts}
+        job_id = fields_of_key(job.id, "id") if isinstance(job.id, str) else {"id": job.id}
+        fields: dict[str, Any] = {**job_id, "state": job.state, "attempts": job.attempts}
         print_json(fields | fields_of_value(job.value) | {"error": job.error})
 
 
@@ -204,7 +219,7 @@ def list_(name: str, state: JobState | None, output: str, client: SyncClient) ->
 @click.option("--all", "everything", is_flag=True, help="Retry every dead letter.")
 @output_option
 @with_client
-def retry(name: str, ids: tuple[int, ...], everything: bool, output: str, client: SyncClient) -> None:
+def retry(name: str, ids: tuple[int | str, ...], everything: bool, output: str, client: SyncClient) -> None:
     """Requeue dead letters and reset their attempt counts.
 
     If the value of a dead letter is unreadable, the command requeues the others and then fails.
@@ -226,14 +241,16 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, output: str, client
         except ClientError as error:
             if not (is_unreadable(error) or is_too_large(error) or isinstance(error, OverQuota)):
                 raise  # This would recur for every other dead letter.
-            click.echo(f"raftkv: dead letter {job_id} was not retried: {error.problem.code}", err=True)
+            click.echo(
+                f"raftkv: dead letter {_printable(job_id)} was not retried: {error.problem.code}", err=True
+            )
             failure = error
     _print_count("retried", retried, output)
     if failure is not None:
         raise failure
 
 
-def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:
+def _check_capacity(client: SyncClient, name: str, ids: set[int | str]) -> None:
     """Raises OverQuota unless all these dead letters fit. A retry moves a key from `NAME/dead/` to
     `NAME/jobs/`, so only a quota that covers the latter but not the former can reject it."""
     try:
@@ -253,12 +270,16 @@ def _check_capacity(client: SyncClient, name: str, ids: set[int]) -> None:
 @yes_option
 @output_option
 @with_client
-def delete(name: str, ids: tuple[int, ...], yes: bool, output: str, client: SyncClient) -> None:
+def delete(name: str, ids: tuple[int | str, ...], yes: bool, output: str, client: SyncClient) -> None:
     """Delete jobs or dead letters. Prompts for confirmation on a terminal."""
     confirm(f"Delete {len(ids)} of the jobs in {name}?", yes=yes)
     for job_id in ids:
         client.queue(name).delete(job_id)
     _print_count("deleted", len(ids), output)
+
+
+def _printable(job_id: int | str) -> int | str:
+    return escaped(job_id) if isinstance(job_id, str) else job_id
 
 
 def _print_count(action: str, count: int, output: str) -> None:

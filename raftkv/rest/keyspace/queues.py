@@ -52,6 +52,7 @@ from raftkv.wire.parsing import (
 from raftkv.wire.responses import Response, envelope, json_response
 
 ATTEMPTS_DEFAULT: Final = 10
+_LONGEST_LEASE: Final = (1 << 63) - 1
 
 _Attempts = Annotated[int, msgspec.Meta(ge=1, le=(1 << 31) - 1)]
 _DelayMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
@@ -98,7 +99,7 @@ def _decode_add(request: Request) -> RequestPlan:
     reject_encoding(request)
     if len(value) > limits.body_bytes_max:
         raise body_too_large(limits, len(value))
-    _check_name(request, queue + b"/jobs/" + number_of(0))
+    _check_name(request, queue, _LONGEST_LEASE)  # Any worker must be able to claim the job.
     return _plan(request, AddJob(queue, check_value(value, "body", limits)), 201)
 
 
@@ -139,7 +140,7 @@ async def claim_job(request: Request) -> Response:
     ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     wait_s = parse_wait_s(body.wait, "body.wait", request.limits)
     lease = _lease_for(request, body, queue)
-    _check_name(request, JobKeys(queue, number_of(0)).fence(lease))
+    _check_name(request, queue, lease)
     command = ClaimJob(queue, ttl_ms, request.caller.id, lease=lease)
     wanted = JobRequest(
         request,
@@ -231,6 +232,7 @@ def _required(request: Request, name: str) -> Any:
     return request.query[name]
 
 
-def _check_name(request: Request, longest_key: bytes) -> None:
+def _check_name(request: Request, queue: bytes, lease: int) -> None:
     """Rejects a queue name that would make one of a job's keys exceed the key size limit."""
+    longest_key = JobKeys(queue, number_of(0)).fence(lease)
     check_key(longest_key, "query parameter queue, including the suffix of a job's keys", request.limits)
