@@ -19,7 +19,10 @@ import shlex
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext
+from dataclasses import dataclass
+from enum import Enum, auto
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -45,6 +48,7 @@ from cluster.commands.members.member_option import member_option, members_from_e
 from cluster.commands.wording import findings_only_option, instruct, report
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.restore.moments import text_of
+from raftkv.encryption import DiskKeys
 from raftkv.errors import BadRequest, ClusterReplaced, Fatal
 from raftkv.model import Member
 from raftkv.node.copies import Original
@@ -62,6 +66,51 @@ Recovery loses any data that was stored only on the lost disks: the newest ackno
 and writes with an unknown outcome may be present. If possible, use a safer alternative. Restart enough failed
 nodes with their disks to regain a majority, which loses no data, or restore from a backup store that contains
 the archived log (see `raftkv backup restore`)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Options:
+    """The options of `recover`. Raises UsageError if they contradict each other."""
+
+    unsafe: bool
+    copy: bool
+    in_place: bool
+    assume_lost: bool
+    lost_stores: tuple[str, ...]
+    strict: bool
+    accept_loss: int | None
+    wait_s: float
+    sources: tuple[Path, ...]
+    data_dir: Path
+    members: tuple[Member, ...]
+    snapshots: str
+    values_from: str
+    mirror: str
+    skip_lost: bool
+    short_revisions: bool
+
+    def __post_init__(self) -> None:
+        if not self.members:
+            raise click.UsageError("Missing option '--member'.")
+        if not (self.unsafe or self.copy):
+            raise click.UsageError(
+                f"{_WARNING}\nIf there is no other way, add --unsafe. To rehearse, add --copy."
+            )
+        reuses_source = self.data_dir.resolve() in map(Path.resolve, self.sources)
+        if self.in_place and (self.copy or len(self.members) > 1 or not reuses_source):
+            raise click.UsageError(
+                "--in-place needs one --member, a --data-dir that is also a --from, and no --copy"
+            )
+
+    @property
+    def directories(self) -> dict[str, Path]:
+        if len(self.members) == 1:
+            return {self.members[0].name: self.data_dir}
+        return {member.name: self.data_dir / member.name for member in self.members}
+
+    @property
+    def values(self) -> Destination:
+        return Destination(self.snapshots and new_store_url(self.snapshots), self.skip_lost)
 
 
 @click.command(
@@ -177,24 +226,7 @@ To test recovery on a stopped learner's machine, using different ports:
 @backup_key_option
 @encrypt_option
 @security_options
-def recover(
-    unsafe: bool,
-    copy: bool,
-    in_place: bool,
-    assume_lost: bool,
-    lost_stores: tuple[str, ...],
-    strict: bool,
-    accept_loss: int | None,
-    wait_s: float,
-    sources: tuple[Path, ...],
-    data_dir: Path,
-    members: tuple[Member, ...],
-    snapshots: str,
-    values_from: str,
-    mirror: str,
-    skip_lost: bool,
-    short_revisions: bool,
-) -> None:
+def recover(members: tuple[Member, ...], **others: Any) -> None:
     """Create a new cluster from the surviving data directories after a permanent loss of quorum. The original
     directories are preserved.
 
@@ -206,94 +238,16 @@ def recover(
     the new cluster is created as a copy. This check does not require a token, but it does require --cert-file
     if the members use mutual TLS. The command also reports any running member or backup with later writes.
     """
-    own_name = os.environ.get("RAFTKV_NAME")
-    members = members or tuple(each for each in members_from_environment() if each.name == own_name)
-    if not members:
-        raise click.UsageError("Missing option '--member'.")
-    directories = {member.name: data_dir / member.name for member in members}
-    if len(members) == 1:
-        directories = {members[0].name: data_dir}
-    if not (unsafe or copy):
-        raise click.UsageError(
-            f"{_WARNING}\nIf there is no other way, add --unsafe. To rehearse, add --copy."
-        )
-    if in_place and (copy or len(members) > 1 or data_dir.resolve() not in map(Path.resolve, sources)):
-        raise click.UsageError(
-            "--in-place needs one --member, a --data-dir that is also a --from, and no --copy"
-        )
-    strict = strict or accept_loss is not None
-    with exit_on_raftkv_error(), locked(data_dir) if in_place else nullcontext():
-        if not in_place:
-            for directory in directories.values():
+    options = _Options(members=members or _own_member(), **others)
+    with exit_on_raftkv_error(), locked(options.data_dir) if options.in_place else nullcontext():
+        if not options.in_place:
+            for directory in options.directories.values():
                 require_empty(directory)
         keys = disk_keys()
-        best = _choose_disk([read_salvaged(old_data_in(source), keys) for source in sources])
-        machine = best.recovered.machine
-        old = Original(best.recovered.cluster, best.recovered.source_members)
-        stopped = {name_in(old_data_in(source)) for source in sources}
-        answers = Answers() if copy else _wait_for_answers(old, stopped, wait_s)
-        copy = copy or _still_serves(answers, best.voters, assume_lost=assume_lost, in_place=in_place)
-        values = Destination(snapshots and new_store_url(snapshots), skip_lost)
-        if not copy:
-            click.echo("comparing the disk with the running members and the backup", err=True)
-            stores, lost = (values.url, values_from, mirror), set(map(later_writes.location_of, lost_stores))
-            objections = [] if assume_lost else list(_safer_alternatives(best, answers, stopped))
-
-            def on_unchecked(location: str, problem: str) -> None:
-                if assume_lost or location in lost:
-                    _warn(problem)
-                else:
-                    option = f"--lost-store {shlex.quote(location)}"
-                    objections.append(f"{problem}. If that backup is permanently lost, add {option}")
-
-            later = [
-                *later_writes.on_members(best, answers.positions),
-                *later_writes.in_backups(best, stores, keys.keys, _warn, on_unchecked),
-            ]
-            _confirm([*objections, *_unaccepted_loss(best, later, accept_loss)], strict=strict)
-        cluster = generate_recovered_id()
-        if has_values(machine):
-            _copy_values(best, cluster, values, keys.keys, source_url=values_from, is_copy=copy)
-        choose_revisions(best.recovered, click.echo, "short" if short_revisions else "auto")
-        if not copy:
-            _check_still_lost(old, assume_lost=assume_lost)
-        if in_place:
-            click.echo(f"kept: the old data, in {set_aside(data_dir)}")
-        restored = restore(
-            best.recovered,
-            directories,
-            members,
-            cluster=cluster,
-            abandons=True,
-            copy_of=old if copy else None,
-            disk_keys=keys,
-            owned_like=data_dir if data_dir.exists() and data_dir.stat().st_uid else best.directory,
-        )
-    if not copy:
-        instruct(_WARNING)
-    survivors = count_survivors(machine, click.echo)
-    report(
-        phrase(
-            f"taken: {best.directory}, index {best.last.log_index} of term {best.last.term}, "
-            f"revision {machine.revision}, ",
-            counted(survivors.keys, "key"),
-            f"; known there to be committed: index {best.committed}",
-        )
-    )
-    if written_at := _last_write_time(best):
-        click.echo(f"last write on that disk: {written_at}")
-    click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
-    print_serve_commands(directories, machine, values)
-    if copy:
-        explain_copy(old, members)
-    else:
-        instruct("Start it with the old secret, or it can't stop old members that come back.")
-        instruct("Keep the old data directories until you have checked the new cluster.")
-        if machine.tokens.count:
-            _warn(
-                "the lost writes may include revocations, so revoked tokens and withdrawn permissions can be "
-                "valid again. Review `raftkv token list` and `raftkv role list`"
-            )
+        disk = _choose_disk([read_salvaged(old_data_in(source), keys) for source in options.sources])
+        is_copy = options.copy or not _may_replace(options, disk, keys)
+        cluster = _create_cluster(options, disk, keys, is_copy=is_copy)
+    _report_recovery(options, disk, cluster, is_copy=is_copy)
 
 
 @click.command(
@@ -333,6 +287,104 @@ def abandon(cluster: str, data_dir: Path) -> None:
     click.echo(f"abandoned: cluster {cluster}. Start this node to continue with cluster {own.cluster}")
 
 
+def _own_member() -> tuple[Member, ...]:
+    name = os.environ.get("RAFTKV_NAME")
+    return tuple(member for member in members_from_environment() if member.name == name)
+
+
+def _old_cluster(disk: Salvaged) -> Original:
+    return Original(disk.recovered.cluster, disk.recovered.source_members)
+
+
+def _may_replace(options: _Options, disk: Salvaged, keys: DiskKeys) -> bool:
+    """Returns False if the new cluster can be only a copy. Raises BadRequest if it must not be created."""
+    stopped = {name_in(old_data_in(source)) for source in options.sources}
+    answers = _wait_for_answers(_old_cluster(disk), stopped, options.wait_s)
+    state = _judge(answers, disk.voters, assume_lost=options.assume_lost)
+    _announce(state, answers, in_place=options.in_place)
+    if state is not _OldCluster.LOST:
+        return False
+    click.echo("comparing the disk with the running members and the backup", err=True)
+    objections = [] if options.assume_lost else list(_safer_alternatives(disk, answers, stopped))
+    objections += _possible_losses(options, disk, answers, keys)
+    _confirm(objections, strict=options.strict or options.accept_loss is not None)
+    return True
+
+
+def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: DiskKeys) -> list[str]:
+    """Describes the later writes and the unreadable stores that the options don't give up."""
+    stores = (options.values.url, options.values_from, options.mirror)
+    lost = set(map(later_writes.location_of, options.lost_stores))
+    unchecked = []
+
+    def on_unchecked(location: str, problem: str) -> None:
+        if options.assume_lost or location in lost:
+            _warn(problem)
+        else:
+            option = f"--lost-store {shlex.quote(location)}"
+            unchecked.append(f"{problem}. If that backup is permanently lost, add {option}")
+
+    later = [
+        *later_writes.on_members(disk, answers.positions),
+        *later_writes.in_backups(disk, stores, keys.keys, _warn, on_unchecked),
+    ]
+    return [*unchecked, *_unaccepted_loss(disk, later, options.accept_loss)]
+
+
+def _create_cluster(options: _Options, disk: Salvaged, keys: DiskKeys, *, is_copy: bool) -> str:
+    """Writes the new cluster's values and data directories, and returns its ID."""
+    cluster, data_dir = generate_recovered_id(), options.data_dir
+    if has_values(disk.recovered.machine):
+        _copy_values(
+            disk, cluster, options.values, keys.keys, source_url=options.values_from, is_copy=is_copy
+        )
+    choose_revisions(disk.recovered, click.echo, "short" if options.short_revisions else "auto")
+    if not is_copy:
+        _check_still_lost(_old_cluster(disk), assume_lost=options.assume_lost)
+    if options.in_place:
+        click.echo(f"kept: the old data, in {set_aside(data_dir)}")
+    restored = restore(
+        disk.recovered,
+        options.directories,
+        options.members,
+        cluster=cluster,
+        abandons=True,
+        copy_of=_old_cluster(disk) if is_copy else None,
+        disk_keys=keys,
+        owned_like=data_dir if data_dir.exists() and data_dir.stat().st_uid else disk.directory,
+    )
+    return restored.membership.cluster
+
+
+def _report_recovery(options: _Options, disk: Salvaged, cluster: str, *, is_copy: bool) -> None:
+    machine = disk.recovered.machine
+    if not is_copy:
+        instruct(_WARNING)
+    survivors = count_survivors(machine, click.echo)
+    report(
+        phrase(
+            f"taken: {disk.directory}, index {disk.last.log_index} of term {disk.last.term}, "
+            f"revision {machine.revision}, ",
+            counted(survivors.keys, "key"),
+            f"; known there to be committed: index {disk.committed}",
+        )
+    )
+    if written_at := _last_write_time(disk):
+        click.echo(f"last write on that disk: {written_at}")
+    click.echo(f"made: cluster {cluster} of {', '.join(options.directories)}")
+    print_serve_commands(options.directories, machine, options.values)
+    if is_copy:
+        explain_copy(_old_cluster(disk), options.members)
+        return
+    instruct("Start it with the old secret, or it can't stop old members that come back.")
+    instruct("Keep the old data directories until you have checked the new cluster.")
+    if machine.tokens.count:
+        _warn(
+            "the lost writes may include revocations, so revoked tokens and withdrawn permissions can be "
+            "valid again. Review `raftkv token list` and `raftkv role list`"
+        )
+
+
 def _wait_for_answers(old: Original, stopped: Collection[str], wait_s: float) -> Answers:
     """Asks until the answers rule out a recovery, all members but the `stopped` ones run, or time is up."""
     deadline = time.monotonic() + wait_s
@@ -345,44 +397,60 @@ def _wait_for_answers(old: Original, stopped: Collection[str], wait_s: float) ->
         time.sleep(RETRY_SECONDS)
 
 
-def _still_serves(answers: Answers, voters: Sequence[str], *, assume_lost: bool, in_place: bool) -> bool:
-    """Whether the old cluster, or one that has already replaced it, is in use. Raises BadRequest if the
-    members' responses are inconclusive."""
-    if in_place and answers.serving:
-        raise BadRequest(
-            f"the majority is not lost: {', '.join(sorted(answers.serving))} still have a leader. Nothing "
-            "was changed, so start this node again"
-        )
+class _OldCluster(Enum):
+    SERVING = auto()
+    REPLACED = auto()  # Another cluster serves at its addresses.
+    UNKNOWN = auto()  # A process at one of its addresses may be hiding a leader.
+    LOST = auto()
+
+
+def _judge(answers: Answers, voters: Sequence[str], *, assume_lost: bool) -> _OldCluster:
     if answers.serving:
-        report(
-            phrase(
-                f"raftkv: warning: the majority is not lost: {', '.join(sorted(answers.serving))} still ",
+        return _OldCluster.SERVING
+    if assume_lost:
+        return _OldCluster.LOST
+    if answers.successors:
+        return _OldCluster.REPLACED
+    return _OldCluster.UNKNOWN if answers.may_hide_leader(voters) else _OldCluster.LOST
+
+
+def _announce(state: _OldCluster, answers: Answers, *, in_place: bool) -> None:
+    """Explains the state of the old cluster. Raises BadRequest if that allows not even a copy."""
+    not_lost = f"the majority is not lost: {', '.join(sorted(answers.serving))} still "
+    replaced = f"this cluster was already replaced by the one at {', '.join(sorted(answers.successors))}"
+    match state:
+        case _OldCluster.SERVING if in_place:
+            raise BadRequest(f"{not_lost}have a leader. Nothing was changed, so start this node again")
+        case _OldCluster.SERVING:
+            warning = phrase(
+                f"raftkv: warning: {not_lost}",
                 inflected(len(answers.serving), "has", "have"),
                 " a leader. The new cluster will be only a copy. To replace that cluster, stop its nodes and "
                 "recover again",
-            ),
-            err=True,
-        )
-        return True
-    if answers.successors and not assume_lost:
-        replaced = f"this cluster was already replaced by the one at {', '.join(sorted(answers.successors))}"
-        if in_place:
+            )
+            report(warning, err=True)
+        case _OldCluster.REPLACED if in_place:
             raise BadRequest(
                 f"{replaced}. Nothing was changed. Add this node to that cluster, or stop that cluster first"
             )
-        _warn(f"{replaced}. The new cluster will be only a copy")
-        return True
+        case _OldCluster.REPLACED:
+            _warn(f"{replaced}. The new cluster will be only a copy")
+        case _OldCluster.UNKNOWN:
+            _print_answers(answers)
+            raise BadRequest(
+                f"a process is listening at the address of {', '.join(sorted(answers.unclear))}, but it is "
+                "unknown whether the old cluster is still serving. Make its client URL reachable from this "
+                "machine, and specify --cert-file if it requires a client certificate. To rehearse, add "
+                "--copy. To replace that cluster, stop its nodes, or add --assume-lost"
+            )
+        case _OldCluster.LOST:
+            _print_answers(answers)
+
+
+def _print_answers(answers: Answers) -> None:
     leaderless = dict.fromkeys(answers.leaderless, "it runs, but has no leader")
     for name, failure in sorted((answers.failures | leaderless | answers.unclear).items()):
         click.echo(f"asked {name}: {failure}", err=True)
-    if answers.may_hide_leader(voters) and not assume_lost:
-        raise BadRequest(
-            f"a process is listening at the address of {', '.join(sorted(answers.unclear))}, but it is "
-            "unknown whether the old cluster is still serving. Make its client URL reachable from this "
-            "machine, and specify --cert-file if it requires a client certificate. To rehearse, add --copy. "
-            "To replace that cluster, stop its nodes, or add --assume-lost"
-        )
-    return False
 
 
 def _check_still_lost(old: Original, *, assume_lost: bool) -> None:

@@ -421,7 +421,7 @@ MUTANTS = (
     Mutant(
         "rehearsal-is-believed",
         "a recovery ignores that the old members have a leader",
-        (Edit(recover, "_still_serves", "if answers.serving", "if False"),),
+        (Edit(recover, "_judge", "if answers.serving", "if False"),),
     ),
     Mutant(
         "rehearsal-serves-clients",
