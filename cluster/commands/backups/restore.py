@@ -13,6 +13,7 @@ import os
 import re
 import shlex
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -116,6 +117,54 @@ def config_option(
     )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Options:
+    """The options of `restore`. Raises UsageError if they contradict each other."""
+
+    url: str
+    target: Target
+    data_dir: Path
+    members: tuple[Member, ...]  # Without any, the cluster is for `raftkv up`.
+    nodes: int | None
+    base_port: int | None
+    only: str | None
+    new_cluster_id: str
+    snapshots: str | None
+    copy: bool
+    loss: LossPolicy
+    skip_lost: bool
+    short_revisions: bool
+    long_revisions: bool
+
+    def __post_init__(self) -> None:
+        if self.new_cluster_id and not CLUSTER_ID.fullmatch(self.new_cluster_id):
+            raise click.UsageError(
+                "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
+            )
+        if self.short_revisions and self.long_revisions:
+            raise click.UsageError("--short-revisions and --long-revisions are mutually exclusive")
+        if self.only is not None and not self.members:
+            raise click.UsageError("--only needs --member for all members, or RAFTKV_MEMBER")
+        if self.only is not None and len(self.members) > 1 and not self.new_cluster_id:
+            raise click.UsageError(
+                "restoring one member of several needs --new-cluster-id: generate an id with `openssl rand "
+                "-hex 16`, and give the same one on every machine"
+            )
+        if self.members and (self.nodes or self.base_port):
+            raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
+
+    @property
+    def revisions(self) -> Revisions:
+        if self.short_revisions:
+            return "short"
+        return "long" if self.long_revisions else "auto"
+
+    @property
+    def values(self) -> Destination:
+        default = self.url if self.members else own_store(self.data_dir).as_uri()
+        return Destination(new_store_url(self.snapshots) if self.snapshots else default, self.skip_lost)
+
+
 @click.command(
     epilog="""\b
 Examples, for `raftkv up`:
@@ -185,22 +234,7 @@ store unreachable, 1 unusable restore point or any other error."""
     help="Use 16-digit revisions. Set this flag if clients have seen such revisions after an earlier restore "
     "of the same etcd snapshot.",
 )
-def restore(
-    url: str,
-    target: Target,
-    data_dir: Path,
-    members: tuple[Member, ...],
-    nodes: int | None,
-    base_port: int | None,
-    only: str | None,
-    new_cluster_id: str,
-    snapshots: str | None,
-    copy: bool,
-    loss: LossPolicy,
-    skip_lost: bool,
-    short_revisions: bool,
-    long_revisions: bool,
-) -> None:
+def restore(members: tuple[Member, ...], only: str | None, **others: Any) -> None:
     """Restore a backup into the data directories of a new cluster.
 
     The source (--from) can be a backup store, a directory written by `raftkv backup create`, or a file saved
@@ -212,71 +246,56 @@ def restore(
     A backup contains tokens but not settings, so the restored nodes require the tokens only if you start them
     with --auth.
     """
-    if new_cluster_id and not CLUSTER_ID.fullmatch(new_cluster_id):
-        raise click.UsageError(
-            "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
-        )
-    revisions = _revisions(short=short_revisions, long=long_revisions)
-    if only is not None and not (members := members or members_from_environment()):
-        raise click.UsageError("--only needs --member for all members, or RAFTKV_MEMBER")
-    if only is not None and len(members) > 1 and not new_cluster_id:
-        raise click.UsageError(
-            "restoring one member of several needs --new-cluster-id: generate an id with `openssl rand "
-            "-hex 16`, and give the same one on every machine"
-        )
-    if members and (nodes or base_port):
-        raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
-    snapshots = snapshots and new_store_url(snapshots)
-    default_store = url if members else own_store(data_dir).as_uri()
-    values = Destination(snapshots or default_store, skip_lost)
-
-    def restore_into(directories: dict[str, Path], all_members: tuple[Member, ...]) -> Machine:
-        new = NewCluster(
-            members=all_members,
-            directories=directories,
-            store=values,
-            shared_id=new_cluster_id or None,
-            keys=disk_keys(),
-            revisions=revisions,
-            is_copy=copy,
-            is_local=not members,
-            loss=loss,
-        )
-        recovered, _ = restore_from(url, target, new, report)
-        if copy:
-            explain_copy(Original(recovered.cluster, recovered.source_members), all_members)
-        return recovered.machine
-
+    if only is not None:
+        members = members or members_from_environment()
+    options = _Options(members=members, only=only, **others)
     with exit_on_raftkv_error():
         if members:
-            directories = _directories(data_dir, members, only)
-            machine = restore_into(directories, members)
-            print_serve_commands(directories, machine, values)
-            instruct("Start the members with the same --member list and a secret file as before.")
+            _restore_members(options)
         else:
-            with locked(data_dir):
-                layout = resolve_settings(data_dir, nodes=nodes, base_port=base_port).layout(data_dir)
-                machine = restore_into(layout.node_dirs(), layout.members())
-                uses_store = snapshots or has_values(machine)
-                save_backups(
-                    data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None
-                )
-                # The restored data has tokens, but a backup doesn't say whether the nodes required them. Let
-                # the next `raftkv up` choose --auth or --no-auth.
-                if needs_auth_flag(machine):
-                    leave_auth_undecided(data_dir)
-                    warn_if_auth_is_undecided(data_dir)
-            # `raftkv up` finds the store in its own directory without being told.
-            store_argument = _snapshots_argument(machine, values) if snapshots else ""
-            click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{store_argument}")
+            _restore_local_cluster(options)
 
 
-def _revisions(*, short: bool, long: bool) -> Revisions:
-    if short and long:
-        raise click.UsageError("--short-revisions and --long-revisions are mutually exclusive")
-    if short:
-        return "short"
-    return "long" if long else "auto"
+def _restore_members(options: _Options) -> None:
+    directories = _directories(options.data_dir, options.members, options.only)
+    machine = _restore_into(options, directories, options.members)
+    print_serve_commands(directories, machine, options.values)
+    instruct("Start the members with the same --member list and a secret file as before.")
+
+
+def _restore_local_cluster(options: _Options) -> None:
+    data_dir, values = options.data_dir, options.values
+    with locked(data_dir):
+        layout = resolve_settings(data_dir, nodes=options.nodes, base_port=options.base_port).layout(data_dir)
+        machine = _restore_into(options, layout.node_dirs(), layout.members())
+        uses_store = options.snapshots or has_values(machine)
+        save_backups(data_dir, BackupSettings.of(values.url, backup_key_file()) if uses_store else None)
+        # The restored data has tokens, but a backup doesn't say whether the nodes required them. Let the next
+        # `raftkv up` choose --auth or --no-auth.
+        if needs_auth_flag(machine):
+            leave_auth_undecided(data_dir)
+            warn_if_auth_is_undecided(data_dir)
+    # `raftkv up` finds the store in its own directory without being told.
+    store_argument = _snapshots_argument(machine, values) if options.snapshots else ""
+    click.echo(f"Start it with: raftkv up --data-dir {shlex.quote(str(data_dir))}{store_argument}")
+
+
+def _restore_into(options: _Options, directories: dict[str, Path], members: tuple[Member, ...]) -> Machine:
+    new = NewCluster(
+        members=members,
+        directories=directories,
+        store=options.values,
+        shared_id=options.new_cluster_id or None,
+        keys=disk_keys(),
+        revisions=options.revisions,
+        is_copy=options.copy,
+        is_local=not options.members,
+        loss=options.loss,
+    )
+    recovered, _ = restore_from(options.url, options.target, new, report)
+    if options.copy:
+        explain_copy(Original(recovered.cluster, recovered.source_members), members)
+    return recovered.machine
 
 
 def _directories(data_dir: Path, members: tuple[Member, ...], only: str | None) -> dict[str, Path]:
