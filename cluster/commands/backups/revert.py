@@ -5,13 +5,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
 import click
 
-from cluster.backups.comparison import RevertPlan, items_of
+from cluster.backups.comparison import Difference, RevertPlan, items_of, same_content
 from cluster.backups.values import with_value
 from cluster.commands.backups.past import past_state
 from cluster.commands.backups.store_options import (
@@ -23,15 +24,21 @@ from cluster.commands.backups.store_options import (
 from cluster.commands.confirmation import is_unattended, yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.reverting import Revert, revert_options
+from cluster.commands.keys.reverting import Revert, current_items, revert_options
+from cluster.commands.keys.selection import Keys
+from cluster.commands.keys.writing import is_large
 from cluster.commands.output import output_option
+from cluster.commands.progress import Progress
 from raftkv.backup.layout.lineage import original_of
 from raftkv.backup.restore.recovery import Target
+from raftkv.client import Client, ClientError, NotFound, StreamCut
+from raftkv.client.encoding import key_text
+from raftkv.errors import ValueLost
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key
 from raftkv.model import Item
 from raftkv.tiered.copying import read_pieces
-from raftkv.tiered.objects import Objects
+from raftkv.tiered.objects import PART_BYTES, Objects
 
 
 @click.command(
@@ -58,7 +65,7 @@ def revert(request: Revert, url: str, target: Target) -> None:
     displayed, or if it has a lease either now or at the restore point. If the cluster does not have enough
     capacity for the result, nothing is written.
 
-    Large values are compared by checksum, so a lost one counts as unchanged until its key is deleted.
+    Unchanged large values are read from the cluster, and are restored if they are lost.
     """
     if is_newest(target):
         raise click.UsageError(
@@ -70,7 +77,44 @@ def revert(request: Revert, url: str, target: Target) -> None:
         check = partial(_check_cluster, recovered.cluster, _live_cluster(request))
         if request.dry_run:
             check(yes=True)  # A preview only warns.
-        request.run(Backup(recovered.machine, objects, partial(check, yes=request.yes)))
+        backup = Backup(recovered.machine, objects, partial(check, yes=request.yes))
+        plan = request.compare(backup)
+        if not request.only_missing:
+            asyncio.run(_add_lost_values(request, backup, plan))
+        request.run_plan(plan, backup)
+
+
+async def _add_lost_values(request: Revert, backup: Backup, plan: RevertPlan) -> None:
+    """A comparison sees only the checksum of a large value, which still matches after the value is lost."""
+    differing = {write.key for write in plan.writes}
+    large = filter(is_large, backup.items(request.keys.start, request.keys.end))
+    async with request.connect() as client:
+        with Progress("read", "large values") as progress:
+            for count, item in enumerate(each for each in large if each.key not in differing):
+                progress.show(count)
+                try:
+                    async for current in current_items(client, Keys(key_text(item.key))):
+                        if same_content(current, item) and await _is_lost(client, item.key):
+                            plan.consider(Difference(current, item))
+                except ClientError as error:  # The other keys can be reverted while the store is down.
+                    progress.report(f"raftkv: warning: could not check for lost large values: {error}")
+                    return
+
+
+async def _is_lost(client: Client, key: Key) -> bool:
+    try:
+        async with client.open(key_text(key)) as file:
+            while await file.read(PART_BYTES):
+                pass
+    except NotFound:  # It has just been deleted.
+        return False
+    except StreamCut:  # A node that finds damage in the middle of a response can only end it.
+        return True
+    except ClientError as error:
+        if error.problem.code != ValueLost.code:
+            raise
+        return True
+    return False
 
 
 def _live_cluster(request: Revert) -> str:

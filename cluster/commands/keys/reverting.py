@@ -67,8 +67,10 @@ class Revert:
 
     def run(self, source: Source) -> None:
         """Raises ClientError, and exits if some keys were not reverted."""
-        plan = asyncio.run(_compare(self.connect, self.keys, source, only_missing=self.only_missing))
-        self.run_plan(plan, source)
+        self.run_plan(self.compare(source), source)
+
+    def compare(self, source: Source) -> RevertPlan:
+        return asyncio.run(_compare(self.connect, self.keys, source, only_missing=self.only_missing))
 
     def run_plan(self, plan: RevertPlan, values: Values, moves: Moves = ()) -> None:
         """`moves` are those that the plan itself makes."""

@@ -1,0 +1,59 @@
+"""`backup revert` restores the large values that the cluster has lost, and rewrites no others."""
+
+import random
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.client import Client, Unavailable
+from raftkv.client.responses import transient
+from raftkv.embedded import Node
+from raftkv.tiered.objects import PART_BYTES
+from tests.cluster.commands import run_text
+from tests.support.waiting import wait_until
+
+VALUE = random.Random(1).randbytes(PART_BYTES + 100)
+
+
+@pytest.fixture
+def client(tmp_path, monkeypatch):
+    store = (tmp_path / "store").as_uri()
+    with Node(
+        data_dir=tmp_path / "node", snapshots=store, values_in_store=True, value_bytes_max=4096
+    ) as node:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", node.url)
+        wait_until(lambda: (node.client.status()["values"] or {}).get("mode") == "on")
+        yield node.client
+
+
+def save(client, directory) -> list[str]:
+    """Takes a backup, and returns the command that reverts to it."""
+    assert run_text("backup", "create", str(directory)).returncode == 0
+    return ["backup", "revert", "--all", f"--from={directory}", f"--to-revision={client.revision()}"]
+
+
+@pytest.mark.parametrize("lost_part", [0, 1])
+def test_a_lost_value_is_restored(client, tmp_path, lost_part: int) -> None:
+    client.put("lost", VALUE)
+    parts = sorted(tmp_path.glob("store/objects/values.*"))
+    intact = client.put("intact", VALUE[:5000]).revision
+    revert = save(client, tmp_path / "saved")
+    parts[lost_part].unlink()
+
+    assert "0 changed" in run_text(*revert, "--only-missing").stderr
+    result = run_text(*revert)
+
+    assert (result.returncode, "1 changed" in result.stderr) == (0, True), result.stderr
+    assert (client.get("lost").value == VALUE, client.get("intact").revision) == (True, intact)
+
+
+def test_other_keys_are_reverted_while_large_values_are_unavailable(client, tmp_path, monkeypatch) -> None:
+    client.put("large", VALUE[:5000])
+    revert = save(client, tmp_path / "saved")
+    client.put("later", "1")
+    monkeypatch.setattr(Client, "open", Mock(side_effect=Unavailable(transient("store_unavailable", "down"))))
+
+    result = run_text(*revert)
+
+    assert (result.returncode, "0 changed, 1 deleted" in result.stderr) == (0, True)
+    assert "could not check for lost large values" in result.stderr
