@@ -7,6 +7,7 @@ values.py           copies and fetches offloaded values
 survivors.py        counts the keys and leases that a restored cluster will have
 branches.py         finds the other clusters whose writes a restore would discard
 later_writes.py     finds the members and backups that are ahead of a surviving disk
+source_check.py     uses both to stop a restore that would discard writes
 drill.py            restores into scratch nodes, and compares them with the backup
 latest.py           verifies the latest state in a store, or turns it into a snapshot
 comparison.py       the differences between two states, and the writes that revert them

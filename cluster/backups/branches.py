@@ -15,9 +15,9 @@ from enum import Enum
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import Lineages, Target, choose_cluster
+from raftkv.backup.restore.recovery import Lineages
 from raftkv.backup.restore.timeline import Timeline
-from raftkv.errors import BadRequest, RaftkvError
+from raftkv.errors import RaftkvError
 from raftkv.kv.history.bounds import Bounds, Gap
 from raftkv.kv.image import Section
 from raftkv.kv.operations.history import Adopt
@@ -52,14 +52,6 @@ class Branch:
             f"(--from {shlex.quote(url)} --cluster {self.backup.cluster}). If it was abandoned or was only a "
             "test, do NOT restore it, because it has none of this cluster's writes since the two diverged"
         )
-
-
-@dataclass(frozen=True, slots=True)
-class LossPolicy:
-    """The options `--strict` and `--accept-loss` of a restore."""
-
-    is_strict: bool = False
-    accepted_revision: int | None = None
 
 
 def find_branches(
@@ -97,51 +89,9 @@ def find_branches(
             on_unreadable(f"cluster {other} may have later writes, but its backup can't be read: {error}")
 
 
-def check_source(
-    stores: Sequence[tuple[str, BackupStore]],
-    target: Target,
-    policy: LossPolicy,
-    report: Callable[[str], None],
-) -> None:
-    """Raises BadRequest if restoring `target` would discard writes without consent. `stores` are the stores
-    to search, with their URLs, and the first is the source.
-
-    A strict restore stops for every branch. Any other stops only if it asks for the newest state, and this
-    cluster evidently does not have it. A scheduled drill must not fail because of an abandoned restore.
-    """
-    _, source = stores[0]
-    if not policy.is_strict and len(source.clusters()) < 2:
-        return
-    own = Timeline(source, choose_cluster(source, target.cluster, only_reads=True))
-    ancestors = Lineages(source).of(own.cluster) - {own.cluster}
-    wants_newest = target == Target(cluster=target.cluster)
-    losses: dict[str, int] = {}  # the revision that accepts each
-    unchecked: list[str] = []
-    for url, store in stores:
-        for branch in find_branches(store, own.cluster, ancestors, own.last_revision, unchecked.append, own):
-            text = f"cluster {branch.backup.cluster} {branch.advice(url)}"
-            if policy.is_strict or (wants_newest and _supersedes(branch, own) and _adds_writes(branch, own)):
-                losses[text] = branch.backup.last_revision
-            elif branch.relation is not Relation.SUCCESSOR:  # Every read of a backup warns of those.
-                report(f"WARNING: {text}")
-    if policy.is_strict:
-        if moved_to := successor_of(own.store, own.cluster):
-            unchecked.append(f"the cluster has moved to {moved_to}: restore from that backup store")
-        losses |= dict.fromkeys(unchecked, own.last_revision)
-    if not losses:
-        return
-    revision = max(losses.values())
-    if policy.accepted_revision is not None and policy.accepted_revision >= revision:
-        report(f"accepted: the loss of the writes that this backup is missing, up to revision {revision}")
-        return
-    problem = "may be missing writes" if own.has_writes else "has no writes"
-    raise BadRequest(
-        f"the backup of cluster {own.cluster} {problem}:\n"
-        + "".join(f"  {each}\n" for each in losses)
-        + "To discard those writes, stop any clients that still write there, and run `raftkv backup restore` "
-        f"or `raftkv backup drill` with --accept-loss {revision}\n"
-        "To use this backup without replacing any cluster, add --copy. Nothing was changed."
-    )
+def has_taken_over(branch: Branch, own: Timeline) -> bool:
+    """Whether the latest writes are evidently in the branch, and not in `own`."""
+    return _supersedes(branch, own) and _adds_writes(branch, own)
 
 
 def _supersedes(branch: Branch, own: Timeline) -> bool:

@@ -20,9 +20,9 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.backups.branches import LossPolicy
 from cluster.backups.comparison import from_client_item, items_of, same_content
 from cluster.backups.restore import NewCluster, restore_from
+from cluster.backups.source_check import LossPolicy
 from cluster.backups.values import Destination, has_values
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store

@@ -4,13 +4,15 @@ Logs are compared by their last term and index, as in an election (Raft §5.4.1)
 mislead: a member without a leader has not applied the end of its log, and a deposed leader's uncommitted
 entries raise its revision.
 
-`raftkv cluster recover` rebuilds a cluster from such a disk (`Salvaged`), and would lose those writes.
+`raftkv cluster recover` rebuilds a cluster from such a disk (`Salvaged`), and would lose those writes. A
+strict restore compares its source in the same way (`source_check.py`).
 """
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from itertools import permutations
@@ -18,13 +20,14 @@ from typing import NamedTuple
 
 from cluster.backups.branches import find_branches
 from cluster.backups.locations import new_store_url
-from cluster.backups.restore import open_store
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.older.markers import successor_of
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError
-from raftkv.model import StoreIdentity
+from raftkv.model import StoreIdentity, StoreList
 from raftkv.node.salvage import LogEnd, Salvaged
+
+OpenStore = Callable[[str], AbstractContextManager[BackupStore]]
 
 
 class Position(NamedTuple):
@@ -32,6 +35,14 @@ class Position(NamedTuple):
 
     revision: int
     log_end: LogEnd | None
+
+
+class OwnLog(NamedTuple):
+    """How far the log reaches that a new cluster is created from."""
+
+    last: LogEnd
+    committed: int  # a lower bound on its commit index
+    revision: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,29 +75,47 @@ def on_members(disk: Salvaged, positions: Mapping[str, Position]) -> Iterator[La
 def in_backups(
     disk: Salvaged,
     urls: Iterable[str],
-    keys: Sequence[bytes],
+    open_store: OpenStore,
     warn: Callable[[str], None],
     on_unchecked: Callable[[str, str], None],
 ) -> list[LaterWrites]:
-    """Searches the stores at `urls`, and the directories that the disk records as the cluster's stores. Other
-    recorded stores can't be opened, because the record has neither their endpoints nor credentials.
+    """`on_unchecked` gets the location of each store that could not be compared, and the reason."""
+    found: list[LaterWrites] = []
 
-    `on_unchecked` gets the location of each store that could not be compared, and the reason. A store that
-    was lost with the other members looks the same as one that is only unmounted or unreachable.
+    def compare(store: BackupStore, url: str) -> None:
+        found.extend(_in_store(disk, store, url, warn, partial(on_unchecked, location_of(url))))
+
+    for location, reason in search_stores(
+        disk.recovered.cluster, disk.stores, urls, open_store, compare
+    ).items():
+        on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
+    return found
+
+
+def search_stores(
+    cluster: str,
+    stores: StoreList | None,
+    urls: Iterable[str],
+    open_store: OpenStore,
+    compare: Callable[[BackupStore, str], None],
+) -> dict[str, str]:
+    """Calls `compare` for the stores at `urls`, and for the directories among the cluster's recorded
+    `stores`. The others can't be opened, because the record has neither their endpoints nor credentials.
+
+    Returns the location of each store that could not be compared, and the reason. A store that was lost with
+    the members looks the same as one that is only unmounted or unreachable.
     """
-    cluster = disk.recovered.cluster
-    recorded = () if disk.stores is None else (disk.stores.primary, *disk.stores.copies)
+    recorded = () if stores is None else (stores.primary, *stores.copies)
     directories = [each.url for each in recorded if each.url.startswith("file:")]
     locations = {new_store_url(url).rstrip("/"): location_of(url) for url in (*directories, *urls) if url}
-    found: list[LaterWrites] = []
     unchecked: dict[str, str] = {}
     compared: set[str] = set()  # locations and store IDs
     identified: set[str] = set()  # locations with backups of the cluster, and a store ID
     expected = {location_of(each.url): each.id for each in recorded}
     for url, location in locations.items():
         try:
-            with open_store(url, keys) as store:
-                found += _in_store(disk, store, url, warn, partial(on_unchecked, location))
+            with open_store(url) as store:
+                compare(store, url)
                 if store_id := store.id():
                     compared.add(store_id)
                 if cluster in store.clusters():
@@ -98,16 +127,14 @@ def in_backups(
                         expected[location] = ""  # Only another store with this name can be the successor.
                     else:
                         compared.add(location)
-                # If the disk records other stores, an empty location is meant for the new cluster.
+                # If other stores are recorded, an empty location is meant for the new cluster.
                 elif store_id is None and not recorded:
                     expected[location] = ""
         except RaftkvError as error:
             unchecked[location] = f"it can't be read: {error}"
     for location, reason in _not_found(recorded, expected, compared, identified, locations.values()):
         unchecked.setdefault(location, reason)
-    for location, reason in unchecked.items():
-        on_unchecked(location, f"{location} may have later writes than this disk, but {reason}")
-    return found
+    return unchecked
 
 
 def _not_found(
@@ -117,7 +144,7 @@ def _not_found(
     identified: set[str],
     searched: Collection[str],
 ) -> Iterator[tuple[str, str]]:
-    """Yields the location of each store that `in_backups` has missed, and the reason.
+    """Yields the location of each store that `search_stores` has missed, and the reason.
 
     Pools of two Ceph clusters can have the same location. Only their store IDs then tell them apart.
     """
@@ -162,16 +189,20 @@ def _in_store(
     if cluster not in store.clusters():
         warn(f"{store.url} has no backup of this cluster to compare the disk with")
         return
-    backup = Timeline(store, cluster)
-    if _has_later_writes(backup, disk, warn):
-        revision, options = backup.last_revision, f"--from {shlex.quote(url)} --cluster {cluster}"
+    own = OwnLog(disk.last, disk.committed, disk.recovered.machine.revision)
+    yield from in_backup(own, Timeline(store, cluster), url, warn)
+
+
+def in_backup(own: OwnLog, backup: Timeline, url: str, warn: Callable[[str], None]) -> Iterator[LaterWrites]:
+    if _has_later_writes(backup, own, warn):
+        revision, options = backup.last_revision, f"--from {shlex.quote(url)} --cluster {backup.cluster}"
         yield LaterWrites("the backup", revision, f"has revision {revision}: restore it ({options})")
 
 
-def _has_later_writes(backup: Timeline, disk: Salvaged, warn: Callable[[str], None]) -> bool:
-    if log_end_of(backup) <= disk.last:
+def _has_later_writes(backup: Timeline, own: OwnLog, warn: Callable[[str], None]) -> bool:
+    if log_end_of(backup) <= own.last:
         return False
-    if backup.last_revision != disk.recovered.machine.revision or not _contains(backup, disk):
+    if backup.last_revision != own.revision or not _contains(backup, own):
         return True
     # Every election appends entries, so this is common, and no reason to stop.
     warn(
@@ -191,10 +222,10 @@ def log_end_of(backup: Timeline) -> LogEnd:
     return max(ends)
 
 
-def _contains(backup: Timeline, disk: Salvaged) -> bool:
-    """Whether the disk's whole log is known to be a prefix of the backup's."""
-    term, index = disk.last
-    if disk.committed >= index or log_end_of(backup).term == term:
+def _contains(backup: Timeline, own: OwnLog) -> bool:
+    """Whether the whole of `own` is known to be a prefix of the backup's."""
+    term, index = own.last
+    if own.committed >= index or log_end_of(backup).term == term:
         return True
     following = next(iter(backup.log.ranges_after(backup.catalogue, index, backup.newest)), None)
     return following is not None and following.head.first <= index + 1 and following.term_at(index) == term

@@ -20,15 +20,15 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from cluster.backups.branches import LossPolicy, check_source
 from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.locations import store_url
 from cluster.backups.progress import ProgressBar
+from cluster.backups.source_check import LossPolicy, SourceCheck
 from cluster.backups.survivors import count_survivors
 from cluster.backups.values import Destination, copy_to_cluster, has_values
 from raftkv.backup.buckets.bucket import Bucket, LazyBucket
@@ -63,7 +63,7 @@ def needs_auth_flag(machine: Machine) -> bool:
 
 
 @contextmanager
-def open_store(url: str, keys: Sequence[bytes]) -> Iterator[BackupStore]:
+def open_store(url: str, keys: Sequence[bytes] = ()) -> Iterator[BackupStore]:
     """`keys` decrypt an encrypted store. Raises RaftkvError."""
     if "://" not in (url := store_url(url)):
         raise ConfigError(
@@ -190,14 +190,14 @@ class _Restore:
         """Other machines follow the plan of the first without this check, because by then the new cluster may
         itself be a successor in the store."""
         new = self.new
-        if new.is_copy or new.loss is None:
+        if new.is_copy or new.loss is None or not (new.loss.is_strict or len(source.clusters()) > 1):
             return
-        stores = [(self.url, source)]
-        with ExitStack() as stack:
-            # If this restore has run before, the resulting cluster has backed up to the new store.
-            if new.loss.is_strict and new.store.url != self.url:
-                stores.append((new.store.url, stack.enter_context(open_store(new.store.url, new.keys.keys))))
-            check_source(stores, self.target, new.loss, self.bar.report)
+        check = SourceCheck(source, self.url, self.target, self.bar.report)
+        if new.loss.is_strict:
+            check.find_possible_losses(new.store.url, new.loss, partial(open_store, keys=new.keys.keys))
+        else:
+            check.find_evident_losses()
+        check.require_consent(new.loss.accepted_revision)
 
     def _copy_values(
         self, recovered: Recovered, source: BackupStore, cluster: str, check: Check | None = None

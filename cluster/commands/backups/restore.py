@@ -20,11 +20,12 @@ from typing import Any
 
 import click
 
-from cluster.backups.branches import LossPolicy
 from cluster.backups.locations import new_store_url
 from cluster.backups.restore import NewCluster, needs_auth_flag, restore_from
+from cluster.backups.source_check import LossPolicy
 from cluster.backups.values import Destination, has_values
 from cluster.commands.arguments import Number
+from cluster.commands.backups.snapshot_sources import warn
 from cluster.commands.backups.store_options import (
     LocalDirectory,
     backup_key_file,
@@ -82,7 +83,10 @@ def loss_options(command: Callable[..., None]) -> Callable[..., None]:
     )
     @wraps(command)
     def run(*args: Any, strict: bool, accept_loss: int | None, **options: Any) -> None:
-        command(*args, loss=LossPolicy(strict or accept_loss is not None, accept_loss), **options)
+        # In a node's environment, these name the cluster's stores, even if --from names a download.
+        stores = tuple(os.environ.get(name, "") for name in ("RAFTKV_SNAPSHOTS", "RAFTKV_MIRROR"))
+        loss = LossPolicy(strict or accept_loss is not None, accept_loss, stores, warn)
+        command(*args, loss=loss, **options)
 
     return run
 

@@ -21,7 +21,6 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from cluster.backups.branches import LossPolicy
 from cluster.backups.drill import drill
 from cluster.backups.freshness import NODE_S
 from cluster.backups.latest import (
@@ -33,6 +32,7 @@ from cluster.backups.latest import (
     within_free_memory,
 )
 from cluster.backups.progress import ProgressBar
+from cluster.backups.source_check import LossPolicy
 from cluster.backups.values import snapshot_has_values
 from cluster.commands.arguments import Number
 from cluster.commands.backups.restore import loss_options

@@ -21,6 +21,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -326,7 +327,7 @@ def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: 
 
     later = [
         *later_writes.on_members(disk, answers.positions),
-        *later_writes.in_backups(disk, stores, keys.keys, _warn, on_unchecked),
+        *later_writes.in_backups(disk, stores, partial(open_store, keys=keys.keys), _warn, on_unchecked),
     ]
     return [*unchecked, *_unaccepted_loss(disk, later, options.accept_loss)]
 

@@ -7,6 +7,7 @@ import pytest
 
 from cluster.backups import restore
 from cluster.backups.later_writes import in_backups, location_of
+from cluster.backups.restore import open_store
 from cluster.kubernetes import agent
 from cluster.kubernetes.plan import Progress, Request, Situation, Volume, make_plan
 from cluster.kubernetes.workload import Call
@@ -33,7 +34,7 @@ def compare(sites, *urls):
     """Returns the later writes, and the locations that were not compared."""
     primary, mirror = (StoreIdentity(POOL, each.source.store.id()) for each in sites.values())
     disk, unchecked = replace(read_salvaged(sites[PRIMARY].disk), stores=StoreList(primary, (mirror,))), {}
-    return in_backups(disk, urls, (), print, unchecked.setdefault), list(unchecked)
+    return in_backups(disk, urls, open_store, print, unchecked.setdefault), list(unchecked)
 
 
 @pytest.mark.parametrize("ahead", [PRIMARY, MIRROR])
@@ -71,7 +72,7 @@ def test_the_old_store_does_not_count_for_the_one_that_the_cluster_moved_to(site
     disk = replace(read_salvaged(sites[old].disk), stores=stores)
     for urls, expected in (([old], [POOL]), ([old, new], []), ([new, old], []), ([new, recorded], [])):
         unchecked = {}
-        in_backups(disk, urls, (), print, unchecked.setdefault)
+        in_backups(disk, urls, open_store, print, unchecked.setdefault)
         assert list(unchecked) == expected, urls
 
 

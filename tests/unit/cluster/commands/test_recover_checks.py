@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from cluster.backups.later_writes import Position, in_backups
+from cluster.backups.restore import open_store
 from cluster.commands.members import reconcile, recover
 from cluster.diagnosis.old_members import Answers
 from raftkv.backup.buckets.directory import DirectoryBucket
@@ -117,7 +118,7 @@ def test_declaring_a_store_lost_disables_no_other_check(survivor):
 def test_every_store_of_the_cluster_must_be_compared_but_not_a_new_one(survivor, tmp_path):
     def unchecked(primary, *mirrors):
         disk, found = replace(read_salvaged(survivor.disk), stores=StoreList(primary, mirrors)), {}
-        in_backups(disk, [store.url, str(tmp_path / "new")], (), print, found.setdefault)
+        in_backups(disk, [store.url, str(tmp_path / "new")], open_store, print, found.setdefault)
         return list(found)
 
     store = survivor.source.store
@@ -168,7 +169,7 @@ def test_the_mirror_is_compared_if_the_store_is_lost(survivor, tmp_path):
 
 def test_uncommitted_entries_do_not_hide_the_writes_of_a_later_leader(survivor):
     deposed = replace(read_salvaged(survivor.disk), last=LogEnd(TERM - 1, 4), committed=3)
-    assert in_backups(deposed, [survivor.source.store.url], (), print, print)
+    assert in_backups(deposed, [survivor.source.store.url], open_store, print, print)
 
 
 @pytest.mark.parametrize(
@@ -240,7 +241,7 @@ def test_the_backup_of_a_later_replacement_is_reported(survivor, tmp_path, monke
     Source(tmp_path, bucket=survivor.source.bucket, cluster="d" * 32).archive(last)
     monkeypatch.setattr(Timeline, "predecessors", lambda _: ["e" * 32])
     disk = replace(read_salvaged(survivor.disk), predecessors=(Predecessor("e" * 32, True),))
-    assert bool(in_backups(disk, [survivor.source.store.url], (), print, print)) == is_later
+    assert bool(in_backups(disk, [survivor.source.store.url], open_store, print, print)) == is_later
 
 
 def test_it_waits_for_members_that_are_restarting(survivor):
