@@ -261,10 +261,10 @@ class Queue:
         if timeout_s is not None and (timeout_s < 0 or math.isnan(timeout_s)):
             raise ValueError(f"timeout_s must be at least 0, or None, not {timeout_s}")
         until = math.inf if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        claim, protocol = await self._claim(until)
+        claim, lease, protocol = await self._claim(until)
         assert claim.value is not None
         job = Job(claim.keys.job, claim.value, claim.attempt, claim.token)
-        lease = _JobLease(self._client, claim, self._ttl_s)
+        lease.hold()
         object.__setattr__(job, "_lease", lease)
         try:
             yield job
@@ -387,74 +387,76 @@ class Queue:
         names = dict.fromkeys((JobKeys(self._name, id).number, str(id)))
         return [JobKeys(self._name, name) for name in names if is_job(name)]
 
-    async def _claim(self, until: float) -> tuple[Claim, _Protocol]:
-        """Returns a claim with its value, and the implementation (requests or the fallback) that made it and
-        must also end it. Raises like `take`."""
+    async def _claim(self, until: float) -> tuple[Claim, _JobLease, _Protocol]:
+        """Returns a claim with its value, its lease, and the implementation (requests or the fallback) that
+        made it and must also end it. Raises like `take`."""
         clock = asyncio.get_running_loop().time
         while True:
-            with closing(_Delivery(self._client, self._ttl_s)) as delivery:
-                claimed, protocol = await self._claim_or_cancel(delivery, max(until, clock()))
-                claim = await self._with_value(claimed, protocol, delivery)
+            lease = _JobLease(self._client, self._ttl_s)
+            try:
+                claimed, protocol = await self._claim_or_cancel(lease, max(until, clock()))
+                claim = await self._with_value(claimed, protocol, lease)
+            finally:
+                lease.pause()
             if claim is not None:
-                return claim, protocol
+                return claim, lease, protocol
 
-    async def _claim_or_cancel(self, delivery: _Delivery, until: float) -> tuple[Claim, _Protocol]:
+    async def _claim_or_cancel(self, lease: _JobLease, until: float) -> tuple[Claim, _Protocol]:
         try:
-            async with self._silence_timeout(until, delivery):
-                claimed = await self._wait_for_job(delivery, until)
+            async with self._silence_timeout(until, lease):
+                claimed = await self._wait_for_job(lease, until)
         except asyncio.CancelledError:
-            await self._protocol.cancel(delivery.lease, CANCELLED_S)
+            await self._protocol.cancel(lease.id, CANCELLED_S)
             raise
         except (OutcomeUnknown, Unavailable) as error:
-            if delivery.has_begun and error.problem.code in ("connection_lost", "deadline"):
+            was_arriving = lease.is_renewing
+            if was_arriving and error.problem.code in ("connection_lost", "deadline"):
                 # This attempt counts, or a job whose download always breaks off would block the queue.
-                await release_lease(self._client, delivery.lease, self._ttl_s, is_late=True)
+                await release_lease(self._client, lease.id, self._ttl_s, is_late=True)
             else:
-                await self._protocol.cancel(delivery.lease, 0)  # The caller's time has already run out.
+                await self._protocol.cancel(lease.id, 0)  # The caller's time has already run out.
             raise
         if claimed is None:
             raise QueueEmpty(transient("queue_empty", f"the queue {self._name} has no job that is ready"))
         return claimed
 
-    async def _wait_for_job(self, delivery: _Delivery, until: float) -> tuple[Claim, _Protocol] | None:
+    async def _wait_for_job(self, lease: _JobLease, until: float) -> tuple[Claim, _Protocol] | None:
         clock = asyncio.get_running_loop().time
         while True:
             longest_s = min(POLL_S_MIN + POLL_S_PER_WAITER * self._protocol.waiters, POLL_S_MAX)
             poll_s = self._requests.random.uniform(max(POLL_S_MIN, 0.8 * longest_s), longest_s)
             wait_s = max(0.0, min(poll_s, until - clock()))
             try:
-                claim, protocol = await self._try_claim(delivery, wait_s)
+                claim, protocol = await self._try_claim(lease, wait_s)
             except (OutcomeUnknown, Unavailable):
                 if not wait_s:
                     raise
                 # A request that does not wait is retried on all nodes, so it detects an outage.
                 await asyncio.sleep(RETRY_S)
-                claim, protocol = await self._try_claim(delivery, 0)
-            if isinstance(claim, Claim) and (current := await self._renewed(claim)):
-                return current, protocol
-            delivery.close()
+                claim, protocol = await self._try_claim(lease, 0)
+            if isinstance(claim, Claim) and await lease.accept(claim):
+                return claim, protocol
+            lease.pause()
             if claim is None and clock() >= until:
                 return None
 
-    async def _try_claim(
-        self, delivery: _Delivery, wait_s: float
-    ) -> tuple[Claim | Invited | None, _Protocol]:
+    async def _try_claim(self, lease: _JobLease, wait_s: float) -> tuple[Claim | Invited | None, _Protocol]:
         try:
-            return await self._protocol.claim(delivery.lease, wait_s, delivery.note_progress), self._protocol
+            return await self._protocol.claim(lease.id, wait_s, lease.note_progress), self._protocol
         except ClientError as error:
             if not is_unsupported(error):
                 raise
-        return await self._fallback.claim(delivery.lease, wait_s), self._fallback
+        return await self._fallback.claim(lease.id, wait_s), self._fallback
 
-    async def _with_value(self, claim: Claim, protocol: _Protocol, delivery: _Delivery) -> Claim | None:
+    async def _with_value(self, claim: Claim, protocol: _Protocol, lease: _JobLease) -> Claim | None:
         """Reads a job that did not come with its claim. If the job is at fault, this fails the attempt and
         returns None. An outage costs no attempt."""
         if claim.value is not None:
             return claim
-        delivery.note_progress()
+        lease.note_progress()
         try:
-            value = await self._download(claim.keys.job, delivery)
-            return await self._renewed(claim._replace(value=value))
+            value = await self._download(claim.keys.job, lease)
+            return claim._replace(value=value) if await lease.refresh() else None
         except NotFound:  # The job was deleted, so only its other keys are left.
             ending = protocol.complete(claim)
         except (ClientError, asyncio.CancelledError) as error:
@@ -475,29 +477,15 @@ class Queue:
             await _release_briefly(claim, self._protocol)
             raise Unavailable(transient("store_unavailable", error)) from rejection
 
-    async def _download(self, key: str, delivery: _Delivery) -> bytes:
+    async def _download(self, key: str, lease: _JobLease) -> bytes:
         """Unlike `get`, this has no time limit while the value is arriving, whatever its size."""
-        request = Request("GET", *at_key(key, {}), headers=UNCOMPRESSED, on_progress=delivery.note_progress)
+        request = Request("GET", *at_key(key, {}), headers=UNCOMPRESSED, on_progress=lease.note_progress)
         response = await self._requests.send_to_leader(request, None)
         with closing(ValueReader(self._requests, request, response, None)) as reader:
             return await reader.read()
 
-    async def _renewed(self, claim: Claim) -> Claim | None:
-        """Renews the claim if it has arrived late. Returns None if it has expired."""
-        sent_at = now_s()
-        if sent_at - claim.renewed_at <= self._ttl_s / 2:
-            return claim
-        try:
-            await self._client.keep_lease(claim.lease)
-        except NotFound:
-            log.warning(
-                "job_lost key=%r reason=%s", claim.keys.job, "its lease expired before the job arrived"
-            )
-            return None
-        return claim._replace(renewed_at=sent_at)
-
     @asynccontextmanager
-    async def _silence_timeout(self, until: float, delivery: _Delivery) -> AsyncIterator[None]:
+    async def _silence_timeout(self, until: float, lease: _JobLease) -> AsyncIterator[None]:
         """Raises Unavailable if the cluster is silent for CLAIM_S after `until`.
 
         One write can take longer than that on slow disks. Reads wait for no disk, so they tell a slow cluster
@@ -529,14 +517,14 @@ class Queue:
         probe_task = asyncio.create_task(extend_while_reads_succeed())
         try:
             async with timeout:
-                delivery.on_progress = lambda: extend_to(clock() + STALL_SECONDS)
+                lease.on_progress = lambda: extend_to(clock() + STALL_SECONDS)
                 yield
         except TimeoutError:
             if timeout.expired():
                 raise deadline_exceeded() from None
             raise
         finally:
-            delivery.on_progress = None
+            lease.on_progress = None
             probe_task.cancel()
 
     def _not_found(self, subject: str) -> NotFound:
@@ -561,59 +549,70 @@ class JobNotStarted(Exception):
     counted."""
 
 
-class _Delivery:
-    """Renews the lease of a claim while its job is arriving, which can take longer than the TTL."""
+class _JobLease:
+    """The lease of one claim. Only this class renews it, and has at most one renewal scheduled:
+
+    from              until      it is renewed because
+    `note_progress`   `pause`    the job is arriving, which can take longer than the TTL
+    `hold`            `close`    the job is running; a loss of the lease is then logged once
+    """
+
+    keys: JobKeys  # set by `accept`
 
     def __init__(self, client: QueueClient, ttl_s: float) -> None:
         # The client chooses the ID, so that it can find, renew or release its claim without a response.
-        self.lease = new_lease_id()
+        self.id = id = new_lease_id()
         self.on_progress: Callable[[], None] | None = None
         self._client = client
         self._ttl_s = ttl_s
-        self._renewal: asyncio.Task[None] | None = None
-
-    @property
-    def has_begun(self) -> bool:
-        return self._renewal is not None
-
-    def note_progress(self) -> None:
-        if self._renewal is None:
-            self._renewal = asyncio.create_task(
-                _keep_renewing(self._client, self.lease, self._ttl_s, now_s())
-            )
-        if self.on_progress is not None:
-            self.on_progress()
-
-    def close(self) -> None:
-        """Stops renewing until another response begins to arrive."""
-        if self._renewal is not None:
-            self._renewal.cancel()
-            self._renewal = None
-
-
-class _JobLease:
-    """Renews the lease of a claim until `close`, and logs its loss once."""
-
-    def __init__(self, client: QueueClient, claim: Claim, ttl_s: float) -> None:
-        self._client = client
-        self._claim = claim
-        self.keys = claim.keys
-        self._ttl_s = ttl_s
+        self._keepalive = Keepalive(lambda timeout_s: client.keep_lease(id, timeout_s=timeout_s), ttl_s)
+        self._renewal: asyncio.Handle | asyncio.Task[None] | None = None
         self._final_cause = ""  # Once it is set, the claim is no longer held.
         self._is_lost = False
         self._needs_revoking = True
-        self._keepalive = Keepalive(
-            lambda timeout_s: client.keep_lease(claim.lease, timeout_s=timeout_s), ttl_s
-        )
-        self._keepalive.confirm(claim.renewed_at)
-        # Most jobs end before their first renewal, and a timer costs less than a task.
-        due_in_s = ttl_s / KEEPALIVES_PER_TTL - self._keepalive.age_s
-        self._renewal: asyncio.Handle | asyncio.Task[None]
-        self._renewal = asyncio.get_running_loop().call_later(due_in_s, self._start_renewing)
+
+    @property
+    def is_renewing(self) -> bool:
+        return self._renewal is not None
 
     @property
     def cause(self) -> str:
         return self._final_cause or ("" if self._keepalive.held else self._keepalive.cause)
+
+    def note_progress(self) -> None:
+        """Call this when a part of the job has arrived."""
+        if self._renewal is None:
+            self._renewal = asyncio.create_task(self._renew_until_gone(now_s()))
+        if self.on_progress is not None:
+            self.on_progress()
+
+    def pause(self) -> None:
+        if self._renewal is not None:
+            self._renewal.cancel()
+            self._renewal = None
+
+    async def accept(self, claim: Claim) -> bool:
+        """Records the claim that was made under this lease. Returns like `refresh`."""
+        self.keys = claim.keys
+        self._keepalive.confirm(claim.renewed_at)
+        return await self.refresh()
+
+    async def refresh(self) -> bool:
+        """Renews the lease if the job has arrived late. Returns False if it has expired."""
+        if self._keepalive.age_s <= self._ttl_s / 2:
+            return True
+        try:
+            await self._keepalive.confirm_with(self._client.keep_lease(self.id))
+        except NotFound:
+            reason = "its lease expired before the job arrived"
+            log.warning("job_lost key=%r reason=%s", self.keys.job, reason)
+            return False
+        return True
+
+    def hold(self) -> None:
+        # Most jobs end before their first renewal, and a timer costs less than a task.
+        due_in_s = self._ttl_s / KEEPALIVES_PER_TTL - self._keepalive.age_s
+        self._renewal = asyncio.get_running_loop().call_later(due_in_s, self._start_renewing)
 
     async def end_with(self, request: Awaitable[None]) -> None:
         """Awaits a request that ends the attempt, and with it the lease. Raises LockLost."""
@@ -622,17 +621,15 @@ class _JobLease:
             await request
         except LockLost:
             self._note_loss("its lease has expired or was revoked, or its claim was deleted")
-            detail = (
-                f"the job {self._claim.keys.job} was reassigned to another worker, or deleted: {self.cause}"
-            )
+            detail = f"the job {self.keys.job} was reassigned to another worker, or deleted: {self.cause}"
             raise LockLost(Problem(NO_STATUS, "lock_lost", detail, "not_applied", retryable=False)) from None
         self._needs_revoking = False
 
     async def close(self) -> None:
         self._leave_block()
-        self._renewal.cancel()
+        self.pause()
         if self._needs_revoking:
-            await release_lease(self._client, self._claim.lease, self._ttl_s)
+            await release_lease(self._client, self.id, self._ttl_s)
 
     def _leave_block(self) -> None:
         self._check_held()
@@ -647,7 +644,7 @@ class _JobLease:
     def _note_loss(self, cause: str) -> None:
         if not self._is_lost:
             self._is_lost, self._final_cause = True, cause
-            log.warning("job_lost key=%r reason=%s", self._claim.keys.job, cause)
+            log.warning("job_lost key=%r reason=%s", self.keys.job, cause)
 
     def _start_renewing(self) -> None:
         self._renewal = asyncio.create_task(self._renew())
@@ -657,20 +654,18 @@ class _JobLease:
         self._check_held()
         # The lease has expired by the local clock, but after an outage it may still exist in the cluster.
         # Keep renewing it, so that no other worker gets the job while this one is still working on it.
-        await _keep_renewing(self._client, self._claim.lease, self._ttl_s, -math.inf)
+        await self._renew_until_gone(-math.inf)
 
-
-async def _keep_renewing(client: QueueClient, lease: str, ttl_s: float, renewed_at: float) -> None:
-    """Returns once the lease is gone."""
-    while True:
-        await asyncio.sleep(max(0.0, renewed_at + ttl_s / KEEPALIVES_PER_TTL - now_s()))
-        renewed_at = now_s()
-        try:
-            await client.keep_lease(lease)
-        except NotFound:
-            return
-        except ClientError as error:
-            log.debug("job_not_renewed lease=%s reason=%s", lease, error)
+    async def _renew_until_gone(self, renewed_at: float) -> None:
+        while True:
+            await asyncio.sleep(max(0.0, renewed_at + self._ttl_s / KEEPALIVES_PER_TTL - now_s()))
+            renewed_at = now_s()
+            try:
+                await self._client.keep_lease(self.id)
+            except NotFound:
+                return
+            except ClientError as error:
+                log.debug("job_not_renewed lease=%s reason=%s", self.id, error)
 
 
 async def _release_briefly(claim: Claim, protocol: _Protocol) -> None:
