@@ -8,6 +8,10 @@ aiohttp's defaults don't suit requests whose outcome must be known. A session fr
   one;
 - leaves a server that has failed, even if the endpoint stands for several (`Link.avoid`);
 - leaks no socket when it is closed, and leaves its sockets alone in a forked child (`_Connector`).
+
+This relies on three private parts of aiohttp, which `tests/unit/client/transport/test_aiohttp.py` checks:
+`_create_connection`, `_request` and a protocol's `transport`. Only the first has a public counterpart, the
+tracing signals, which would slow down every request.
 """
 
 from __future__ import annotations
