@@ -88,6 +88,7 @@ class Attempts:
         self.has_open_attempt = False  # whether another attempt has been sent and still awaits its response
         self._ambiguous_problem: Problem | None = None  # The latest failure that may have applied the write.
         self._last: Problem | None = None  # The latest failure of any kind.
+        self._was_silent = False  # whether that attempt had a connection, and timed out
         self._last_response: Problem | None = None  # The latest error response from a node.
         self._retries = 0  # the exponent of the backoff
 
@@ -117,30 +118,29 @@ class Attempts:
             return Fail(error_of(problem, headers))
         return self._retry(problem, _retry_after(problem, headers))
 
-    def not_sent(self, detail: str) -> Again | Fail:
+    def not_sent(self, detail: str, *, timed_out: bool = False) -> Again | Fail:
         """Handles a failure to connect: no node received the request."""
         last = self._last
-        if (
-            last is not None
-            and last.code in ("unreachable", CLIENT_LIMIT)
-            and detail.endswith(ATTEMPT_TIMED_OUT)
-        ):
+        if timed_out and last is not None and last.code in ("unreachable", CLIENT_LIMIT):
             return self._retry(last)  # the earlier error is more informative than a timeout
         return self._retry(transient("unreachable", detail))
 
     def overdue(self, detail: str, *, connected: bool) -> Again | Fail:
         """Handles an attempt that has timed out, but stays open while another node is tried. The caller must
         report its outcome later."""
-        return self._retry(transient("connection_lost", detail)) if connected else self.not_sent(detail)
+        if not connected:
+            return self.not_sent(detail, timed_out=True)
+        return self._retry(transient("connection_lost", detail), was_silent=True)
 
     def held_back(self, detail: str) -> Again | Fail:
         """Handles a request that a limit of this process has kept from being sent."""
         return self._retry(transient(CLIENT_LIMIT, detail))
 
-    def lost(self, detail: str) -> Again | Fail:
+    def lost(self, detail: str, *, timed_out: bool = False) -> Again | Fail:
         """Handles a request that may have been sent, but got no complete response."""
         outcome: Outcome = "unknown" if self._write else "not_applied"
-        return self._retry(Problem(NO_STATUS, "connection_lost", detail, outcome, retryable=True))
+        problem = Problem(NO_STATUS, "connection_lost", detail, outcome, retryable=True)
+        return self._retry(problem, was_silent=timed_out)
 
     @property
     def has_unknown_outcome(self) -> bool:
@@ -180,8 +180,7 @@ class Attempts:
             return OutcomeUnknown(ambiguous)
         if last is None:
             return deadline_exceeded()
-        has_timed_out = last.code == "connection_lost" and last.detail.endswith(ATTEMPT_TIMED_OUT)
-        if response is None or not (last.code == "unreachable" or has_timed_out):
+        if response is None or not (last.code == "unreachable" or self._was_silent):
             return Unavailable(last)
         # Prefer the error of a node that responded, such as "no quorum". It explains more than a failure to
         # reach another node.
@@ -189,10 +188,10 @@ class Attempts:
             return Unavailable(replace(response, detail=f"{response.detail} (last attempt: {last.detail})"))
         return Unavailable(_with_last_response(last, response))
 
-    def _retry(self, problem: Problem, delay_s_min: float = 0) -> Again | Fail:
+    def _retry(self, problem: Problem, delay_s_min: float = 0, *, was_silent: bool = False) -> Again | Fail:
         """Records a failed attempt. Returns a backoff with jitter, or Fail if the request must not be sent
         again."""
-        self._last = problem
+        self._last, self._was_silent = problem, was_silent
         if problem.status != NO_STATUS:
             self._last_response = problem
         if self._write and problem.outcome == "unknown":

@@ -62,12 +62,16 @@ _CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 class NoResponse(Exception):
     """No complete response arrived. If `connected` is false, no node received any of the request. With
-    `at_limit`, the cause is a limit of this process, and not the node."""
+    `at_limit`, the cause is a limit of this process, and not the node. With `timed_out`, nothing has failed
+    but the attempt's time is up."""
 
-    def __init__(self, detail: str, *, connected: bool, at_limit: bool = False) -> None:
+    def __init__(
+        self, detail: str, *, connected: bool, at_limit: bool = False, timed_out: bool = False
+    ) -> None:
         super().__init__(without_credentials(detail))
         self.connected = connected
         self.at_limit = at_limit
+        self.timed_out = timed_out
 
 
 class Connections:
@@ -358,7 +362,8 @@ def _no_response(method: str, url: URL, link: Link, error: Exception) -> NoRespo
     if limit is None:
         link.avoid()
     detail = f"{method} {url.origin()}: {limit or _reason(error)}"
-    return NoResponse(detail, connected=link.established, at_limit=limit is not None)
+    timed_out = type(error) is TimeoutError  # aiohttp's subclasses name a cause, such as a connect timeout.
+    return NoResponse(detail, connected=link.established, at_limit=limit is not None, timed_out=timed_out)
 
 
 def _limit_reached(error: Exception) -> str | None:

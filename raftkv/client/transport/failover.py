@@ -239,7 +239,7 @@ class Failover:
         self._open.remove(attempt)
         give_up(attempt, self._nodes, was_due=True)
         record = self._attempts.lost if attempt.link.established else self._attempts.not_sent
-        return record(self._describe(attempt))
+        return record(self._describe(attempt), timed_out=True)
 
     def _out_of_time(self) -> Exception:
         while self._open:
@@ -295,4 +295,5 @@ def note_no_response(failure: NoResponse, origin: str, attempts: Attempts, nodes
         return attempts.held_back(str(failure))
     nodes.avoid(origin, asyncio.get_running_loop().time())
     nodes.skip_node(origin)
-    return attempts.lost(str(failure)) if failure.connected else attempts.not_sent(str(failure))
+    record = attempts.lost if failure.connected else attempts.not_sent
+    return record(str(failure), timed_out=failure.timed_out)

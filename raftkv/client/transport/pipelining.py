@@ -280,7 +280,9 @@ class _Batch:
                 # A call that was already overdue has moved here from a batch that could not connect.
                 is_loop_busy = attempt_timeout_s > 0
                 detail = _LOOP_BUSY if is_loop_busy else f"{attempt.origin}: {ATTEMPT_TIMED_OUT}"
-                attempt.end(NoResponse(detail, connected=False, at_limit=is_loop_busy))
+                attempt.end(
+                    NoResponse(detail, connected=False, at_limit=is_loop_busy, timed_out=not is_loop_busy)
+                )
         self._sent = list(self._calls)
         timer = asyncio.get_running_loop().call_at(self._due_at, self._wake_all)
         try:

@@ -114,11 +114,8 @@ async def upload(
                 attempt.check_digest(result)
                 return result
         else:
-            step = (
-                attempts.lost(result.detail)
-                if result.has_unknown_outcome
-                else attempts.not_sent(result.detail)
-            )
+            record = attempts.lost if result.has_unknown_outcome else attempts.not_sent
+            step = record(result.detail, timed_out=result.timed_out)
             attempt_timeout_s *= 2
         if isinstance(step, Fail):
             raise step.error
@@ -154,6 +151,7 @@ class _FailedAttempt(msgspec.Struct, frozen=True):
 
     detail: str
     has_unknown_outcome: bool  # whether the node may have applied the write
+    timed_out: bool
 
 
 class _Attempt:
@@ -194,7 +192,9 @@ class _Attempt:
             detail = str(failure) or f"{request.method} {origin}: {ATTEMPT_TIMED_OUT}"
             # A node applies nothing until it has the whole body.
             return _FailedAttempt(
-                detail, has_unknown_outcome=self._body_ended or self._sent == self._source.size
+                detail,
+                has_unknown_outcome=self._body_ended or self._sent == self._source.size,
+                timed_out=isinstance(failure, TimeoutError) or failure.timed_out,
             )
         finally:
             self._is_running = False

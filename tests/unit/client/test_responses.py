@@ -84,7 +84,10 @@ def test_a_problem_takes_its_arguments_in_the_order_of_each_release() -> None:
 def test_a_timeout_hides_no_earlier_reason_why_no_node_was_reached(failures: list, named: str) -> None:
     attempts = Attempts(write=False, keyed=False, random=Random(0))
     for failure in failures:
-        attempts.not_sent(failure) if isinstance(failure, str) else attempts.responded(failure)
+        if isinstance(failure, str):
+            attempts.not_sent(failure, timed_out=failure == ATTEMPT_TIMED_OUT)
+        else:
+            attempts.responded(failure)
     assert attempts.out_of_time().problem.detail == named
 
 

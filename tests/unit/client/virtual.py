@@ -111,7 +111,7 @@ class Nodes:
             async with asyncio.timeout(timeout_s):
                 await asyncio.sleep(NEVER_S if response is None else self.delay_s)
         except TimeoutError:
-            raise NoResponse(ATTEMPT_TIMED_OUT, connected=True) from None
+            raise NoResponse(ATTEMPT_TIMED_OUT, connected=True, timed_out=True) from None
         return response
 
 
