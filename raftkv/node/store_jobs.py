@@ -31,7 +31,7 @@ from raftkv.model import BOOTSTRAP_INDEX, Membership
 from raftkv.node.settings import NodeSettings
 from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
-from raftkv.raft.health.assessment import Condition
+from raftkv.raft.health.assessment import STORE_SILENCE_S_MAX, Condition
 from raftkv.raft.status import NodeStatus
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.clock import now_s
@@ -43,7 +43,6 @@ log = logging.getLogger("raftkv.backup")
 FLUSH_POLL_S: Final = 0.01
 PROBE_INTERVAL_S: Final = 2.0  # shorter than the time after which an unhealthy leader steps down
 PROBE_RETRY_S: Final = 1.0
-UNREACHABLE_S: Final = 5.0  # By then, both a probe and its retry have had two seconds to succeed.
 
 
 class StoreJobs:
@@ -312,7 +311,7 @@ class StoreProbe:
     @property
     def finds_outage(self) -> bool:
         """Whether this is the cluster's store, and its probes keep failing or hanging."""
-        return self.silent_s > UNREACHABLE_S and self._is_recorded(self._store)
+        return self.silent_s > STORE_SILENCE_S_MAX and self._is_recorded(self._store)
 
     async def step(self) -> float:
         """Probes once, and returns the seconds until the next probe."""

@@ -37,6 +37,7 @@ from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import verify
+from tests.cluster.store_site import SMALL_QUOTA, Site
 from tests.support.ceph import Ceph
 from tests.support.waiting import wait_until
 from tests.unit.backup_samples import manifests, open_snapshots
@@ -595,3 +596,21 @@ def test_a_listing_skips_foreign_names_that_are_not_utf_8(ceph: Ceph) -> None:
     with contextlib.closing(RadosBucket(location)) as bucket:
         bucket.write((name, b"") for name in names)
         assert (bucket.names(""), bucket.names("a")) == (names, names[:1])
+
+
+def test_values_come_from_the_mirror_while_the_osd_is_down(ceph: Ceph, location: Location, tmp_path) -> None:
+    with Site(tmp_path, 1, *SMALL_QUOTA) as site:
+        site.flags = {"n1": site.flags_for(ceph.url(location), site.url("mirror"))}
+        site.start_all()
+        site.wait_ready()
+        wait_until(lambda: (site.status("n1") or {}).get("scrub"))
+        site.put("large", 1 << 20)  # Only the probe can send so long a read to the mirror in time.
+        site.put_cold_values()
+        site.wait_mirrored(site.url("mirror"))
+
+        ceph.run("kill-osd")
+        site.check(*reversed(site.values))
+
+        ceph.run("start-osd")
+        site.lose("mirror")
+        site.check("large")
