@@ -123,7 +123,8 @@ class DirectoryBucket:
                 entries = os.listdir(self._objects)
             except FileNotFoundError:
                 return []
-        return sorted(name for name in entries if name.startswith(prefix) and not name.endswith(".tmp"))
+        names = filter(str.isprintable, entries)  # A foreign name that is not UTF-8 can't even be reported.
+        return sorted(name for name in names if name.startswith(prefix) and not name.endswith(".tmp"))
 
     def load(self, name: str) -> Register | None:
         try:
