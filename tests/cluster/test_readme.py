@@ -11,7 +11,7 @@ import pytest
 
 from cluster.local import find_base_port
 from tests.documentation.examples import DEFAULT_SHELL, Failed, examples
-from tests.documentation.walk import FIRST_STEPS, NODES, PATH, ROOT, Walk, run_readme, section
+from tests.documentation.walk import CEPH_STEPS, FIRST_STEPS, NODES, PATH, ROOT, Walk, run_readme, section
 
 
 def pretend_checkout(directory: Path) -> None:
@@ -53,26 +53,30 @@ def test_a_fresh_clone_also_shows_the_console_a_k6_report_and_a_restore_from_cep
 
 
 def test_readme_has_no_examples_beyond_the_tested_ones() -> None:
-    assert [*examples((ROOT / "README.md").read_text())] == [*examples(FIRST_STEPS)]
+    assert [*examples((ROOT / "README.md").read_text())] == [*examples(FIRST_STEPS), *examples(CEPH_STEPS)]
 
 
 @pytest.mark.soak  # The test of a fresh clone has these steps too.
-@pytest.mark.needs("ceph")
+@pytest.mark.needs("ceph", "curl")
 def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) -> None:
     directory = tmp_path / ("longer-than-the-path-of-a-socket" * 3)
     directory.mkdir()
     with walk_in_checkout(directory) as walk:
+        walk.run_page(FIRST_STEPS)
+        walk.run_page(CEPH_STEPS)
         walk.run_page(section("docs/deploy/ceph.md", "Try Ceph locally"))
         assert (directory / "raftkv-ceph/created").exists()
         without_the_flag = page(
             "unset RAFTKV_CEPH_CONF RAFTKV_CEPH_KEYRING",
-            "scripts/up --detach --data-dir ceph-data",
+            "scripts/up --detach",
             "raftkv backup create",
             "raftkv backup list",
-            "raftkv down --data-dir ceph-data",
+            "raftkv down",
         )
         walk.run_page(without_the_flag)
         assert list(directory.glob("raftkv-ceph/run/*.pid")) == []  # Each stays until its daemon has exited.
+        without_ceph = ("rm -r raftkv-ceph", "scripts/up --detach --no-snapshots", "raftkv cluster health")
+        walk.run_page(page(*without_ceph, "raftkv kv get hello", output="ceph"))
 
 
 def test_without_ceph_the_packages_are_named(tmp_path: Path) -> None:

@@ -51,6 +51,7 @@ def section(page: str, title: str) -> str:
 
 
 FIRST_STEPS = section("README.md", "Quick start")
+CEPH_STEPS = section("README.md", "Snapshots in Ceph")
 
 
 class Walk:
@@ -217,6 +218,7 @@ def run_readme(directory: Path, echo: Callable[[str], None]) -> None:
         count = run_first_steps(walk, echo)
         count += walk.run_page(section("docs/performance/load-testing.md", "Test a temporary cluster"))
         if needs.has("ceph"):
+            count += walk.run_page(CEPH_STEPS)
             count += walk.run_page(section("docs/deploy/ceph.md", "Try Ceph locally"))
         echo(f"{count} examples passed")
 

@@ -69,6 +69,7 @@ def test_examples_match_their_documented_output(release: Release, tmp_path: Path
     readme = re.sub(r"(?m)^STORE=.*", f"STORE=file://{tmp_path}/store", readme)
     if release.version == "0.4.0":  # The rest needs a checkout, with k6, Ceph, Docker and Helm.
         readme = readme.partition("```sh\nloadtest/run smoke")[0]
+    readme = readme.partition("\n## Snapshots in Ceph")[0]  # That needs a checkout.
     is_short = "```output" in readme  # From 0.5.0 on, it has only the first steps.
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "store").mkdir()
