@@ -8,7 +8,7 @@ from its internal parts:
     nodes.py           becomes `tests/contract/conftest.py`, and starts real nodes through `raftkv.embedded`
     exceptions.toml    says which tests need not pass or may run twice, and why
 
-`changes.py` finds the tests that today's suite does not repeat. CI runs only those, and the soak runs all.
+`changes.py` finds the tests that were edited or removed since. CI runs only those, and the soak runs all.
 
 To run one part or one file, with any options of pytest:
 
