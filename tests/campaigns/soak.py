@@ -4,7 +4,7 @@
     fast-tests   the linters and the fast tests as root on Debian's Python, where CI leaves them out
     simulation   scripts/campaigns/simulate.py with 3 and 5 nodes: membership changes, the whole program, and
                  watches and leases in turn
-    planted-bugs tests/sim: the simulations must find each bug that is planted for them
+    planted-bugs tests/sim: the simulations must find each planted bug, and those of stock PySyncObj
     exhaustive   tests/exhaustive: the model checker of elections and membership changes, with deeper bounds
     backups      scripts/campaigns/simulate.py --backups: restores from a faulty store, without any disk
     checks       tests/campaigns/backup_checks.py: the tools for backups must agree about damaged stores

@@ -107,6 +107,7 @@ def test_same_seed_gives_the_same_run() -> None:
     assert hashes == [line for line in second.splitlines() if line.startswith("seed ")]
 
 
+@pytest.mark.soak
 def test_stock_pysyncobj_violates_state_machine_safety() -> None:
     result = simulate("--stock", "--seeds", "40")
 
