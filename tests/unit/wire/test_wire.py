@@ -275,6 +275,9 @@ def test_a_key_is_rejected_only_beside_a_member_that_excludes_it(
         ({"prefix": ""}, {"start": "", "end": ""}, {"end_base64": "/w=="}),
         ({"key": "k"}, {"prefix": "k", "start": "a", "end": "l"}, {"prefix": "p"}),
         ({"key": "k"}, {"end": "k0"}, {"end": "k"}),
+        ({"key": "k"}, {"prefix_base64": "aw=="}, {"prefix_base64": "bA=="}),  # "k" and "l"
+        ({"key": "k"}, {"start_base64": "aw=="}, {"start_base64": "bA=="}),
+        ({"key": "k"}, {"end_base64": "bA=="}, {"end_base64": "aw=="}),
     ],
 )
 def test_a_delete_is_refused_if_it_would_ignore_a_bound(
