@@ -56,6 +56,7 @@ RELEASES = (
     Release("0.6.0", "697d8fb9", level=9),
     Release("0.7.0", "cc65b700", level=10),
     Release("0.8.0", "fb61c602", level=11),
+    Release("0.9.0", "6eea16e5", level=11),
 )
 
 

@@ -80,6 +80,7 @@ DELIBERATE = {
     "697d8fb9": [TEST_POD],
     "cc65b700": [],
     "fb61c602": [],
+    "6eea16e5": [],
 }
 
 

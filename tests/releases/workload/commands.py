@@ -274,6 +274,9 @@ backup export c/none --from $STORE
 ? snapshot drill --from file://$PWD/empty
 ? restore --from file://$PWD/empty --data-dir nothing --nodes 1
 ? cluster recover --from missing --data-dir recovered
+? cluster abandon 0123456789abcdef0123456789abcdef --data-dir missing
+# Without kubectl, this cannot reach the user's own Kubernetes cluster.
+PATH=$PWD/missing ? kubernetes recover none
 ? up --nodes 0
 ? down
 ? backup restore --from $STORE --data-dir restored --nodes 1

@@ -88,6 +88,7 @@ GET /v1/history?prefix=&previous=true
 GET /v1/history?key=a&limit=2
 GET /v1/watch?key=a&after=2&previous=true | Accept: application/x-ndjson | 3 lines
 GET /v1/watch?prefix=d/&initial=true | Accept: application/x-ndjson | 1 lines
+GET /v1/watch?prefix=d/&initial=true | Accept: application/x-ndjson | Raftkv-Heartbeat: 1 | 1 lines
 GET /v1/watch?prefix=d/&after=2&types=delete | 6 lines
 DELETE /v1/history?before=4
 GET /v1/kv/a?revision=2
