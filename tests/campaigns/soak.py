@@ -25,7 +25,7 @@
     etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
     cluster      the other tests that are marked `soak`: real nodes under more kinds of faults, and every k6
                  script with its limits on latency
-    console      tests/console: what each view costs a node of a large cluster, and what it shows in outages
+    console      tests/console: each view in a browser, also in outages, and what it costs a large cluster
     objects      tests/embedded: 2,000 random programs on replicated objects, and the cost of their digests
     releases     tests/releases: every release's own tests, and upgrades from the older releases
     dependencies tests/campaigns/test_dependencies.py: the oldest and newest libraries that raftkv allows

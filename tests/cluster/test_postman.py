@@ -72,6 +72,7 @@ def test_collection_passes_on_a_live_cluster(local: LocalCluster, tmp_path: Path
     assert not wrong, "\n".join(wrong)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("local", ["secure"], indirect=True)
 def test_the_harmless_part_administers_nothing(local: LocalCluster, tmp_path: Path) -> None:
     wait_settled(local)

@@ -80,9 +80,9 @@ def send_examples(
 @pytest.mark.parametrize(
     ("node", "who"),
     [
-        ("open", "nobody"),
+        pytest.param("open", "nobody", marks=pytest.mark.soak),
         ("tokens", "admin"),
-        ("tokens", "nobody"),
+        pytest.param("tokens", "nobody", marks=pytest.mark.soak),
         pytest.param("tokens", "stranger", marks=pytest.mark.soak),
     ],
     indirect=["node"],

@@ -9,6 +9,8 @@ from tests.commands.test_revert import suggestion
 from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.deployed.cluster import LIMITS, deployed
 
+pytestmark = pytest.mark.soak
+
 VALUES = {"text": b"<b>", "sub/\udcff": b"\xff\0"}
 
 

@@ -21,6 +21,8 @@ from tests.deployed.caller import Caller, NotServed
 from tests.deployed.cluster import deployed
 from tests.support.waiting import wait_settled, wait_until
 
+pytestmark = pytest.mark.soak
+
 AWKWARD = 'shop/../<b>it\'s "$(echo x)" `y` !{a,b}[1]&ä\\/'
 # What each view shows once it has loaded.
 TEAM_VIEWS = {
@@ -87,7 +89,6 @@ def press(scope, name):
     scope.get_by_role("button", name=name, exact=True).click()
 
 
-@pytest.mark.soak
 def test_every_view_tells_the_truth_through_outages(cluster, shop, follower, console):
     admin, team = console(view="cluster"), console(shop, view="cluster")
     pages = {admin: ADMIN_VIEWS, team: TEAM_VIEWS}

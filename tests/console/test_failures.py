@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import OpenPage
 from tests.console.test_keys import edit
+
+pytestmark = pytest.mark.soak
 
 
 def test_a_value_is_saved_while_the_leader_dies(

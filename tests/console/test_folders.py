@@ -8,6 +8,8 @@ from playwright.sync_api import expect
 
 from tests.unit.cluster.commands.test_cli import run
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture
 def shop(client):

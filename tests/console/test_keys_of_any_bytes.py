@@ -9,7 +9,7 @@ from raftkv.config.limits import Limits
 from tests.console.browser import chromium
 from tests.contract.conftest import start_node
 
-pytestmark = pytest.mark.needs("chromium")
+pytestmark = [pytest.mark.soak, pytest.mark.needs("chromium")]
 
 
 def test_a_key_that_is_not_text_can_be_found_and_opened() -> None:

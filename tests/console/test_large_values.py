@@ -10,6 +10,8 @@ from tests.console.browser import choose_from_menu
 from tests.contract.large_values import LARGE
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):

@@ -8,6 +8,8 @@ from playwright.sync_api import expect
 from cluster.local import LocalCluster, find_base_port
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):

@@ -13,6 +13,8 @@ from tests.console.browser import sign_in
 from tests.console.conftest import OpenPage
 from tests.console.test_views import find_violations
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:

@@ -15,7 +15,7 @@ from tests.console.test_keys import edit
 from tests.console.test_views import find_violations
 from tests.deployed.proxy import nginx
 
-pytestmark = pytest.mark.needs("nginx")
+pytestmark = [pytest.mark.soak, pytest.mark.needs("nginx")]
 
 MANUAL = (Path(__file__).parents[2] / "docs/guide/console-behind-proxy.md").read_text()
 SITE, BASIC = re.findall(r"```nginx\n(.*?)```", MANUAL, re.DOTALL)

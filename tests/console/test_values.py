@@ -11,6 +11,8 @@ from playwright.sync_api import expect
 from tests.console.browser import choose_from_menu
 from tests.console.test_keys import save
 
+pytestmark = pytest.mark.soak
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -12,6 +12,8 @@ from cluster.local import LocalCluster
 from raftkv.client import SyncClient
 from tests.console.conftest import OpenPage
 
+pytestmark = pytest.mark.soak
+
 PHONE, SCREEN = {"width": 360, "height": 640}, {"width": 1280, "height": 800}
 
 

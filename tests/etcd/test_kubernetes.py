@@ -73,6 +73,7 @@ async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
             await run_deployment(pods, kubernetes, nodes, raftkv)
 
 
+@pytest.mark.soak
 def test_the_documented_kubernetes_setup_survives_leader_loss(tmp_path: Path) -> None:
     """Runs in a network namespace, where the API server's port is free."""
     path = os.pathsep.join([str(Path(sys.executable).parent), SEARCH_PATH])
