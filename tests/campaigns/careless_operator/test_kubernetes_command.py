@@ -423,55 +423,6 @@ def test_a_volume_on_a_machine_without_room_is_not_taken_for_lost(reason):
     check_recovered(world)
 
 
-def copy_of(cluster, revision, *predecessors):
-    return {
-        "cluster": cluster,
-        "revision": revision,
-        "predecessors": predecessors,
-        "log_end": (1, revision),
-        "has_writes": True,
-    }
-
-
-def situation_of(volumes, *backups):
-    return plan.Situation(
-        tuple(
-            plan.Volume(pod=str(pod), state="stopped", voters=tuple("012"), **each)
-            for pod, each in enumerate(volumes)
-        ),
-        (),
-        plan.Stores(tuple(plan.Backup(url=STORE, time="noon", is_local=True, **each) for each in backups)),
-    )
-
-
-@pytest.mark.parametrize("predecessors", ["BA", "A"])
-def test_an_unfinished_run_does_not_outrank_a_later_cluster(predecessors):
-    situation = situation_of([copy_of("C", 900, *predecessors)], copy_of("B", 50, "A"))
-    assert plan.make_plan(situation, DEFAULT, plan.Progress("1", "stopped", DEFAULT, "A", "B")).cluster == "C"
-
-
-@pytest.mark.parametrize("is_held", [False, True])
-def test_a_predecessor_that_may_have_served_is_listed_as_a_loss(is_held):
-    situation = situation_of([copy_of("B", 50, "A"), copy_of("A", 900) | {"is_held": is_held}])
-    assert ("900 of cluster A" in str(plan.make_plan(situation, DEFAULT, plan.Progress()).losses)) != is_held
-
-
-@pytest.mark.parametrize("predecessors", ["", "E", "A"])
-def test_a_recovery_warns_of_an_unrelated_backup(predecessors):
-    situation = situation_of([copy_of("F", 5, *predecessors)], copy_of("A", 900))
-    assert ("--cluster A" in str(plan.make_plan(situation, DEFAULT, plan.Progress()).notes)) == (
-        predecessors != "A"
-    )
-
-
-@pytest.mark.parametrize(
-    ("revision", "stores", "action"), [(900, (), "restore"), (50, (), "recover"), (900, (STORE,), "recover")]
-)
-def test_a_later_backup_is_given_up_only_explicitly(revision, stores, action):
-    situation = situation_of([copy_of("A", 5)], copy_of("A", 50))
-    assert plan.make_plan(situation, Request("A", (), revision, stores), plan.Progress()).action == action
-
-
 def test_a_member_that_does_not_catch_up_points_to_the_old_data(monkeypatch):
     world, _ = strike("member damaged")
     monkeypatch.setattr(world, "_pending", lambda _: world.pods[:1])
@@ -498,6 +449,7 @@ def test_the_options_reach_the_drill_and_the_restore(monkeypatch, tmp_path, oper
         return agent.Agent(call).run()
 
     monkeypatch.setenv("RAFTKV_DATA_DIR", str(tmp_path / "node"))
+    monkeypatch.setenv("RAFTKV_SNAPSHOTS", STORE)
     monkeypatch.setattr(world, f"_{operation}", run_agent)
     monkeypatch.setattr(agent, "_raftkv", raftkv)
     monkeypatch.setattr(command, "Kubectl", lambda *_: world)

@@ -1,0 +1,150 @@
+"""The situations of `raftkv kubernetes recover`, and the plan for each."""
+
+import pytest
+
+from cluster.kubernetes.plan import (
+    Backup,
+    Diagnosis,
+    EarlierRun,
+    Progress,
+    Rejected,
+    Remains,
+    Request,
+    Situation,
+    Stores,
+    Volume,
+    diagnose,
+    earlier_run,
+    make_plan,
+)
+
+STORE = "file:///backups"
+DEFAULT = Request()
+LATEST = Request(point=("--id=latest",))
+EMPTY = {"state": "empty"}
+
+
+def copy_of(cluster, revision, *predecessors):
+    return {
+        "cluster": cluster,
+        "revision": revision,
+        "predecessors": predecessors,
+        "log_end": (1, revision),
+        "has_writes": True,
+    }
+
+
+def serving(*copy):
+    return copy_of(*copy) | {"state": "serving"}
+
+
+def situation_of(volumes, *backups, replicas=5):
+    """The pods are named by their ordinals. There are at least three voters."""
+    pods = tuple(map(str, range(max(3, len(volumes)))))
+    stopped = {"state": "stopped", "voters": pods, "members": pods}
+    found = tuple(Volume(pod=str(pod), **stopped | volume) for pod, volume in enumerate(volumes))
+    stored = tuple(Backup(**{"url": STORE, "time": "noon", "is_local": True} | backup) for backup in backups)
+    return Situation(found[:replicas], found[replicas:], Stores(stored))
+
+
+A5, A8, A9 = (copy_of("A", revision) for revision in (5, 8, 9))
+# The backup has revision 8. A plan is its action, the pods that it starts, and those that it replaces.
+SITUATIONS = {
+    "healthy": ([serving("A", 9)] * 3, Diagnosis.HAS_QUORUM, ("repair", "", "")),
+    "a lost member": ([EMPTY, *[serving("A", 9)] * 2], Diagnosis.HAS_QUORUM, ("repair", "", "0")),
+    "a stopped majority": ([A5, EMPTY, A9], Diagnosis.HAS_QUORUM, ("repair", "02", "1")),
+    "one survivor": ([EMPTY, A8, EMPTY], Diagnosis.SURVIVOR_IS_BEST, ("recover", "1", "02")),
+    "two survivors of five": ([A8, A9, *[EMPTY] * 3], Diagnosis.SURVIVOR_IS_BEST, ("recover", "1", "0234")),
+    "a deposed leader with a longer log": (
+        [copy_of("A", 20), A9 | {"log_end": (2, 9)}, *[EMPTY] * 3],
+        Diagnosis.SURVIVOR_IS_BEST,
+        ("recover", "1", "0234"),
+    ),
+    "a stale survivor": ([EMPTY, A5, EMPTY], Diagnosis.BACKUP_IS_AHEAD, ("restore", "0", "12")),
+    "a member that was joining": (
+        [copy_of("A", 0), EMPTY, EMPTY],
+        Diagnosis.ONLY_BACKUP,
+        ("restore", "0", "12"),
+    ),
+    "one usable volume": (
+        [{"state": "unusable"}, {"state": "unbound"}, EMPTY],
+        Diagnosis.ONLY_BACKUP,
+        ("restore", "2", "01"),
+    ),
+    "a new, empty cluster": (
+        [serving("E", 2) | {"has_writes": False}] * 3,
+        Diagnosis.ONLY_BACKUP,
+        ("restore", "0", "12"),
+    ),
+}
+
+
+@pytest.mark.parametrize(("volumes", "diagnosis", "expected"), SITUATIONS.values(), ids=SITUATIONS)
+def test_each_situation_has_its_plan(volumes, diagnosis, expected):
+    situation = situation_of(volumes, A8)
+    assert diagnose(Remains.of("A", situation), DEFAULT, ()) is diagnosis
+    plan = make_plan(situation, DEFAULT, Progress())
+    assert (plan.action, "".join(plan.started), "".join(plan.replaced)) == expected
+    assert (plan.cluster, bool(plan.losses)) == ("A", plan.action != "repair")
+    assert make_plan(situation, LATEST, Progress()).action == "restore"
+
+
+@pytest.mark.parametrize(
+    ("situation", "options", "advice"),
+    [
+        (situation_of([A9] * 3, replicas=1), DEFAULT, "previous number of replicas"),
+        (situation_of([EMPTY], A8 | {"is_local": False}), DEFAULT, "another deployment"),
+        (situation_of([A9, copy_of("B", 9)]), DEFAULT, "A, B each have their own writes"),
+        (situation_of([A9]), Request("B"), "must match exactly one"),
+        (situation_of([A9]), LATEST, "no backup of cluster A"),
+        (situation_of([serving("B", 9)], A8), Request("A"), "specify a restore point"),
+    ],
+)
+def test_an_unclear_request_is_rejected(situation, options, advice):
+    with pytest.raises(Rejected, match=advice):
+        make_plan(situation, options, Progress())
+
+
+@pytest.mark.parametrize(
+    ("stage", "volume", "options", "expected"),
+    [
+        ("stopped", A8, DEFAULT, EarlierRun.INTERRUPTED),
+        ("stopped", A8, LATEST, EarlierRun.INTERRUPTED),
+        ("stopped", A9, DEFAULT, EarlierRun.RESTORE_NOT_DONE),
+        ("stopped", serving("A", 8), DEFAULT, EarlierRun.RESTORE_NOT_DONE),
+        ("begun", A8, DEFAULT, EarlierRun.RESTORE_NOT_DONE),
+        ("begun", A8, LATEST, EarlierRun.IRRELEVANT),
+        ("finished", A8, DEFAULT, EarlierRun.IRRELEVANT),
+        ("finished", serving("B", 50, "A"), LATEST, EarlierRun.CREATED_CLUSTER),
+        ("finished", serving("B", 50, "A"), Request("B", LATEST.point), EarlierRun.IRRELEVANT),
+    ],
+)
+def test_what_an_earlier_restore_means(stage, volume, options, expected):
+    progress = Progress("1", stage, LATEST, source="A", created="B", log_end=(1, 8))
+    assert earlier_run(progress, options, situation_of([volume])) is expected
+
+
+@pytest.mark.parametrize("predecessors", ["BA", "A"])
+def test_an_unfinished_run_does_not_outrank_a_later_cluster(predecessors):
+    situation = situation_of([copy_of("C", 900, *predecessors)], copy_of("B", 50, "A"))
+    assert make_plan(situation, DEFAULT, Progress("1", "stopped", DEFAULT, "A", "B")).cluster == "C"
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_predecessor_that_may_have_served_is_listed_as_a_loss(is_held):
+    situation = situation_of([copy_of("B", 50, "A"), copy_of("A", 900) | {"is_held": is_held}])
+    assert ("900 of cluster A" in str(make_plan(situation, DEFAULT, Progress()).losses)) != is_held
+
+
+@pytest.mark.parametrize("predecessors", ["", "E", "A"])
+def test_a_recovery_warns_of_an_unrelated_backup(predecessors):
+    situation = situation_of([copy_of("F", 5, *predecessors)], copy_of("A", 900))
+    assert ("--cluster A" in str(make_plan(situation, DEFAULT, Progress()).notes)) == (predecessors != "A")
+
+
+@pytest.mark.parametrize(
+    ("revision", "stores", "action"), [(900, (), "restore"), (50, (), "recover"), (900, (STORE,), "recover")]
+)
+def test_a_later_backup_is_given_up_only_explicitly(revision, stores, action):
+    situation = situation_of([copy_of("A", 5)], copy_of("A", 50))
+    assert make_plan(situation, Request("A", (), revision, stores), Progress()).action == action
