@@ -13,7 +13,7 @@ This only selects a command and its source. That command runs with `--strict`, a
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import Literal, assert_never
 
@@ -131,6 +131,8 @@ class Request(Struct, frozen=True):
     accept_loss: int | None = None
     lost_stores: tuple[str, ...] = ()
     skip_lost_values: bool = False
+    # The cluster IDs in --accept-loss. No revision can name all writes of a cluster that is still serving.
+    discarded: tuple[str, ...] = ()
 
     def accepts(self, revision: int) -> bool:
         return self.accept_loss is not None and revision <= self.accept_loss
@@ -156,6 +158,7 @@ class Progress(Struct, frozen=True):
     created: str = ""
     retained: dict[str, str] = {}  # the PersistentVolume of each claim that was given up, by the claim's UID
     log_end: tuple[int, int] = (0, 0)  # of the stopped source, if the request has a restore point
+    confirmed: str = ""  # The operator has preferred this cluster to the backups of unrelated ones.
 
 
 class RecoveryPlan(Struct, frozen=True, kw_only=True):
@@ -170,10 +173,19 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
     spares: tuple[str, ...] = ()  # Their data is set aside.
     losses: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    confirms_cluster: bool = False  # whether to record the cluster as `Progress.confirmed`
 
     @property
     def is_empty(self) -> bool:
         return self.action == "repair" and not (self.started or self.replaced or self.spares)
+
+    def accepting(self, revision_of: Callable[[str], int]) -> RecoveryPlan:
+        """Expresses the discarded clusters as a revision, which is what the commands in a pod take."""
+        request = self.request
+        revisions = [revision_of(other) for other in request.discarded if other != self.cluster]
+        if not revisions:
+            return self
+        return replace(self, request=replace(request, accept_loss=max(request.accept_loss or 0, *revisions)))
 
     def covers(self, later: RecoveryPlan) -> bool:
         """Whether consent to this plan is also consent to `later`."""
@@ -244,7 +256,10 @@ def make_plan(situation: Situation, request: Request, progress: Progress, record
                 f"An earlier restore with {point} did not take place. To restore, repeat its options."
             )
 
-    cluster = _choose_cluster(situation, request, preferred)
+    cluster = _choose_cluster(situation, request, preferred, progress.confirmed)
+    displaced = set() if cluster == progress.confirmed else _displaced_by(cluster, situation)
+    if not request.cluster and not displaced.issubset(request.discarded):
+        raise Rejected(_choices_between(cluster, displaced, situation))
     if not request.point:
         _check_none_serves_instead(situation, cluster)
     plan = _choose_action(situation, request, Remains.of(cluster, situation))
@@ -254,6 +269,7 @@ def make_plan(situation: Situation, request: Request, progress: Progress, record
         spares=tuple(spare.pod for spare in situation.spares if _obstructs_scaling(spare, plan)),
         losses=(*plan.losses, *_other_losses(situation, plan, is_agreed=cluster == agreed)),
         notes=(*notes, *_warnings(situation, plan)),
+        confirms_cluster=bool(displaced),
     )
 
 
@@ -306,12 +322,13 @@ def _resumed(request: Request, progress: Progress) -> Request:
     return replace(
         earlier,
         accept_loss=request.accept_loss or earlier.accept_loss,
+        discarded=tuple(sorted({*request.discarded, *earlier.discarded})),
         lost_stores=tuple(sorted({*request.lost_stores, *earlier.lost_stores})),
         skip_lost_values=request.skip_lost_values or earlier.skip_lost_values,
     )
 
 
-def _choose_cluster(situation: Situation, request: Request, preferred: str) -> str:
+def _choose_cluster(situation: Situation, request: Request, preferred: str, confirmed: str) -> str:
     if request.cluster:
         matching = {copy.cluster for copy in situation.copies if copy.cluster.startswith(request.cluster)}
         if len(matching) != 1:
@@ -320,6 +337,7 @@ def _choose_cluster(situation: Situation, request: Request, preferred: str) -> s
     # Pods that have all lost their volumes bootstrap an empty cluster, which looks healthy.
     known = situation.on_volumes | situation.backed_up
     with_data = situation.written | {copy.cluster for copy in situation.copies if copy.predecessors}
+    with_data |= {confirmed} & situation.on_volumes
     candidates = (known & with_data) or known  # If all are empty, any will do.
     for preference in (situation.serving, {preferred}, situation.on_volumes, situation.backed_up):
         latest = situation.latest_of(preference & candidates)
@@ -334,6 +352,36 @@ def _choose_cluster(situation: Situation, request: Request, preferred: str) -> s
         "no volume has readable data, and no backup of these pods was found. Check the backup store and its "
         "key. To restore the backup of another deployment, specify --cluster ID"
     )
+
+
+def _displaced_by(cluster: str, situation: Situation) -> set[str]:
+    """Returns the clusters in whose place this one may have started by accident.
+
+    Writes don't prove that it is wanted, because applications write to whatever responds. A cluster with
+    predecessors is wanted, because an operator has chosen its data.
+    """
+    if situation.ancestors_of(cluster):
+        return set()
+    return situation.latest_of(_unrelated_backups(situation, cluster))
+
+
+def _choices_between(cluster: str, displaced: set[str], situation: Situation) -> str:
+    lines = [
+        f"cluster {cluster} started empty, and has none of the data of {' and '.join(sorted(displaced))}, "
+        "which also ran in these pods. That happens when all volumes are lost. Choose one:",
+        f"To keep the current data, add --cluster {cluster}. That choice is remembered.",
+    ]
+    by_time = sorted(situation.stores.backups, key=lambda backup: backup.time)
+    for other, time in {each.cluster: each.time for each in by_time if each.cluster in displaced}.items():
+        lines.append(
+            f"To restore the backup that ends at {time}, and move the current data aside, add "
+            f"--cluster {other} --id latest {_accepting([*sorted(displaced - {other}), cluster])}"
+        )
+    return "\n  ".join(lines)
+
+
+def _accepting(losses: Iterable[str | int]) -> str:
+    return " ".join(f"--accept-loss {loss}" for loss in losses)
 
 
 def _check_none_serves_instead(situation: Situation, cluster: str) -> None:
@@ -466,14 +514,13 @@ def _losses_of_other_clusters(situation: Situation, plan: RecoveryPlan) -> list[
     if plan.action != "repair" or plan.cluster not in situation.serving:
         others |= {other for other in situation.backed_up if plan.cluster in situation.ancestors_of(other)}
     revisions = {other: situation.revision_of(other) for other in sorted(others & situation.written)}
-    losses = [
-        f"the writes of cluster {each}, up to revision {revision}" for each, revision in revisions.items()
-    ]
-    if losses and not plan.request.accepts(max(revisions.values())):
+    losses = [f"the writes of cluster {other}, up to revision {last}" for other, last in revisions.items()]
+    unnamed = {other: last for other, last in revisions.items() if other not in plan.request.discarded}
+    if unnamed and not plan.request.accepts(highest := max(unnamed.values())):
+        options = _accepting(unnamed if situation.serving & unnamed.keys() else [highest])
         raise Rejected(
             f"continuing with cluster {plan.cluster} would discard {' and '.join(losses)}. If your clients "
-            f"need those, choose that cluster with --cluster ID. Otherwise add "
-            f"--accept-loss {max(revisions.values())}"
+            f"need those, choose that cluster with --cluster ID. Otherwise add {options}"
         )
     return losses
 
@@ -482,7 +529,10 @@ def _warnings(situation: Situation, plan: RecoveryPlan) -> Iterator[str]:
     for each in situation.spares:
         if each.state in ("damaged", "unusable"):
             yield f"The retained volume of {each.pod} is {each.state}. Delete its claim before you scale up."
-    for cluster in sorted(_unrelated_backups(situation, plan.cluster)):
+    if plan.action == "repair":
+        for url in situation.stores.unreadable:
+            yield f"WARNING: {url} can't be read, so it was not compared with the cluster."
+    for cluster in sorted(_unrelated_backups(situation, plan.cluster).difference(plan.request.discarded)):
         yield (
             f"WARNING: cluster {plan.cluster} has none of the data of cluster {cluster}, which "
             f"ran in these pods. To restore that, add --cluster {cluster} --id latest."

@@ -14,6 +14,7 @@ A recovery or a restore takes these steps, and a repair only the last two:
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -132,10 +133,15 @@ class Procedure:
         if plan.action != "restore":
             return ""
         self._report("testing the restore")
+        plan = plan.accepting(lambda _: sys.maxsize)  # A discarded cluster takes writes until it is stopped.
         return msgspec.json.decode(self._call(NO_VOLUME, "drill", plan=plan), type=str)
 
     def volume_of(self, pod: str) -> str:
         return str(self._claims[pod]["spec"]["volumeName"])
+
+    def remember_choice(self, plan: RecoveryPlan) -> None:
+        if plan.confirms_cluster:
+            self._record.update(confirmed=plan.cluster)
 
     def execute(self, agreed: RecoveryPlan) -> str:
         """Returns the cluster's ID once every pod is a ready member."""
@@ -144,9 +150,10 @@ class Procedure:
         situation = self.examine()  # The prompt may have waited for hours.
         plan = _covered(agreed, make_plan(situation, agreed.request, self.progress))
         volumes = {each.pod: each for each in situation.volumes}
+        self.remember_choice(plan)
         if plan.action == "repair":
             if plan.cluster != self.progress.created:
-                self._record.save(replace(self.progress, stage="begun"))
+                self._record.update(stage="begun")
             self._stop([pod for pod in plan.replaced if _has_files(volumes[pod])])
         else:
             cluster, volumes = self._create_cluster(plan, situation)
@@ -165,7 +172,7 @@ class Procedure:
             )
         except NotYet as error:
             raise RecoveryError(f"{error}. {_SPACE_ADVICE}") from error
-        self._record.save(replace(self.progress, stage="finished"))
+        self._record.update(stage="finished")
         return plan.cluster
 
     def close(self) -> None:
@@ -242,11 +249,7 @@ class Procedure:
         """Returns the ID of the committed cluster, and the state of the stopped members."""
         usable = [each.pod for each in before.volumes if each.is_usable]
         if (self.progress.request, self.progress.source) != (plan.request, plan.cluster):
-            self._record.save(
-                Progress(
-                    self.progress.run, "begun", plan.request, plan.cluster, retained=self.progress.retained
-                )
-            )
+            self._record.update(stage="begun", request=plan.request, source=plan.cluster, created="")
         if plan.seed not in usable:
             if plan.seed in plan.new_claims:
                 self._replace_claim(plan.seed)
@@ -256,13 +259,13 @@ class Procedure:
             usable.append(plan.seed)
         try:
             self._stop(usable)
-            log_end = self.examine().log_end_of(plan.cluster) if plan.request.point else (0, 0)
-            self._record.save(replace(self.progress, stage="stopped", created="", log_end=log_end))
+            final = self.examine() if plan.request.point or plan.request.discarded else before
+            log_end = final.log_end_of(plan.cluster) if plan.request.point else (0, 0)
+            self._record.update(stage="stopped", created="", log_end=log_end)
             self._report(f"writing the new cluster on the volume of {plan.seed}")
-            cluster, output = msgspec.json.decode(
-                self._change(plan.seed, "build", plan=plan), type=tuple[str, str]
-            )
-            for line in output.splitlines():
+            reply = self._change(plan.seed, "build", plan=plan.accepting(final.revision_of))
+            cluster, findings = msgspec.json.decode(reply, type=tuple[str, str])
+            for line in findings.splitlines():
                 self._report(f"  {line}")
             stopped = self.examine()  # A member may have returned, or taken writes, before it stopped.
             latest = _covered(
@@ -274,13 +277,13 @@ class Procedure:
             # The holds of an earlier run may be what keeps two clusters apart.
             if not any(each.is_held for each in before.volumes):
                 with suppress(RecoveryError):
-                    self._record.save(replace(self.progress, stage="begun"))
+                    self._record.update(stage="begun")
                     self._start([Volume(pod=pod, state="stopped", is_held=True) for pod in usable])
                     self._report("the members are starting again with their previous data")
             raise
         for pod in latest.new_claims:
             self._replace_claim(pod)
-        self._record.save(replace(self.progress, created=cluster))
+        self._record.update(created=cluster)
         self._change(plan.seed, "commit")
         return cluster, {each.pod: each for each in stopped.volumes}
 
@@ -339,7 +342,7 @@ class Procedure:
         self._record.check_ownership()
         self._kubectl.retain(self.volume_of(pod))
         retained = {self._claims[pod]["metadata"]["uid"]: self.volume_of(pod)}
-        self._record.save(replace(self.progress, retained=self.progress.retained | retained))
+        self._record.update(retained=self.progress.retained | retained)
         claim = self._claims.pop(pod)
         self._kubectl.delete(claim)  # From now on, no new pod can mount it.
         self._delete([*self._kubectl.get(f"pod/{pod}"), claim])

@@ -27,10 +27,14 @@ class ProgressRecord:
         self.progress, self._version = _progress_in(kubectl.get(f"configmap/{workload.progress_map}"))
 
     def take_over(self) -> None:
-        progress = replace(self.progress, run=secrets.token_hex(8))
-        self.save(replace(progress, stage="begun", retained={}) if progress.stage == "finished" else progress)
+        run = secrets.token_hex(8)
+        if self.progress.stage == "finished":
+            self.update(run=run, stage="begun", retained={})
+        else:
+            self.update(run=run)
 
-    def save(self, progress: Progress) -> None:
+    def update(self, **fields: object) -> None:
+        progress = replace(self.progress, **fields)
         try:
             saved = self._kubectl.save(self._workload.progress_manifest(progress, self._version))
         except Conflict as error:

@@ -7,12 +7,14 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 
 import click
 from click.core import ParameterSource
 
 from cluster.backups.later_writes import location_of
 from cluster.commands.arguments import Duration, Number
+from cluster.commands.backups.restore import CLUSTER_ID
 from cluster.commands.backups.store_options import skip_lost_option, target_options
 from cluster.commands.confirmation import confirm, is_unattended, yes_option
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_USAGE
@@ -23,6 +25,16 @@ from cluster.kubernetes.procedure import Procedure
 from cluster.kubernetes.volume import OLD_DATA
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import LATEST, Target
+
+
+class _RevisionOrCluster(Number):
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if CLUSTER_ID.fullmatch(str(value)):
+            return value
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            self.fail(f"expected a revision or a complete cluster ID, not {value!r}", param, ctx)
 
 
 @click.group(
@@ -52,9 +64,11 @@ Exit codes: 0 recovered or nothing to do, 2 rejected or invalid usage, 1 any oth
 @target_options
 @click.option(
     "--accept-loss",
-    type=Number(min=0),
-    metavar="REVISION",
-    help="Discard the reported writes of another cluster or of a later backup, up to this revision.",
+    type=_RevisionOrCluster(min=0),
+    multiple=True,
+    metavar="ID|REVISION",
+    help="Discard all writes of the cluster with this complete ID. Can be repeated. With a revision, discard "
+    "the reported writes of another cluster or of a later backup, up to that revision.",
 )
 @click.option(
     "--lost-store",
@@ -87,7 +101,7 @@ def recover(
     namespace: str | None,
     kube_context: str | None,
     target: Target,
-    accept_loss: int | None,
+    accept_loss: tuple[int | str, ...],
     lost_stores: tuple[str, ...],
     skip_lost: bool,
     volume_timeout_s: float,
@@ -107,7 +121,12 @@ def recover(
     if "" in (namespace, kube_context, target.snapshot):
         raise click.UsageError("--namespace, --kube-context and --id must not be empty")
     request = Request(
-        target.cluster, _restore_point(target), accept_loss, tuple(map(location_of, lost_stores)), skip_lost
+        cluster=target.cluster,
+        point=_restore_point(target),
+        accept_loss=next((loss for loss in reversed(accept_loss) if isinstance(loss, int)), None),
+        discarded=tuple(loss for loss in accept_loss if isinstance(loss, str)),
+        lost_stores=tuple(map(location_of, lost_stores)),
+        skip_lost_values=skip_lost,
     )
     token = token_file.read_text(errors="replace").strip() if token_file else ""
     procedure = None
@@ -145,6 +164,8 @@ def run(procedure: Procedure, request: Request, *, dry_run: bool, yes: bool) -> 
     if procedure.progress.stage != "finished":
         click.echo("An earlier run has not finished. If it is still running, this one takes over from it.")
     elif plan.is_empty:
+        if not dry_run:
+            procedure.remember_choice(plan)
         click.echo(f"Nothing to do: every pod serves cluster {plan.cluster}.")
         return
     retained = {pod: procedure.volume_of(pod) for pod in plan.new_claims}

@@ -17,7 +17,7 @@ from itertools import count
 import msgspec
 
 from cluster.kubernetes.kubectl import Conflict, NotYet
-from cluster.kubernetes.plan import Backup, RecoveryError, Stores, Volume
+from cluster.kubernetes.plan import Backup, RecoveryError, Rejected, Stores, Volume
 from cluster.kubernetes.workload import Call, variables_of
 from tests.chart.rendering import NAME, NAMESPACE, objects, one
 from tests.model.history import Violation
@@ -62,6 +62,7 @@ def position(cluster, log):
 
 class Simulation:
     command = "kubectl"
+    context = ""
 
     def __init__(self, seed=0, **values):
         self.rng = random.Random(seed)
@@ -223,11 +224,20 @@ class Simulation:
         stored = (position(each, each.backup) for each in self.clusters if each.backup)
         return Stores(tuple(Backup(url=STORE, time="noon", is_local=True, **each) for each in stored))
 
-    def _drill(self, _call):
+    def _drill(self, call):
+        self._tick(1)  # Clients go on writing.
+        self._check_consent(call.plan)
         return "read and verified"
+
+    def _check_consent(self, plan):
+        """The commands in a pod know only revisions, so each discarded cluster must be covered by one."""
+        for cluster in self.clusters:
+            if cluster.id in plan.request.discarded and not plan.request.accepts(cluster.backup[-1]):
+                raise Rejected(f"add --accept-loss {cluster.backup[-1]}")
 
     def _build(self, call):
         disk, plan = self._stopped_disk(call), call.plan
+        self._check_consent(plan)
         (old,) = (each for each in self.clusters if each.id == plan.cluster)
         log = disk.data.log if plan.action == "recover" else old.backup
         for option in plan.request.point:

@@ -1,6 +1,7 @@
 """Drives `raftkv kubernetes recover` in `simulation.py`, which checks its properties after every change."""
 
 import random
+import re
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -27,6 +28,7 @@ TO_REVISION_3 = Request(point=("--to-revision=3",))
 DISASTERS = (
     *(f"{extent} {how}" for extent in ("member", "quorum", "all") for how in ("wiped", "damaged", "broken")),
     *("stale_survivor wiped", "stale_backup broken", "single broken", "five wiped", "mistake none"),
+    "heartbeat wiped",
 )
 
 
@@ -74,10 +76,14 @@ def strike(disaster, seed=0):
     world.backs_up = extent not in ("stale_backup", "five")
     world.settle()
     world.disk(world.pods[ordinals[-1]]).is_broken = False
-    world.lose(how, *ordinals[: {"member": 1, "all": 3, "five": 3}.get(extent, 2)])
+    world.lose(how, *ordinals[: {"member": 1, "all": 3, "heartbeat": 3, "five": 3}.get(extent, 2)])
     world.backs_up, world.may_bootstrap, world.takes_writes = True, True, disaster != "all wiped"
     world.settle()
     world.may_bootstrap = False
+    if extent == "heartbeat":
+        original, accidental = world.served
+        world.waived = range(accidental.backup[1], sys.maxsize)
+        return world, Request(original.id, ("--id=latest",), discarded=(accidental.id,))
     return world, DEFAULT
 
 
@@ -293,18 +299,46 @@ def test_an_empty_cluster_is_not_called_healthy_while_the_store_is_unreadable():
     rejected(world, "not mounted")
 
 
-def test_writes_to_an_accidental_cluster_are_not_discarded(monkeypatch, capsys):
+def test_writes_to_an_accidental_cluster_are_not_discarded(monkeypatch):
     world, _ = strike("all wiped")
     monkeypatch.setattr(command, "confirm", lambda *_, **__: setattr(world, "takes_writes", True))
-    with pytest.raises(RecoveryError, match="no longer applies"):
+    with pytest.raises(Rejected, match="started empty"):
         recover(world)
-    recover(world)
     original, accidental = world.served
-    assert f"--cluster {original.id} --id latest" in capsys.readouterr().out
+    rejected(world, f"--cluster {original.id} --id latest")
     rejected(world, "--accept-loss", Request(original.id, ("--id=latest",)))
     world.waived = range(accidental.backup[1], 1000)
     recover(world, Request(original.id, ("--id=latest",), accept_loss=1000))
     check_recovered(world)
+
+
+def follow_advice(world, monkeypatch, choice):
+    """Runs the command, and then again with the options that it has printed for the `choice`."""
+    monkeypatch.setattr(command, "Kubectl", lambda *_: world)
+    world.changes.clear()
+    first = CliRunner().invoke(command.recover, [NAME, "--yes"], catch_exceptions=False)
+    assert (first.exit_code, world.changes) == (2, [])
+    world.settle()
+    options = re.search(rf"{choice}.* add (--[-\w ]+)", first.stderr)[1].split()
+    second = CliRunner().invoke(command.recover, [NAME, "--yes", *options], catch_exceptions=False)
+    assert second.exit_code == 0, second.output
+
+
+def test_the_advice_restores_the_backup_while_clients_write_to_an_accidental_cluster(monkeypatch):
+    world, _ = strike("heartbeat wiped")
+    follow_advice(world, monkeypatch, "To restore")
+    check_recovered(world)
+
+
+def test_a_deliberate_fresh_start_is_confirmed_only_once(monkeypatch):
+    world, _ = strike("heartbeat wiped")
+    fresh = world.served[-1]
+    recover(world, Request(fresh.id), dry_run=True)
+    follow_advice(world, monkeypatch, "To keep")
+    world.lose("damaged", 0)
+    recover(world)
+    recover(world)
+    assert len(world.serving()[fresh]) == 3
 
 
 def test_only_an_unusable_volume_needs_more_than_namespace_permissions():
@@ -443,7 +477,6 @@ def test_a_finished_restore_says_how_to_repeat_it(capsys):
 @pytest.mark.parametrize("skips", [False, True])
 def test_the_options_reach_the_drill_and_the_restore(monkeypatch, tmp_path, operation, skips):
     world, raftkv = Simulation(), Mock(side_effect=RecoveryError("far enough"))
-    world.context = ""
 
     def run_agent(call):
         return agent.Agent(call).run()

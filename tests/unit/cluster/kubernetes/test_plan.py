@@ -139,7 +139,9 @@ def test_a_predecessor_that_may_have_served_is_listed_as_a_loss(is_held):
 @pytest.mark.parametrize("predecessors", ["", "E", "A"])
 def test_a_recovery_warns_of_an_unrelated_backup(predecessors):
     situation = situation_of([copy_of("F", 5, *predecessors)], copy_of("A", 900))
-    assert ("--cluster A" in str(make_plan(situation, DEFAULT, Progress()).notes)) == (predecessors != "A")
+    assert ("--cluster A" in str(make_plan(situation, Request("F"), Progress()).notes)) == (
+        predecessors != "A"
+    )
 
 
 @pytest.mark.parametrize(
@@ -148,3 +150,38 @@ def test_a_recovery_warns_of_an_unrelated_backup(predecessors):
 def test_a_later_backup_is_given_up_only_explicitly(revision, stores, action):
     situation = situation_of([copy_of("A", 5)], copy_of("A", 50))
     assert make_plan(situation, Request("A", (), revision, stores), Progress()).action == action
+
+
+@pytest.mark.parametrize(
+    "volumes",
+    [[serving("E", 3)] * 3, [EMPTY, *[serving("E", 3)] * 2], [copy_of("E", 3)] * 3, [copy_of("E", 3)]],
+)
+def test_a_write_does_not_prove_that_a_new_cluster_is_wanted(volumes):
+    situation = situation_of(volumes, A8, copy_of("B", 50, "A"))
+    with pytest.raises(Rejected, match=r"--cluster E.*\n.*--cluster B --id latest --accept-loss E$"):
+        make_plan(situation, DEFAULT, Progress())
+    assert make_plan(situation, Request("B", LATEST.point, discarded=("E",)), Progress()).action == "restore"
+    assert make_plan(situation, Request("E"), Progress()).confirms_cluster
+    assert make_plan(situation, DEFAULT, Progress(confirmed="E")).cluster == "E"
+    with pytest.raises(Rejected):
+        make_plan(situation, DEFAULT, Progress(confirmed="B"))
+
+
+@pytest.mark.parametrize(
+    ("volume", "backup"),
+    [
+        (serving("E", 3), A8 | {"is_local": False}),
+        (serving("E", 3), A8 | {"has_writes": False}),
+        (serving("C", 50, "B"), A8),
+    ],
+    ids=["another deployment", "an unused installation", "discarded by a restore"],
+)
+def test_other_backups_do_not_put_a_healthy_cluster_in_doubt(volume, backup):
+    assert make_plan(situation_of([volume] * 3, backup), DEFAULT, Progress()).is_empty
+
+
+def test_consent_to_discard_one_cluster_does_not_apply_to_the_next():
+    with pytest.raises(Rejected, match="--accept-loss F"):
+        make_plan(
+            situation_of([serving("F", 3)], A8), Request("A", LATEST.point, discarded=("E",)), Progress()
+        )
