@@ -2,6 +2,9 @@
 
 It reads one `Call` as JSON from stdin, so that no token appears in a command line or in Kubernetes' audit
 log. It prints the result as JSON, or else a message on stderr.
+
+The command and the image may be of different releases. Calls and results may therefore gain optional fields,
+which the other side ignores, but must not change otherwise.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, assert_never
 
@@ -22,7 +26,7 @@ from cluster.backups.restore import open_store
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNAVAILABLE, EXIT_USAGE
 from cluster.commands.members.reconcile import not_yet
 from cluster.diagnosis.old_members import ask_old_members
-from cluster.kubernetes.plan import Backup, RecoveryError, RecoveryPlan, Rejected, Stores, Volume
+from cluster.kubernetes.plan import Backup, RecoveryError, RecoveryPlan, Rejected, Stores, Verdict, Volume
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Call
 from raftkv.backup.restore.moments import text_of
@@ -142,20 +146,21 @@ class Agent:
         answers = asyncio.run(ask_old_members(Original(initial.cluster, (member,)), _tls()))
         if (position := answers.positions.get(member.name)) is None or answers.unclear:
             return None
-        members, keys = [], 0
+        members, status = [], {}
         if answers.serving or position.revision:  # A node that has received no data yet knows no token.
             with self._client() as client:
                 members = client.cluster(member.client_url)["members"]
-                keys = client.status(member.client_url)["keys"]
+                status = client.status(member.client_url)
         return self._volume(
             state="serving" if answers.serving else "leaderless",
             cluster=initial.cluster,
             predecessors=tuple(each.cluster for each in initial.predecessors),
             revision=position.revision,
-            has_writes=has_client_writes(position.revision, lambda: not keys),
+            has_writes=has_client_writes(position.revision, lambda: not status["keys"]),
             log_end=tuple(position.log_end or (0, 0)),
             voters=tuple(each["name"] for each in members if each["role"] != "learner"),
             members=tuple(each["name"] for each in members),
+            verdict=_verdict_in(status) if answers.serving else None,
         )
 
     def _volume(self, **fields: Any) -> Volume:
@@ -262,6 +267,14 @@ class Agent:
         return SyncClient(
             urls or [each.client_url for each in self._members.values()], token=token, tls=_tls()
         )
+
+
+def _verdict_in(status: Mapping[str, Any]) -> Verdict:
+    return Verdict(
+        is_leader=status["role"] == "leader",
+        has_diverged=bool((status.get("archive") or {}).get("diverged")),
+        shortages=tuple(status["room"]["refusing"]),
+    )
 
 
 def _urls_by_name(store: str, mirror: str) -> dict[str, str]:

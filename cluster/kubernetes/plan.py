@@ -53,6 +53,14 @@ class Data(Struct, frozen=True, kw_only=True):
     has_writes: bool = False  # apart from the bootstrap token
 
 
+class Verdict(Struct, frozen=True, kw_only=True):
+    """What a serving node reports about itself."""
+
+    is_leader: bool = False
+    has_diverged: bool = False  # from its backup
+    shortages: tuple[str, ...] = ()  # It rejects writes for lack of "disk", "memory" or "quota".
+
+
 class Volume(Data, frozen=True, kw_only=True):
     pod: str
     state: State
@@ -60,6 +68,12 @@ class Volume(Data, frozen=True, kw_only=True):
     is_held: bool = False
     voters: tuple[str, ...] = ()
     members: tuple[str, ...] = ()
+    verdict: Verdict | None = None
+
+    @property
+    def lacks_verdict(self) -> bool:
+        """An image of 0.9.0 reports none."""
+        return self.state == "serving" and self.verdict is None
 
     @property
     def is_usable(self) -> bool:
@@ -78,6 +92,8 @@ class Stores(Struct, frozen=True):
 
 
 class Situation(Struct, frozen=True):
+    """The stores are read before the volumes, so that a healthy cluster never appears to be behind them."""
+
     volumes: tuple[Volume, ...]
     spares: tuple[Volume, ...]  # Scaling down has retained these, and scaling up will reuse them.
     stores: Stores
@@ -211,6 +227,7 @@ class Diagnosis(Enum):
 
     RESTORE_REQUESTED = auto()  # The operator has specified a restore point: restore.
     ONLY_BACKUP = auto()  # No volume has its data: restore.
+    ROLLED_BACK = auto()  # Its volumes have forgotten writes, and may have others instead: reject.
     HAS_QUORUM = auto()  # It has a leader, or a majority of intact voters: repair.
     SCALED_DOWN = auto()  # The volumes that scaling down has retained would complete a majority: reject.
     BACKUP_IS_AHEAD = auto()  # Quorum is lost, and the backup has more than any volume: restore.
@@ -291,6 +308,8 @@ def diagnose(remains: Remains, request: Request, spares: Sequence[Volume]) -> Di
         return Diagnosis.RESTORE_REQUESTED
     if newest is None:
         return Diagnosis.ONLY_BACKUP
+    if backup and _is_rolled_back(remains.volumes, newest, backup) and not request.gives_up(backup):
+        return Diagnosis.ROLLED_BACK
     if newest.state == "serving" or _has_quorum(remains.volumes, newest):
         return Diagnosis.HAS_QUORUM
     if _has_quorum([*remains.volumes, *spares], newest):
@@ -298,6 +317,20 @@ def diagnose(remains: Remains, request: Request, spares: Sequence[Volume]) -> Di
     if backup and _is_ahead(backup, newest) and not request.gives_up(backup):
         return Diagnosis.BACKUP_IS_AHEAD
     return Diagnosis.SURVIVOR_IS_BEST
+
+
+def describe_verdicts(volumes: Sequence[Volume]) -> Iterator[str]:
+    if any(volume.lacks_verdict for volume in volumes):
+        yield (
+            "WARNING: an image before 0.9.1 does not tell this command whether the cluster accepts writes "
+            "and matches its backup. Check its alarms with `raftkv cluster health`."
+        )
+    for volume in volumes:
+        verdict = volume.verdict or Verdict()
+        if verdict.has_diverged:
+            yield f"WARNING: {volume.pod} has diverged from the backup, so backups are suspended."
+        if verdict.shortages:
+            yield f"WARNING: {volume.pod} has no capacity for more data: {', '.join(verdict.shortages)}."
 
 
 def _is_created(progress: Progress, situation: Situation) -> bool:
@@ -401,6 +434,8 @@ def _choose_action(situation: Situation, request: Request, remains: Remains) -> 
             return _plan_recovery(situation, request, remains)
         case Diagnosis.RESTORE_REQUESTED | Diagnosis.ONLY_BACKUP | Diagnosis.BACKUP_IS_AHEAD:
             return _plan_restore(situation, request, remains)
+        case Diagnosis.ROLLED_BACK:
+            raise Rejected(_choices_after_rollback(remains))
         case Diagnosis.SCALED_DOWN:
             raise Rejected(
                 "the StatefulSet was scaled down while its pods were still voters. Apply the previous number "
@@ -408,6 +443,23 @@ def _choose_action(situation: Situation, request: Request, remains: Remains) -> 
             )
         case _:
             assert_never(diagnosis)
+
+
+def _choices_after_rollback(remains: Remains) -> str:
+    backup = remains.backup
+    assert backup is not None
+    if any(volume.state == "serving" for volume in remains.volumes):
+        keep = "set snapshots.url and any config.mirror to new, empty locations, which resumes the backups"
+    else:
+        keep = f"add --accept-loss {backup.revision}"
+    return (
+        f"cluster {remains.cluster} is missing writes that its backup has, up to revision {backup.revision} "
+        f"at {backup.time}. Its volumes were rolled back, or a copy of them runs elsewhere and must be "
+        "stopped first. Choose one:\n"
+        f"  To keep the current data, {keep}\n"
+        "  To restore the backup, and move the current data aside with any writes since the rollback, add "
+        f"--cluster {remains.cluster} --id latest"
+    )
 
 
 def _plan_repair(situation: Situation, request: Request, remains: Remains) -> RecoveryPlan:
@@ -463,6 +515,19 @@ def _plan_new_cluster(
 def _has_quorum(volumes: Sequence[Volume], newest: Volume) -> bool:
     voters = [each for each in volumes if each.cluster == newest.cluster and each.pod in newest.voters]
     return len(voters) >= majority(len(newest.voters))
+
+
+def _is_rolled_back(volumes: Sequence[Volume], newest: Volume, backup: Backup) -> bool:
+    """Only the cluster can tell once its log has outgrown the backup's, because it compares the entries.
+
+    Until then, a shorter log is proof too, which needs no running node. A backup has only committed entries.
+    Each of those is on one member of any majority, and precedes all entries of later terms (Raft §5.4).
+    """
+    if any(volume.verdict and volume.verdict.has_diverged for volume in volumes):
+        return True
+    term, index = backup.log_end
+    must_have_all = _has_quorum(volumes, newest) or newest.log_end[0] > term
+    return must_have_all and all(volume.log_end[1] < index for volume in volumes)
 
 
 def _is_ahead(backup: Backup, survivor: Volume) -> bool:
@@ -530,6 +595,7 @@ def _warnings(situation: Situation, plan: RecoveryPlan) -> Iterator[str]:
         if each.state in ("damaged", "unusable"):
             yield f"The retained volume of {each.pod} is {each.state}. Delete its claim before you scale up."
     if plan.action == "repair":
+        yield from describe_verdicts(situation.volumes)
         for url in situation.stores.unreadable:
             yield f"WARNING: {url} can't be read, so it was not compared with the cluster."
     for cluster in sorted(_unrelated_backups(situation, plan.cluster).difference(plan.request.discarded)):

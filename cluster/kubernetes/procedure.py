@@ -33,6 +33,7 @@ from cluster.kubernetes.plan import (
     Situation,
     Stores,
     Volume,
+    describe_verdicts,
     make_plan,
 )
 from cluster.kubernetes.record import ProgressRecord
@@ -40,9 +41,9 @@ from cluster.kubernetes.volume import OLD_DATA
 from cluster.kubernetes.workload import Call, Operation, Workload, choose_statefulset
 
 NODE_SECONDS_MAX = 3600  # to load or receive the data, as in the chart's startup probe
+VERDICT_SECONDS_MAX = 60  # for an election, or for a leader with a full disk to transfer its leadership
 RESTARTS_MAX = 4  # A node that replaces its lost member restarts once or twice.
 _UNSCHEDULABLE = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
-_SPACE_ADVICE = f"If a volume is full, enlarge it, or delete the old data in /var/lib/raftkv/{OLD_DATA}*"
 
 
 class Procedure:
@@ -107,16 +108,15 @@ class Procedure:
             [pod for pod, claim in self._claims.items() if claim["metadata"]["uid"] not in current]
         )
         self._claims = {each["metadata"]["name"].removeprefix("data-"): each for each in claims}
+        # Once this helper runs, only a member's own volume or machine can keep another from starting.
         self._helpers.create(NO_VOLUME)
+        stores = msgspec.json.decode(self._call(NO_VOLUME, "backups"), type=Stores)
         pods = self._deployment.pods()
         known = {pod: self._examine_directly(pod, pods.get(pod)) for pod in names}
         for pod in names:
             if known[pod] is None:
                 self._helpers.create(pod)
-        # Once this helper runs, only a member's own volume or machine can keep another from starting.
-        self._helpers.wait_until_running(NO_VOLUME)
         volumes = tuple(known[pod] or self._examine_in_helper(pod) for pod in names)
-        stores = msgspec.json.decode(self._call(NO_VOLUME, "backups"), type=Stores)
         return Situation(volumes[: len(workload.pods)], volumes[len(workload.pods) :], stores)
 
     def rehearse(self, plan: RecoveryPlan) -> str:
@@ -170,13 +170,24 @@ class Procedure:
             self._deployment.wait(
                 "every pod to be a ready member", partial(self._check_ready, plan), NODE_SECONDS_MAX
             )
+            self._deployment.wait(
+                "the cluster to accept writes", partial(self._check_verdicts, plan), VERDICT_SECONDS_MAX
+            )
         except NotYet as error:
-            raise RecoveryError(f"{error}. {_SPACE_ADVICE}") from error
+            raise RecoveryError(f"{error}. {self._space_advice}") from error
         self._record.update(stage="finished")
         return plan.cluster
 
     def close(self) -> None:
         self._helpers.close()
+
+    def cleanup_command(self, pod: str) -> str:
+        return f"{self.kubectl_command} exec {pod} -- sh -c 'rm -rf /var/lib/raftkv/{OLD_DATA}*'"
+
+    @property
+    def _space_advice(self) -> str:
+        advice = "If a volume is full, enlarge it, or delete its old data once you have checked the new:"
+        return "\n  ".join((advice, *map(self.cleanup_command, self.workload.pods)))
 
     def _read_members(self) -> tuple[str, ...]:
         maps = self._kubectl.get(f"configmap/{self.workload.members_map}")
@@ -207,10 +218,13 @@ class Procedure:
             self.workload.check_version(pod)
             if "running" in node_status(pod).get("state", {}):
                 with suppress(RecoveryError):  # The container may have just exited.
-                    reply = self._kubectl.run_agent(name, self._encode("ask", name), REQUEST_SECONDS_MAX)
-                    volume: Volume | None = msgspec.json.decode(reply, type=Volume | None)
-                    return volume
+                    return self._ask(name)
         return None
+
+    def _ask(self, pod: str) -> Volume | None:
+        reply = self._kubectl.run_agent(pod, self._encode("ask", pod), REQUEST_SECONDS_MAX)
+        volume: Volume | None = msgspec.json.decode(reply, type=Volume | None)
+        return volume
 
     def _examine_in_helper(self, pod: str) -> Volume:
         try:
@@ -368,7 +382,7 @@ class Procedure:
                 raise RecoveryError(
                     f"{name} keeps exiting: see `{self.kubectl_command} logs {name}`. "
                     f"If its data is the cause, run `raftkv member remove {name}` to have it replaced, or "
-                    f"restore the backup with --id latest. {_SPACE_ADVICE}"
+                    f"restore the backup with --id latest. {self._space_advice}"
                 )
         raise NotYet("; ".join(f"{name}: {describe(pod)}" for name, pod in waiting.items()))
 
@@ -376,6 +390,23 @@ class Procedure:
         self._check_running(self.workload.pods, needs_all=True)
         if pending := msgspec.json.decode(self._call(NO_VOLUME, "pending", plan=plan), type=list[str]):
             raise NotYet(f"{', '.join(pending)} can't vote yet")
+
+    def _check_verdicts(self, plan: RecoveryPlan) -> None:
+        """Ready pods prove too little: a node stays ready with a full disk, or with suspended backups."""
+        try:
+            volumes = list(filter(None, map(self._ask, self.workload.pods)))
+        except RecoveryError as error:  # A pod may be restarting.
+            raise NotYet(str(error)) from error
+        leaders = [volume.verdict for volume in volumes if volume.verdict and volume.verdict.is_leader]
+        if not leaders and not any(volume.lacks_verdict for volume in volumes):
+            raise NotYet("it has no leader")
+        for leader in leaders:
+            if leader.has_diverged and plan.request.accept_loss is None:
+                raise RecoveryError("the cluster is serving, but is missing writes that its backup has")
+            if "disk" in leader.shortages:
+                raise NotYet("it serves its data, but rejects writes for lack of disk space")
+        for warning in describe_verdicts(volumes):
+            self._report(warning)
 
     def _change(
         self, pod: str, operation: Operation, *, member: str = "", plan: RecoveryPlan | None = None

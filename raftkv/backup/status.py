@@ -69,6 +69,9 @@ class ArchiveStatus:
     """Set if the lost data affects the newest backup or a pinned snapshot."""
     retention_mismatch: str = ""
     """Differences in `--backup-window` between members, or empty if there are none (leader only)."""
+    diverged: bool = False
+    """Whether backups are suspended because the backup store has log entries that this cluster does not, as
+    after a rollback of its disks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,6 @@ from cluster.commands.group import Group
 from cluster.kubernetes.kubectl import Kubectl
 from cluster.kubernetes.plan import RecoveryError, RecoveryPlan, Rejected, Request, Situation, make_plan
 from cluster.kubernetes.procedure import Procedure
-from cluster.kubernetes.volume import OLD_DATA
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import LATEST, Target
 
@@ -236,8 +235,7 @@ def _describe_plan(plan: RecoveryPlan, retained: dict[str, str]) -> Iterator[str
 
 
 def _describe_cleanup(procedure: Procedure) -> Iterator[str]:
-    for pod in procedure.workload.pods:
-        yield f"{procedure.kubectl_command} exec {pod} -- sh -c 'rm -rf /var/lib/raftkv/{OLD_DATA}*'"
+    yield from map(procedure.cleanup_command, procedure.workload.pods)
     patch = '{"spec":{"persistentVolumeReclaimPolicy":"Delete"}}'
     for volume in procedure.progress.retained.values():
         yield f"{procedure.kubectl_command} patch pv {volume} -p '{patch}'"

@@ -270,7 +270,7 @@ class Backup:
         return use is StoreUse.FORMAT_1
 
     def status(self) -> ArchiveStatus:
-        return self._snapshot_shipper.status()
+        return replace(self._snapshot_shipper.status(), diverged=self.divergence is not None)
 
     def log_status(self) -> LogArchiveStatus | None:
         if isinstance(self._log_shipper, WithoutLog):

@@ -17,7 +17,7 @@ from itertools import count
 import msgspec
 
 from cluster.kubernetes.kubectl import Conflict, NotYet
-from cluster.kubernetes.plan import Backup, RecoveryError, Rejected, Stores, Volume
+from cluster.kubernetes.plan import Backup, RecoveryError, Rejected, Stores, Verdict, Volume
 from cluster.kubernetes.workload import Call, variables_of
 from tests.chart.rendering import NAME, NAMESPACE, objects, one
 from tests.model.history import Violation
@@ -32,6 +32,9 @@ class Cluster:
     members: dict  # each member's `Data`, or None until it has joined and votes
     predecessors: tuple = ()
     backup: list | None = None
+
+    def has_diverged(self, log):
+        return self.backup is not None and log[: len(self.backup)] != self.backup
 
 
 @dataclass(eq=False)
@@ -71,6 +74,8 @@ class Simulation:
         self.running = {}  # whether each running node has --join
         self.waived = range(0)
         self.dead_machines = set()
+        self.shortages = {}  # by pod
+        self.reports_verdicts = True
         self.backs_up = self.takes_writes = self.may_bootstrap = self.may_retain = self.is_store_readable = (
             True
         )
@@ -209,9 +214,18 @@ class Simulation:
         if cluster is None:
             return Volume(pod=call.pod, state="damaged" if data.is_damaged else "empty", is_held=disk.is_held)
         state = "leaderless" if call.pod in self.running else "stopped"
+        serving, verdict = self.serving().get(cluster, ()), None
+        if call.pod in serving and self.reports_verdicts:
+            leads = call.pod == min(serving)
+            verdict = Verdict(
+                is_leader=leads,
+                has_diverged=leads and cluster.has_diverged(data.log),
+                shortages=self.shortages.get(call.pod, ()),
+            )
         return Volume(
             pod=call.pod,
-            state="serving" if call.pod in self.serving().get(cluster, ()) else state,
+            state="serving" if call.pod in serving else state,
+            verdict=verdict,
             is_held=disk.is_held,
             voters=tuple(pod for pod, each in cluster.members.items() if each),
             members=tuple(cluster.members),
@@ -384,7 +398,7 @@ class Simulation:
             log = [*log, next(self._revisions)] if self.takes_writes else log
             for data in members.values():
                 data.log = log
-            if self.backs_up:
+            if self.backs_up and not cluster.has_diverged(log):
                 cluster.backup = log
 
     def _new_cluster(self, members, predecessors):

@@ -341,6 +341,54 @@ def test_a_deliberate_fresh_start_is_confirmed_only_once(monkeypatch):
     assert len(world.serving()[fresh]) == 3
 
 
+def rolled_back(*, takes_writes):
+    world = Simulation()
+    world.waived, world.takes_writes = range(world.served[0].backup[-1] + 1, sys.maxsize), takes_writes
+    for pod in world.pods:
+        world.disk(pod).data.log = [1, 2]
+    world.settle()
+    return world
+
+
+@pytest.mark.parametrize(("takes_writes", "reports_verdicts"), [(True, True), (False, False)])
+def test_the_advice_restores_the_backup_after_a_rollback(monkeypatch, takes_writes, reports_verdicts):
+    world = rolled_back(takes_writes=takes_writes)
+    world.reports_verdicts = reports_verdicts
+    follow_advice(world, monkeypatch, "To restore")
+    check_recovered(world)
+
+
+def test_a_rollback_that_shows_only_when_the_members_start_is_no_success(monkeypatch):
+    world = rolled_back(takes_writes=True)
+    world.running.clear()
+    for pod in world.pods:
+        world.disk(pod).is_held = True
+    with pytest.raises(RecoveryError, match="serving, but is missing writes"):
+        recover(world)
+    follow_advice(world, monkeypatch, "To restore")
+    check_recovered(world)
+
+
+def test_a_backup_that_advances_during_the_examination_is_no_rollback():
+    world = Simulation()
+    world.before_request = lambda _: world.settle()
+    check_recovered(world)
+
+
+def test_a_recovery_is_unfinished_while_a_full_disk_rejects_writes(capsys):
+    world, _ = strike("quorum damaged")
+    leader, follower, _ = world.pods
+    world.shortages = {leader: ("disk",)}
+    for _ in range(2):
+        with pytest.raises(RecoveryError, match=r"(?s)lack of disk space.*rm -rf"):
+            recover(world)
+    assert "Recovered" not in capsys.readouterr().out
+    world.shortages = {leader: ("quota",), follower: ("disk",)}
+    recover(world)
+    assert f"{follower} has no capacity" in capsys.readouterr().out
+    check_recovered(world)
+
+
 def test_only_an_unusable_volume_needs_more_than_namespace_permissions():
     world, _ = strike("quorum damaged")
     world.may_retain = False

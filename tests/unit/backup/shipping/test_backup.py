@@ -188,6 +188,7 @@ def test_rolled_back_disks_that_overtake_the_store_keep_their_journal_and_upload
     older.pass_time(30)
 
     assert "different entry 4" in str(older.backup.divergence)
+    assert (older.backup.status().diverged, member.backup.status().diverged) == (True, False)
     assert (member.restored(), member.store.catalogue(CLUSTER).snapshots) == ([b"a", b"b"], ())
 
 

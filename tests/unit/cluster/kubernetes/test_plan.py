@@ -12,6 +12,7 @@ from cluster.kubernetes.plan import (
     Request,
     Situation,
     Stores,
+    Verdict,
     Volume,
     diagnose,
     earlier_run,
@@ -185,3 +186,30 @@ def test_consent_to_discard_one_cluster_does_not_apply_to_the_next():
         make_plan(
             situation_of([serving("F", 3)], A8), Request("A", LATEST.point, discarded=("E",)), Progress()
         )
+
+
+@pytest.mark.parametrize(
+    "volumes",
+    [
+        [serving("A", 20) | {"verdict": Verdict(has_diverged=True)}],
+        [serving("A", 5)] * 3,
+        [A5] * 3,
+        [A5 | {"log_end": (2, 6)}, EMPTY, EMPTY],
+    ],
+    ids=["outgrown", "serving", "stopped", "without quorum"],
+)
+def test_rolled_back_volumes_need_a_decision(volumes):
+    situation = situation_of(volumes, A8)
+    for options in (DEFAULT, Request("A"), Request(accept_loss=900)):
+        with pytest.raises(Rejected, match="--cluster A --id latest"):
+            make_plan(situation, options, Progress())
+    assert make_plan(situation, Request("A", LATEST.point), Progress()).action == "restore"
+    assert make_plan(situation, Request(accept_loss=8), Progress()).action != "restore"
+
+
+@pytest.mark.parametrize("verdict", [None, Verdict()])
+def test_a_lagging_follower_is_no_rollback_and_a_missing_verdict_is_reported(verdict):
+    volumes = [serving("A", revision) | {"verdict": verdict} for revision in (5, 8, 8)]
+    plan = make_plan(situation_of(volumes, A8), DEFAULT, Progress())
+    assert plan.is_empty
+    assert ("cluster health" in str(plan.notes)) == (verdict is None)
