@@ -13,6 +13,7 @@ import shutil
 from itertools import count
 from pathlib import Path
 
+from raftkv.node.data_directory import RESERVE_DIRECTORY
 from raftkv.node.in_place import hold_file
 from raftkv.system.sync import sync_directory
 
@@ -20,7 +21,7 @@ OLD_DATA = "before-recovery-"
 
 
 class VolumeFiles:
-    """The methods raise OSError. Call `commit` and `clear` only while the node is held and has stopped."""
+    """The methods raise OSError. Call `begin`, `commit` and `clear` only on a held, stopped node."""
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
@@ -45,6 +46,9 @@ class VolumeFiles:
     def begin(self) -> Path:
         """Returns an empty directory for the new data."""
         self._settle()
+        # These files only hold space, which the new data needs. A node that starts again recreates them.
+        for directory in (self._data_dir, *self._root.glob(f"{OLD_DATA}*")):
+            shutil.rmtree(directory / RESERVE_DIRECTORY, ignore_errors=True)
         self._partial.mkdir(mode=0o700)
         return self._partial
 

@@ -44,6 +44,8 @@ from raftkv.raft.engine_setup import InitialState
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 
+RESERVE_DIRECTORY = "reserve"
+
 log = logging.getLogger("raftkv.node")
 
 
@@ -85,8 +87,9 @@ class DataDirectory:
             return on_failure.enter_context(closing(store))
 
         def open_reserve() -> OsDisk:
-            (path / "reserve").mkdir(exist_ok=True)  # without its parents: `verify` must notice their loss
-            return OsDisk(path / "reserve")
+            # Its parents are not created, because `verify` must notice their loss.
+            (path / RESERVE_DIRECTORY).mkdir(exist_ok=True)
+            return OsDisk(path / RESERVE_DIRECTORY)
 
         def watermarks_for(membership: Membership | None) -> dict[str, int]:
             found = {} if membership is None else load_watermarks(path, membership.cluster)

@@ -83,3 +83,17 @@ def test_a_missing_key_is_not_taken_for_damage(tmp_path, examine):
     node.close()
     with pytest.raises(ConfigError):
         examine()
+
+
+def test_the_reserve_is_freed_for_the_new_data_and_nothing_else_is(tmp_path):
+    for name in ("node", "before-recovery-1"):
+        node = open_node(tmp_path / name)
+        node.reserve.resize(0)
+        node.close()
+    before, reserved = set(tmp_path.rglob("*.*")), set(tmp_path.rglob("*.reserve"))
+    VolumeFiles(tmp_path / "node").begin()
+    assert before - set(tmp_path.rglob("*.*")) == reserved != set()
+    node = open_node(tmp_path / "node")  # as after a recovery that has failed
+    node.reserve.resize(0)
+    assert node.reserve.files
+    node.close()
