@@ -1,6 +1,8 @@
 """A request for a recovery is decided once. The init container's script runs here with a fake `raftkv`."""
 
+import json
 import subprocess
+import time
 
 import pytest
 
@@ -77,6 +79,15 @@ def test_a_rejection_starts_the_node_and_is_final(start, requested):
 def test_an_interrupted_attempt_is_resumed_only_within_an_hour(start, requested, hours):
     start(requested, KILLED)
     assert bool(start(requested, hours_later=hours)) == (hours == 0)
+
+
+@pytest.mark.parametrize("outcome", ["exit 2", KILLED])
+def test_an_upgrade_that_is_rolled_back_and_retried_is_the_same_request(start, requested, outcome):
+    assert start(requested, outcome)
+    first = pod_of(requested)["metadata"]["annotations"]["raftkv/recovery-request"]
+    later = f"{first.partition('-')[0]}-{int(time.time()) + 2 * 3600}"
+    retried = json.loads(json.dumps(requested).replace(first, later))
+    assert not start(retried, hours_later=2 * (outcome == KILLED))
 
 
 def test_a_request_expires_while_its_pod_is_down(start):

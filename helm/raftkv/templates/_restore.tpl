@@ -64,8 +64,10 @@ restored. A pod that loses its volume later therefore starts empty, and its memb
 {{- end }}
 {{- end -}}
 
-{{/* Identifies a request for a recovery as DIGEST-TIME: a digest of the `recover` values, and the Unix time of the upgrade
-that set them. Later upgrades and rollbacks keep that time. It is 0 if Helm can't look up the StatefulSet. */}}
+{{/* Describes a request for a recovery as DIGEST-TIME: a digest of the `recover` values, and the Unix time of the upgrade
+that set them. Later upgrades and rollbacks keep that time. It is 0 if Helm can't look up the StatefulSet.
+
+Only the digest identifies the request. Flux retries a failed upgrade after rolling it back, which sets a new time. */}}
 {{- define "raftkv.recoveryRequest" -}}
 {{- $values := .Values.recover | default dict -}}
 {{- $fields := list $values.cluster (int $values.survivor) ($values.extraArgs | default list) (int64 $values.attempt) -}}
@@ -106,18 +108,22 @@ expected to watch. These rules are in the script so that they also protect a rel
         exit 0
       }
       reject() { finish "NOT RECOVERED: $*. To make a new request, change recover.attempt"; }
-      if [ -e "$record.decided" ]; then
-        echo "this request is not repeated. Its result was:"
-        cat "$record.decided"
+      for decided in "${record%-*}"-*.decided; do
+        [ -e "$decided" ] || continue
+        echo "this request is not repeated, unless you change recover.attempt. Its result was:"
+        cat "$decided"
         exit 0
-      fi
+      done
       if ! { mkdir -p "$record.started" && touch "$record.log"; }; then
         echo "STILL PENDING: the volume is not writable. The next start tries again, unless you clear recover.cluster"
         exit 0
       fi
       sync -f "$record.log"
       since=${request#*-}
-      [ "$since" != 0 ] || since=$(date -r "$record.started" +%s)
+      for started in "${record%-*}"-*.started; do
+        at=$(date -r "$started" +%s)
+        if [ "$since" = 0 ] || [ "$at" -lt "$since" ]; then since=$at; fi
+      done
       if [ ! -e "$RAFTKV_DATA_DIR/restore-unfinished" ]; then
         found=$(grep -so '"cluster": *"[0-9a-f]*' "$RAFTKV_DATA_DIR/identity.json" | sed 's/.*"//; q')
         [ "$found" = "$lost" ] ||
