@@ -174,7 +174,7 @@ class Progress(Struct, frozen=True):
     created: str = ""
     retained: dict[str, str] = {}  # the PersistentVolume of each claim that was given up, by the claim's UID
     log_end: tuple[int, int] = (0, 0)  # of the stopped source, if the request has a restore point
-    confirmed: str = ""  # The operator has preferred this cluster to the backups of unrelated ones.
+    confirmed: str = ""  # The operator has preferred this cluster to the backups of the others.
 
 
 class RecoveryPlan(Struct, frozen=True, kw_only=True):
@@ -274,7 +274,7 @@ def make_plan(situation: Situation, request: Request, progress: Progress, record
             )
 
     cluster = _choose_cluster(situation, request, preferred, progress.confirmed)
-    displaced = set() if cluster == progress.confirmed else _displaced_by(cluster, situation)
+    displaced = set() if cluster == progress.confirmed else _displaced_by(cluster, situation, request)
     if not request.cluster and not displaced.issubset(request.discarded):
         raise Rejected(_choices_between(cluster, displaced, situation))
     if not request.point:
@@ -387,21 +387,23 @@ def _choose_cluster(situation: Situation, request: Request, preferred: str, conf
     )
 
 
-def _displaced_by(cluster: str, situation: Situation) -> set[str]:
-    """Returns the clusters in whose place this one may have started by accident.
-
-    Writes don't prove that it is wanted, because applications write to whatever responds. A cluster with
-    predecessors is wanted, because an operator has chosen its data.
-    """
-    if situation.ancestors_of(cluster):
-        return set()
-    return situation.latest_of(_unrelated_backups(situation, cluster))
+def _displaced_by(cluster: str, situation: Situation, request: Request) -> set[str]:
+    """Returns the clusters in whose place this one may be running by accident. Its writes don't prove that it
+    is wanted, because applications write to whatever responds."""
+    ancestors, unrelated = situation.ancestors_of(cluster), _unrelated_backups(situation, cluster)
+    # Whoever restored or recovered a cluster has already preferred it to the unrelated ones.
+    displaced = set() if ancestors else set(unrelated)
+    if cluster in situation.serving and not request.point:
+        # The volumes may be snapshots from before a recovery. Each recovery skips to a higher revision.
+        related, revision = situation.backed_up - unrelated - ancestors, situation.revision_of(cluster)
+        displaced |= {each for each in related & situation.written if situation.revision_of(each) > revision}
+    return situation.latest_of(displaced)
 
 
 def _choices_between(cluster: str, displaced: set[str], situation: Situation) -> str:
     lines = [
-        f"cluster {cluster} started empty, and has none of the data of {' and '.join(sorted(displaced))}, "
-        "which also ran in these pods. That happens when all volumes are lost. Choose one:",
+        f"cluster {cluster} is missing the writes of {' and '.join(sorted(displaced))}, "
+        "which also ran in these pods. That happens when all volumes are lost or rolled back. Choose one:",
         f"To keep the current data, add --cluster {cluster}. That choice is remembered.",
     ]
     by_time = sorted(situation.stores.backups, key=lambda backup: backup.time)

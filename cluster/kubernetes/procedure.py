@@ -297,7 +297,7 @@ class Procedure:
             raise
         for pod in latest.new_claims:
             self._replace_claim(pod)
-        self._record.update(created=cluster)
+        self._record.update(created=cluster, confirmed="")
         self._change(plan.seed, "commit")
         return cluster, {each.pod: each for each in stopped.volumes}
 

@@ -302,7 +302,7 @@ def test_an_empty_cluster_is_not_called_healthy_while_the_store_is_unreadable():
 def test_writes_to_an_accidental_cluster_are_not_discarded(monkeypatch):
     world, _ = strike("all wiped")
     monkeypatch.setattr(command, "confirm", lambda *_, **__: setattr(world, "takes_writes", True))
-    with pytest.raises(Rejected, match="started empty"):
+    with pytest.raises(Rejected, match="is missing the writes"):
         recover(world)
     original, accidental = world.served
     rejected(world, f"--cluster {original.id} --id latest")

@@ -213,3 +213,15 @@ def test_a_lagging_follower_is_no_rollback_and_a_missing_verdict_is_reported(ver
     plan = make_plan(situation_of(volumes, A8), DEFAULT, Progress())
     assert plan.is_empty
     assert ("cluster health" in str(plan.notes)) == (verdict is None)
+
+
+@pytest.mark.parametrize("predecessors", ["BA", "A"])
+def test_volumes_from_before_a_recovery_need_a_decision(predecessors):
+    backups = copy_of("B", 50, "A"), copy_of("C", 900, *predecessors)
+    situation = situation_of([serving("B", 60, "A")] * 3, *backups)
+    with pytest.raises(Rejected, match="--cluster C --id latest --accept-loss B"):
+        make_plan(situation, DEFAULT, Progress())
+    assert make_plan(situation, Request("C", LATEST.point, discarded=("B",)), Progress()).action == "restore"
+    assert make_plan(situation, DEFAULT, Progress(confirmed="B")).is_empty
+    current = situation_of([serving("C", 900, *predecessors)] * 3, *backups)
+    assert make_plan(current, DEFAULT, Progress()).is_empty
