@@ -1,21 +1,33 @@
-"""Creates and deletes the helper pods of one run."""
+"""Creates and deletes the helper pods of one run.
+
+A helper is kept for reuse, because a pod is slow to start. It has no state of its own, however, and no step
+needs two at the same time. If a quota allows no more, one is therefore deleted to make room for the next. So
+a run that can create its first helper, before it has changed anything, has enough room to finish.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 
 from cluster.kubernetes.deployment import POD_SECONDS_MAX, Deployment, describe, is_terminating
-from cluster.kubernetes.kubectl import NotYet, Object
-from cluster.kubernetes.plan import RecoveryError
+from cluster.kubernetes.kubectl import Denied, NotYet, Object, OverQuota
+from cluster.kubernetes.plan import RecoveryError, Rejected
 from cluster.kubernetes.record import ProgressRecord
 from cluster.kubernetes.workload import HELPER_SECONDS_MAX
 
-NO_VOLUME = ""  # in place of a member's name, selects the helper that mounts no member's volume
+# In place of a member's name, these select a helper that needs no member's volume.
+NO_VOLUME = ""
+DRILL = "drill"  # with more memory
+
+QUOTA_SECONDS_MAX = 30  # for a quota to stop counting a deleted pod
+REMOUNT_SECONDS_MAX = 60  # for a volume that has already used up its timeout with another helper
+_UNSCHEDULABLE = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
 
 
 @dataclass(slots=True)
-class _Helper:
+class Helper:
     pod: Object
     created_at_s: float
     has_started: bool = False
@@ -23,6 +35,12 @@ class _Helper:
     @property
     def name(self) -> str:
         return str(self.pod["metadata"]["name"])
+
+
+class _NotStarted(NotYet):
+    def __init__(self, message: str, pod: Object) -> None:
+        super().__init__(message)
+        self.pod = pod
 
 
 class HelperPods:
@@ -33,62 +51,58 @@ class HelperPods:
         self._kubectl = deployment.kubectl
         self._workload = deployment.workload
         self._record = record
-        self._helpers: dict[str, _Helper] = {}
+        self._helpers: dict[str, Helper] = {}
+        self._unmountable: set[str] = set()  # members
+        self._deleted: list[Object] = []  # These pods may still count against a quota.
+        self._freed_at_s = self._kubectl.now_s()  # The previous run may have just deleted its helpers.
 
-    def create(self, member: str) -> None:
-        """Does nothing if the helper exists, and does not wait for it to start."""
-        if member in self._helpers:
-            return
+    def prepare(self, members: Collection[str]) -> None:
+        """Lets as many helpers start in parallel as the quota allows."""
+        with suppress(OverQuota):
+            for member in members:
+                self._create(member, makes_room=False)
+
+    def start(self, member: str) -> Helper:
+        """Returns a running helper."""
+        started = [helper for helper in self._helpers.values() if helper.has_started]
+        if member == NO_VOLUME and started:
+            return self._helpers.get(NO_VOLUME, started[0])
+        return self._start(member, POD_SECONDS_MAX)
+
+    def mount(self, member: str, volume: str, timeout_s: float) -> str:
+        """Returns why the member's PersistentVolume can't be mounted, or "" if it can."""
+        if member in self._unmountable:
+            timeout_s = min(timeout_s, REMOUNT_SECONDS_MAX)
         try:
-            machine = self.machine_of(member) if member else ""
-            pod = self._kubectl.save(self._workload.helper_manifest(member, machine))
-        except RecoveryError as error:
-            if member or "forbidden" not in str(error):
-                raise
-            # A LimitRange or a quota may allow no more, and only a large drill needs more.
-            self._deployment.report(f"retrying with the memory limit of a member: {error}")
-            pod = self._kubectl.save(self._workload.helper_manifest(member, "", memory_factor=1))
-        self._helpers[member] = _Helper(pod, self._kubectl.now_s())
-
-    def wait_until_running(self, member: str, seconds_max: float = POD_SECONDS_MAX) -> None:
-        helper = self._helpers[member]
-
-        def check_running() -> None:
-            pod = self.read(member)
-            if pod["status"]["phase"] != "Running":
-                raise NotYet(describe(pod))
-
-        if not helper.has_started:
-            purpose = f"mount the volume of {member}" if member else "start"
-            self._deployment.wait(f"the pod {helper.name} to {purpose}", check_running, seconds_max)
-            helper.has_started = True
+            self._start(member, timeout_s)
+        except _NotStarted as error:
+            pod = error.pod
+        else:
+            return ""
+        if member in self._workload.pods and any(text in describe(pod) for text in _UNSCHEDULABLE):
+            raise Rejected(
+                f"the volume of {member} may be intact, but no pod can be scheduled to examine it: "
+                f"{describe(pod)}\nUncordon its machine, or make room there. If the volume is lost, "
+                f"set the reclaim policy of the PersistentVolume {volume} to Retain, and "
+                f"run `{self._kubectl.command} delete pvc/data-{member} pod/{member}`"
+            )
+        if pod["status"].get("podIP"):  # A pod's network is created only after its volumes are mounted.
+            return ""
+        self._unmountable.add(member)
+        return describe(pod)
 
     def run_agent(self, member: str, call: str) -> str:
-        self.wait_until_running(member)
+        helper = self.start(member)
         try:
-            return self._kubectl.run_agent(self._helpers[member].name, call, HELPER_SECONDS_MAX)
+            return self._kubectl.run_agent(helper.name, call, HELPER_SECONDS_MAX)
         except RecoveryError:
-            self.read(member)  # If the helper is gone, that is the better explanation.
+            self._read(helper)  # If it is gone, that is the better explanation.
             raise
 
-    def read(self, member: str) -> Object:
-        """Returns the helper's current state. Fails if it has ended."""
-        name = self._helpers[member].name
-        found = self._kubectl.get(f"pod/{name}")
-        if not found or is_terminating(found[0]):
-            self._record.check_ownership()
-            raise RecoveryError(f"the command's pod {name} was deleted. {self._workload.suspend_advice}")
-        if found[0]["status"]["phase"] in ("Failed", "Succeeded"):
-            raise RecoveryError(f"the command's pod {name} has ended: {describe(found[0])}")
-        return found[0]
-
-    def age_s(self, member: str) -> float:
-        return self._kubectl.now_s() - self._helpers[member].created_at_s
-
     def delete(self, members: Collection[str]) -> None:
+        self._unmountable.difference_update(members)
         for member in sorted(self._helpers.keys() & members):
-            self._kubectl.delete(self._helpers[member].pod)
-            del self._helpers[member]
+            self._delete(member)
 
     def release_volumes(self) -> None:
         self.delete(self._helpers.keys() - {NO_VOLUME})
@@ -110,8 +124,111 @@ class HelperPods:
         helpers = filter(self._workload.is_helper, pods.values())
         return [pod for pod in helpers if pod["metadata"]["annotations"]["raftkv/volume-of"] == member]
 
-    def machine_of(self, member: str) -> str:
+    def _machine_of(self, member: str) -> str:
         """An earlier run's helper may keep the volume attached to a machine that the member has left."""
+        if not _volume_of(member):
+            return ""
         pods = self._deployment.pods()
         users = [pod for pod in self.mounting(member, pods) if pod["status"]["phase"] == "Running"]
         return next((pod["spec"].get("nodeName", "") for pod in (*users, pods.get(member)) if pod), "")
+
+    def _start(self, member: str, seconds_max: float) -> Helper:
+        """`seconds_max` counts from the helper's creation."""
+        try:
+            helper = self._create(member, makes_room=True)
+        except OverQuota as error:
+            raise RecoveryError(self._explain_quota(error)) from error
+        if helper.has_started:
+            return helper
+
+        def check_running() -> None:
+            helper.pod = self._read(helper)
+            if helper.pod["status"]["phase"] != "Running":
+                raise NotYet(describe(helper.pod))
+
+        purpose = f"mount the volume of {member}" if _volume_of(member) else "start"
+        left_s = helper.created_at_s + seconds_max - self._kubectl.now_s()
+        try:
+            self._deployment.wait(f"the pod {helper.name} to {purpose}", check_running, left_s)
+        except NotYet as error:
+            machine = helper.pod["spec"].get("nodeName")
+            if self._machine_of(member) not in ("", machine):  # The volume has moved.
+                self.delete([member])
+                return self._start(member, seconds_max)
+            if machine and not helper.pod["status"].get("containerStatuses"):
+                raise Rejected(
+                    f"the machine {machine} does not respond, and {member} may still be running there. Bring "
+                    f"it back, or make sure that it is powered off and run `kubectl delete node {machine}`"
+                ) from None
+            raise _NotStarted(str(error), helper.pod) from error
+        helper.has_started = True
+        return helper
+
+    def _create(self, member: str, *, makes_room: bool) -> Helper:
+        if member in self._helpers:
+            return self._helpers[member]
+        is_drill = member == DRILL
+        sizes = self._workload.helper_manifests(
+            _volume_of(member), self._machine_of(member), is_drill=is_drill
+        )
+        denials: list[Denied] = []
+        for manifest in sizes:
+            try:
+                pod = self._save_within_quota(manifest) if makes_room else self._kubectl.save(manifest)
+            except Denied as error:
+                denials.append(error)
+                continue
+            if is_drill and denials:  # Only a large drill needs more.
+                self._deployment.report(f"retrying with the memory limit of a member: {denials[0]}")
+            self._helpers[member] = Helper(pod, self._kubectl.now_s())
+            return self._helpers[member]
+        raise next((error for error in denials if isinstance(error, OverQuota)), denials[-1])
+
+    def _save_within_quota(self, manifest: Object) -> Object:
+        while True:
+            try:
+                return self._kubectl.save(manifest)
+            except OverQuota:
+                if self._helpers and not self._deleted:
+                    # Members are visited in turn, so the newest helper is the last to be needed again.
+                    self._delete(NO_VOLUME if NO_VOLUME in self._helpers else next(reversed(self._helpers)))
+                if self._deleted:
+                    self._deployment.wait_until_gone(self._deleted)
+                    self._deleted, self._freed_at_s = [], self._kubectl.now_s()
+                elif self._kubectl.now_s() - self._freed_at_s >= QUOTA_SECONDS_MAX:
+                    raise
+            self._kubectl.pause()
+
+    def _explain_quota(self, error: OverQuota) -> str:
+        kubectl, workload = self._kubectl.command, self._workload
+        message = (
+            f"the quota has no room for the one temporary pod that this command needs: {error}\n"
+            "Free the requested amount, for example by scaling down another workload in the namespace."
+        )
+        if options := workload.options_to_make_room:
+            message += (
+                " If the quota is for memory or CPU, and the data still fits, you can instead shrink the "
+                "members until the recovery has finished. This restarts them all:\n"
+                f"  {kubectl} set resources statefulset/{workload.name} --containers=raftkv {options}\n"
+                f"  {kubectl} delete pod {' '.join(workload.pods)}"
+            )
+        return message
+
+    def _delete(self, member: str) -> None:
+        self._kubectl.delete(self._helpers[member].pod)
+        self._deleted.append(self._helpers.pop(member).pod)
+
+    def _read(self, helper: Helper) -> Object:
+        """Returns the helper's current state. Fails if it has ended."""
+        name = helper.name
+        found = self._kubectl.get(f"pod/{name}")
+        if not found or is_terminating(found[0]):
+            self._record.check_ownership()
+            raise RecoveryError(f"the command's pod {name} was deleted. {self._workload.suspend_advice}")
+        if found[0]["status"]["phase"] in ("Failed", "Succeeded"):
+            raise RecoveryError(f"the command's pod {name} has ended: {describe(found[0])}")
+        return found[0]
+
+
+def _volume_of(member: str) -> str:
+    return NO_VOLUME if member == DRILL else member

@@ -22,8 +22,28 @@ class Conflict(RecoveryError):
     """The object was created, changed or deleted since it was read."""
 
 
+class Denied(RecoveryError):
+    """Authorization or an admission policy, such as a LimitRange, does not allow the request."""
+
+
+class OverQuota(Denied):
+    """The object would exceed a ResourceQuota. The message has the amounts."""
+
+
 class NotYet(RecoveryError):
     """Waiting may help."""
+
+
+# kubectl reports the API server's reasons only as text. The first match counts.
+_ERRORS = {
+    "Error from server (AlreadyExists)": Conflict,
+    "Error from server (Conflict)": Conflict,
+    "Error from server (NotFound)": Conflict,
+    "is forbidden: exceeded quota": OverQuota,
+    "Error from server (Forbidden)": Denied,
+    "denied the request": Denied,  # a webhook
+    '" is invalid': Denied,  # a ValidatingAdmissionPolicy, or a default limit below the request
+}
 
 
 class Kubectl:
@@ -101,10 +121,7 @@ class Kubectl:
         message = result.stderr.partition("command terminated with exit code")[0].strip()
         if "No module named 'cluster.kubernetes'" in message:
             raise Rejected("this command requires image version 0.9.0 or later")
-        if any(
-            f"Error from server ({each})" in message for each in ("AlreadyExists", "Conflict", "NotFound")
-        ):
-            raise Conflict(message)
         # kubectl itself exits with 1, and passes on the agent's code.
-        kind = {EXIT_UNAVAILABLE: NotYet, EXIT_USAGE: Rejected}.get(result.returncode, RecoveryError)
+        kind = {EXIT_UNAVAILABLE: NotYet, EXIT_USAGE: Rejected}.get(result.returncode)
+        kind = kind or next((error for text, error in _ERRORS.items() if text in message), RecoveryError)
         raise kind(message or result.stderr.strip())

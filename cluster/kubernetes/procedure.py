@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.kubernetes.deployment import POD_SECONDS_MAX, Deployment, describe, is_terminating, node_status
-from cluster.kubernetes.helper_pods import NO_VOLUME, HelperPods
+from cluster.kubernetes.helper_pods import DRILL, NO_VOLUME, HelperPods
 from cluster.kubernetes.kubectl import REQUEST_SECONDS_MAX, Kubectl, NotYet, Object
 from cluster.kubernetes.plan import (
     Progress,
@@ -43,7 +43,6 @@ from cluster.kubernetes.workload import Call, Operation, Workload, choose_statef
 NODE_SECONDS_MAX = 3600  # to load or receive the data, as in the chart's startup probe
 VERDICT_SECONDS_MAX = 60  # for an election, or for a leader with a full disk to transfer its leadership
 RESTARTS_MAX = 4  # A node that replaces its lost member restarts once or twice.
-_UNSCHEDULABLE = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
 
 
 class Procedure:
@@ -108,14 +107,12 @@ class Procedure:
             [pod for pod, claim in self._claims.items() if claim["metadata"]["uid"] not in current]
         )
         self._claims = {each["metadata"]["name"].removeprefix("data-"): each for each in claims}
-        # Once this helper runs, only a member's own volume or machine can keep another from starting.
-        self._helpers.create(NO_VOLUME)
+        self._check_claims_are_kept()
+        # Once a helper runs, only a member's own volume or machine can keep another from starting.
         stores = msgspec.json.decode(self._call(NO_VOLUME, "backups"), type=Stores)
         pods = self._deployment.pods()
         known = {pod: self._examine_directly(pod, pods.get(pod)) for pod in names}
-        for pod in names:
-            if known[pod] is None:
-                self._helpers.create(pod)
+        self._helpers.prepare([pod for pod in names if known[pod] is None])
         volumes = tuple(known[pod] or self._examine_in_helper(pod) for pod in names)
         return Situation(volumes[: len(workload.pods)], volumes[len(workload.pods) :], stores)
 
@@ -134,7 +131,9 @@ class Procedure:
             return ""
         self._report("testing the restore")
         plan = plan.accepting(lambda _: sys.maxsize)  # A discarded cluster takes writes until it is stopped.
-        return msgspec.json.decode(self._call(NO_VOLUME, "drill", plan=plan), type=str)
+        findings = msgspec.json.decode(self._call(DRILL, "drill", plan=plan), type=str)
+        self._helpers.delete([DRILL])
+        return findings
 
     def volume_of(self, pod: str) -> str:
         return str(self._claims[pod]["spec"]["volumeName"])
@@ -200,20 +199,26 @@ class Procedure:
             )
         return members
 
+    def _check_claims_are_kept(self) -> None:
+        for name, claim in self._claims.items():
+            is_retained = claim["metadata"]["uid"] in self.progress.retained
+            if not is_terminating(claim) or is_retained or not claim["spec"].get("volumeName"):
+                continue
+            pods = self._deployment.pods()
+            users = [*filter(None, [pods.get(name)]), *self._helpers.mounting(name, pods)]
+            raise Rejected(
+                f"the claim data-{name} is being deleted, so stopping its pod may erase the PersistentVolume "
+                f"{self.volume_of(name)}. If you need that data, check that its reclaim policy is Retain. "
+                f"Then delete the pods that use it: {' '.join(each['metadata']['name'] for each in users)}"
+            )
+
     def _examine_directly(self, name: str, pod: Object | None) -> Volume | None:
         """Returns None if it takes a helper."""
         claim = self._claims.get(name)
         if claim is None or not claim["spec"].get("volumeName"):
             return Volume(pod=name, state="unbound")
         if is_terminating(claim):
-            if claim["metadata"]["uid"] in self.progress.retained:
-                return Volume(pod=name, state="unusable", problem="an earlier run has deleted its claim")
-            users = [*filter(None, [pod]), *self._helpers.mounting(name, self._deployment.pods())]
-            raise Rejected(
-                f"the claim data-{name} is being deleted, so stopping its pod may erase the PersistentVolume "
-                f"{self.volume_of(name)}. If you need that data, check that its reclaim policy is Retain. "
-                f"Then delete the pods that use it: {' '.join(each['metadata']['name'] for each in users)}"
-            )
+            return Volume(pod=name, state="unusable", problem="an earlier run has deleted its claim")
         if pod is not None:
             self.workload.check_version(pod)
             if "running" in node_status(pod).get("state", {}):
@@ -227,33 +232,8 @@ class Procedure:
         return volume
 
     def _examine_in_helper(self, pod: str) -> Volume:
-        try:
-            self._helpers.wait_until_running(pod, self._volume_timeout_s - self._helpers.age_s(pod))
-        except NotYet:
-            helper = self._helpers.read(pod)
-            if self._helpers.machine_of(pod) not in (
-                "",
-                helper["spec"].get("nodeName"),
-            ):  # The volume has moved.
-                self._helpers.delete([pod])
-                self._helpers.create(pod)
-                return self._examine_in_helper(pod)
-            if helper["spec"].get("nodeName") and not helper["status"].get("containerStatuses"):
-                machine = helper["spec"]["nodeName"]
-                raise Rejected(
-                    f"the machine {machine} does not respond, and {pod} may still be running there. Bring it "
-                    f"back, or make sure that it is powered off and run `kubectl delete node {machine}`"
-                ) from None
-            if pod in self.workload.pods and any(each in describe(helper) for each in _UNSCHEDULABLE):
-                raise Rejected(
-                    f"the volume of {pod} may be intact, but no pod can be scheduled to examine it: "
-                    f"{describe(helper)}\nUncordon its machine, or make room there. If the volume is lost, "
-                    f"set the reclaim policy of the PersistentVolume {self.volume_of(pod)} to Retain, and "
-                    f"run `{self.kubectl_command} delete pvc/data-{pod} pod/{pod}`"
-                ) from None
-            # A pod's network is created only after its volumes are mounted.
-            if not helper["status"].get("podIP"):
-                return Volume(pod=pod, state="unusable", problem=f"it can't be mounted: {describe(helper)}")
+        if problem := self._helpers.mount(pod, self.volume_of(pod), self._volume_timeout_s):
+            return Volume(pod=pod, state="unusable", problem=f"it can't be mounted: {problem}")
         reply = self._deployment.wait(
             f"the state of {pod}", partial(self._call, pod, "examine"), NODE_SECONDS_MAX
         )
@@ -305,13 +285,11 @@ class Procedure:
         if not names:
             return
         self._report(f"stopping {', '.join(names)}")
-        for step in (
-            self._helpers.create,
-            self._helpers.wait_until_running,
-            partial(self._change, operation="hold"),
-        ):
-            for name in names:
-                step(name)
+        self._helpers.prepare(names)
+        for name in names:  # A helper that can't start must not leave the other members held.
+            self._helpers.start(name)
+        for name in names:
+            self._change(name, "hold")
         self._delete([pod for name, pod in self._deployment.pods().items() if name in names])
 
     def _start(self, volumes: Sequence[Volume]) -> None:
@@ -364,15 +342,21 @@ class Procedure:
         if not self._kubectl.get(f"persistentvolumeclaim/data-{pod}"):
             self._delete(self._kubectl.get(f"pod/{pod}"))
 
+    def _awaited_pods(self, names: Sequence[str]) -> dict[str, Object]:
+        pods = self._deployment.pods()
+        if not pods.keys() >= set(names):  # A helper may have taken a deleted pod's share of a quota.
+            self._helpers.release_volumes()
+        return pods
+
     def _check_scheduled(self, name: str) -> None:
-        pod = self._deployment.pods().get(name)
+        pod = self._awaited_pods([name]).get(name)
         if pod is None or not pod["spec"].get("nodeName"):
             raise NotYet(describe(pod))
 
     def _check_running(self, names: Sequence[str], *, needs_all: bool) -> None:
         """Raises NotYet until one or all of the pods are ready, and RecoveryError if one keeps failing."""
         self._record.check_ownership()
-        pods = self._deployment.pods()
+        pods = self._awaited_pods(names)
         waiting = {name: pods.get(name) for name in names if not node_status(pods.get(name, {})).get("ready")}
         if not waiting or (len(waiting) < len(names) and not needs_all):
             return
@@ -411,7 +395,7 @@ class Procedure:
     def _change(
         self, pod: str, operation: Operation, *, member: str = "", plan: RecoveryPlan | None = None
     ) -> str:
-        self._helpers.create(pod)  # It must exist before the check, so that a run that takes over finds it.
+        self._helpers.start(pod)  # It must exist before the check, so that a run that takes over finds it.
         self._record.check_ownership()
         return self._call(pod, operation, member=member, plan=plan)
 

@@ -19,7 +19,8 @@ from cluster.kubernetes.plan import Progress, RecoveryPlan, Rejected
 HELPER_SECONDS_MAX = 24 * 3600  # The helpers of a command that was killed end after this long.
 DRILL_MEMORY_FACTOR = 2  # A drill runs a node beside the state that it has read.
 _COMPONENT = "app.kubernetes.io/component"
-_SMALL_REQUESTS = {"cpu": "50m", "memory": "64Mi"}
+# The requests to try for a helper. A member's machine may have room for only the smallest.
+_REQUEST_STEPS = tuple({"cpu": f"{50 << step}m", "memory": f"{64 << step}Mi"} for step in range(7))
 _UNITS = {"m": 1e-3, "k": 1e3, "M": 1e6, "G": 1e9, "Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30}
 
 Operation = Literal[
@@ -121,9 +122,35 @@ class Workload:
         metadata = self._metadata(name=self.progress_map) | ({"resourceVersion": version} if version else {})
         return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
 
-    def helper_manifest(self, pod: str, machine: str, *, memory_factor: int = DRILL_MEMORY_FACTOR) -> Object:
-        """Returns an idle copy of a member's pod. Without `pod`, it mounts no member's volume, and is large
-        enough for a drill. `machine` is where the volume is attached, if anywhere."""
+    def helper_manifests(self, pod: str, machine: str, *, is_drill: bool = False) -> list[Object]:
+        """Returns an idle copy of a member's pod in several sizes, the preferred one first. Without `pod`, it
+        mounts no member's volume. `machine` is where the volume is attached, if anywhere.
+
+        The API server decides which size is allowed, because a LimitRange is only one of many policies.
+        A helper needs a member's limits to load its data, but can request little: it does so only while the
+        node is stopped, whose request is then unused. A member's own size is certain to be allowed.
+        """
+        like_member = self._helper_manifest(pod, machine)
+        sizes = (
+            [_sized_for_drill(like_member, factor) for factor in (DRILL_MEMORY_FACTOR, 1)] if is_drill else []
+        )
+        sizes += [*(_requesting_at_most(step, like_member) for step in _REQUEST_STEPS), like_member]
+        return [size for position, size in enumerate(sizes) if size not in sizes[:position]]
+
+    @property
+    def options_to_make_room(self) -> str:
+        """The options of `kubectl set resources` with which one more pod fits into the members' total."""
+        share, options = len(self.pods) / (len(self.pods) + 1), []
+        for kind, amounts in _cpu_and_memory(node_container(self.template)).items():
+            reduced = [
+                f"{name}={int(_amount(amounts[name]) * share / _UNITS[unit])}{unit}"
+                for name, unit in (("cpu", "m"), ("memory", "Mi"))
+                if name in amounts
+            ]
+            options += [f"--{kind}={','.join(reduced)}"] if reduced else []
+        return " ".join(options)
+
+    def _helper_manifest(self, pod: str, machine: str) -> Object:
         template = copy.deepcopy(self.template)
         spec, container = template["spec"], node_container(template)
         for each in spec["containers"]:
@@ -132,9 +159,6 @@ class Workload:
         del container["args"]
         container["command"] = ["tini", "--", "sleep", str(HELPER_SECONDS_MAX)]
         container["workingDir"] = "/"  # The default is on the volume, which may be broken.
-        container["resources"] = _helper_resources(
-            container.get("resources", {}), memory_factor, is_drill=not pod
-        )
         # The user's own containers may give access to the store, but must not touch a running node's data.
         for kind in ("initContainers", "containers"):
             spec[kind] = [
@@ -142,16 +166,13 @@ class Workload:
                 for each in spec.get(kind, ())
                 if each is container or all(mount["name"] != "data" for mount in each.get("volumeMounts", ()))
             ]
-            for each in spec[kind] if pod else ():
-                _reduce_requests(each.get("resources", {}))
         spec["activeDeadlineSeconds"] = HELPER_SECONDS_MAX  # A sidecar never exits by itself.
         spec.pop("topologySpreadConstraints", None)
         spec["affinity"] = {
             kind: rule for kind, rule in spec.get("affinity", {}).items() if kind == "nodeAffinity"
         }
-        if any(
-            "persistentVolumeClaim" in each for each in spec["volumes"]
-        ):  # It may attach to only one machine.
+        # A claim for the backup store may attach to only one machine.
+        if any("persistentVolumeClaim" in volume for volume in spec["volumes"]):
             beside = {
                 "topologyKey": "kubernetes.io/hostname",
                 "labelSelector": {"matchLabels": self._selector},
@@ -192,26 +213,35 @@ class Workload:
         return f"Suspend any GitOps controller or pipeline that applies the StatefulSet {self.name}"
 
 
-def _helper_resources(node: Object, memory_factor: int, *, is_drill: bool) -> Object:
-    """A member's helper must fit on that member's machine, so it requests little. It loads data only while
-    the node is stopped, whose request is then unused."""
-    limits, requests = (
-        {name: amount for name, amount in node.get(kind, {}).items() if name in ("cpu", "memory")}
+def _cpu_and_memory(container: Object) -> dict[str, dict[str, str]]:
+    resources = container.get("resources", {})
+    return {
+        kind: {name: str(size) for name, size in resources.get(kind, {}).items() if name in ("cpu", "memory")}
         for kind in ("limits", "requests")
-    )
-    if not is_drill:
-        requests = dict(_SMALL_REQUESTS)
-    elif match := re.fullmatch(r"([0-9.]+)(.*)", str(limits.get("memory", ""))):
-        limits["memory"] = f"{Decimal(match[1]) * memory_factor}{match[2]}"
-    return {"limits": limits, "requests": requests}
+    }
 
 
-def _reduce_requests(resources: Object) -> None:
+def _sized_for_drill(helper: Object, memory_factor: int) -> Object:
+    helper = copy.deepcopy(helper)
+    container = node_container(helper)
+    resources = container["resources"] = _cpu_and_memory(container)
+    if match := re.fullmatch(r"([0-9.]+)(.*)", resources["limits"].get("memory", "")):
+        resources["limits"]["memory"] = f"{Decimal(match[1]) * memory_factor}{match[2]}"
+    return helper
+
+
+def _requesting_at_most(maximums: dict[str, str], helper: Object) -> Object:
     """The kubelet rejects a helper whose containers don't all fit beside the member's own."""
-    requested = resources.get("limits", {}) | resources.get("requests", {})  # The default is the limit.
-    for name, small in _SMALL_REQUESTS.items():
-        if _amount(str(requested.get(name, 0))) > _amount(small):
-            resources.setdefault("requests", {})[name] = small
+    helper = copy.deepcopy(helper)
+    main = node_container(helper)
+    own = main["resources"] = _cpu_and_memory(main)
+    own["requests"] = maximums | own["limits"] | own["requests"]  # The namespace's default may be large.
+    for container in (*helper["spec"]["initContainers"], *helper["spec"]["containers"]):
+        amounts = _cpu_and_memory(container)
+        for name, amount in (amounts["limits"] | amounts["requests"]).items():  # The default is the limit.
+            if _amount(amount) > _amount(maximums[name]):
+                container["resources"].setdefault("requests", {})[name] = maximums[name]
+    return helper
 
 
 def _amount(quantity: str) -> float:

@@ -143,7 +143,7 @@ def test_the_commands_drill_is_sized_from_the_node_and_gets_no_traffic(limit, ex
         {"resources": {"limits": {"memory": limit}}, "recover": REQUEST, "antiAffinity": "hard"}
     )
     one(manifests, "StatefulSet")["metadata"]["uid"] = "1"
-    helper = Workload(one(manifests, "StatefulSet")).helper_manifest("", "")
+    helper = Workload(one(manifests, "StatefulSet")).helper_manifests("", "", is_drill=True)[0]
     assert container(helper)["resources"]["limits"].get("memory") == expected
     assert not helper["spec"]["initContainers"]
     assert not helper["spec"]["affinity"]
@@ -171,7 +171,7 @@ def test_a_helper_keeps_the_sidecars_that_do_not_use_the_data():
     manifests = objects(
         {"extraContainers": [proxy | {"ports": [{"containerPort": 80, "hostPort": 80}]}, reader]}
     )
-    assert workload_of(manifests).helper_manifest("", "")["spec"]["containers"][1:] == [proxy]
+    assert workload_of(manifests).helper_manifests("", "")[0]["spec"]["containers"][1:] == [proxy]
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_a_helper_keeps_the_sidecars_that_do_not_use_the_data():
 def test_the_sidecars_of_a_helper_fit_on_the_members_machine(resources, expected):
     proxy = {"name": "proxy", "image": "proxy", "resources": resources}
     manifests = objects({"extraContainers": [proxy], "extraInitContainers": [proxy | {"name": "login"}]})
-    spec = workload_of(manifests).helper_manifest("kv-raftkv-0", "machine")["spec"]
+    spec = workload_of(manifests).helper_manifests("kv-raftkv-0", "machine")[0]["spec"]
     for each in (spec["containers"][1], spec["initContainers"][0]):
         assert each["resources"].get("requests") == expected
         assert each["resources"].get("limits") == resources.get("limits")

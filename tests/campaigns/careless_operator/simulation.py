@@ -10,13 +10,14 @@ safeguards against split brain or lost writes, so the command alone must keep th
     own objects    Only the members' pods and claims, the helpers and the progress record change.
 """
 
+import math
 import random
 from dataclasses import dataclass, field
 from itertools import count
 
 import msgspec
 
-from cluster.kubernetes.kubectl import Conflict, NotYet
+from cluster.kubernetes.kubectl import Conflict, NotYet, OverQuota
 from cluster.kubernetes.plan import Backup, RecoveryError, Rejected, Stores, Verdict, Volume
 from cluster.kubernetes.workload import Call, variables_of
 from tests.chart.rendering import NAME, NAMESPACE, objects, one
@@ -74,6 +75,7 @@ class Simulation:
         self.running = {}  # whether each running node has --join
         self.waived = range(0)
         self.dead_machines = set()
+        self.helpers_max = math.inf  # a quota
         self.shortages = {}  # by pod
         self.reports_verdicts = True
         self.backs_up = self.takes_writes = self.may_bootstrap = self.may_retain = self.is_store_readable = (
@@ -149,6 +151,8 @@ class Simulation:
 
     def save(self, manifest):
         self._request(is_change=True)
+        if manifest["kind"] == "Pod" and len(self.helpers()) >= self.helpers_max:
+            raise OverQuota("the pod is forbidden: exceeded quota")
         manifest = copied(manifest)
         metadata = manifest["metadata"]
         metadata.setdefault("name", f"{metadata.get('generateName')}{next(self._ids)}")

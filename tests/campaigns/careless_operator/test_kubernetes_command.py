@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from cluster.commands.members import kubernetes as command
 from cluster.kubernetes import agent, plan
 from cluster.kubernetes.helper_pods import HelperPods
+from cluster.kubernetes.kubectl import Denied
 from cluster.kubernetes.plan import RecoveryError, Rejected, Request
 from cluster.kubernetes.procedure import Procedure
 from cluster.kubernetes.workload import Workload
@@ -449,7 +450,7 @@ def test_the_deployment_is_checked_first():
 def forbid_pods(world, is_forbidden):
     def save(manifest):
         if manifest["kind"] == "Pod" and is_forbidden(manifest):
-            raise RecoveryError("the pod is forbidden")
+            raise Denied("the pod is forbidden")
         return Simulation.save(world, manifest)
 
     world.save = save
@@ -457,13 +458,24 @@ def forbid_pods(world, is_forbidden):
 
 def test_the_pods_that_use_up_a_quota_are_named(capsys):
     world, request = strike("mistake none")
-    forbid_pods(world, lambda _: len(world.helpers()) >= 4)
+    world.helpers_max = 3
     killed(world, request, lambda: f"build {NAME}-0" in world.changes)
     assert "delete pod" not in capsys.readouterr().out
     rejected(world, "forbidden", kind=RecoveryError)
     for name in capsys.readouterr().out.split("delete pod ")[1].split("`")[0].split():
         del world.objects[f"pod/{name}"]
     recover(world)
+    check_recovered(world, request)
+
+
+@pytest.mark.parametrize("helpers_max", [1, 2])
+@pytest.mark.parametrize("disaster", DISASTERS)
+def test_room_for_one_pod_is_enough(disaster, helpers_max):
+    world, request = strike(disaster, seeds(1)[0] + helpers_max)
+    world.helpers_max = 0
+    rejected(world, "set resources .* --limits=memory=", request, RecoveryError)
+    world.helpers_max = helpers_max
+    recover(world, request)
     check_recovered(world, request)
 
 
