@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
-from cluster.kubernetes.kubectl import Kubectl, NotYet, Object
+from cluster.kubernetes.kubectl import Denied, Kubectl, NotYet, Object
 from cluster.kubernetes.workload import Workload
 
 POD_SECONDS_MAX = 600  # to pull an image and start a pod, or to stop one
 QUIET_SECONDS = 20  # A longer wait is explained.
+_EVICTION_EVENTS = ("Evicted", "Preempted", "TaintManagerEviction")
 
 _Result = TypeVar("_Result")
 
@@ -24,6 +26,35 @@ class Deployment:
     def pods(self) -> dict[str, Object]:
         """Returns the members' pods and the helpers of all runs, by name."""
         return {pod["metadata"]["name"]: pod for pod in self.kubectl.select("pod", self.workload.labels)}
+
+    def machine_problem(self, pod: Object) -> str:
+        """Returns Kubernetes' reason why the pod's machine is not ready, or "" if none is known."""
+        if not (machine := pod["spec"].get("nodeName")):
+            return ""
+        with suppress(Denied):
+            if not (nodes := self.kubectl.get(f"node/{machine}")):
+                return "its node was deleted, and its pods will follow"
+            ready = _condition(nodes[0], "Ready")
+            return "" if ready.get("status") == "True" else str(ready.get("message", "it has no status"))
+        # Namespace permissions show only what the node controller has done to the pod. It withdraws its
+        # readiness without a reason, which a kubelet never does, and evicts it a few minutes later.
+        ready, disruption = _condition(pod, "Ready"), _condition(pod, "DisruptionTarget")
+        if ready.get("status") == "False" and not ready.get("reason"):
+            return f"the node controller has marked the pod {pod['metadata']['name']} as not ready"
+        if is_terminating(pod) and disruption.get("reason") == "DeletionByTaintManager":
+            return str(disruption["message"])
+        return ""
+
+    def eviction_of(self, pod: Object) -> str:
+        """Returns Kubernetes' reason for evicting the pod, or "". Events outlast the pod."""
+        if (disruption := _condition(pod, "DisruptionTarget")).get("status") == "True":
+            return str(disruption.get("message") or disruption["reason"])
+        with suppress(Denied):
+            selector = f"--field-selector=involvedObject.name={pod['metadata']['name']}"
+            for event in self.kubectl.get("event", selector):
+                if event.get("reason") in _EVICTION_EVENTS:
+                    return f"{event['reason']}: {event['message']}"
+        return ""
 
     def wait_until_gone(self, objects: Sequence[Object]) -> None:
         """No deletion is ever forced, so the processes of a pod that is gone have ended."""
@@ -75,3 +106,7 @@ def describe(pod: Object | None) -> str:
     return str(
         next(filter(None, (each.get("message") or each.get("reason") for each in details)), status["phase"])
     )
+
+
+def _condition(manifest: Object, kind: str) -> Object:
+    return next((each for each in manifest["status"].get("conditions", ()) if each.get("type") == kind), {})

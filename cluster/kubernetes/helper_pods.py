@@ -21,6 +21,7 @@ from cluster.kubernetes.workload import HELPER_SECONDS_MAX
 NO_VOLUME = ""
 DRILL = "drill"  # with more memory
 
+MACHINE_SECONDS_MAX = 90  # Kubernetes takes about a minute to remove the pods of a deleted node.
 QUOTA_SECONDS_MAX = 30  # for a quota to stop counting a deleted pod
 REMOUNT_SECONDS_MAX = 60  # for a volume that has already used up its timeout with another helper
 _UNSCHEDULABLE = ("were unschedulable", "Insufficient", "Too many pods")  # in the scheduler's messages
@@ -95,8 +96,10 @@ class HelperPods:
         helper = self.start(member)
         try:
             return self._kubectl.run_agent(helper.name, call, HELPER_SECONDS_MAX)
-        except RecoveryError:
-            self._read(helper)  # If it is gone, that is the better explanation.
+        except RecoveryError as error:
+            self._refresh(helper)  # If it or its machine is gone, that is the better explanation.
+            if not isinstance(error, NotYet | Rejected):  # These are the agent's own responses.
+                self._check_machine(helper)
             raise
 
     def delete(self, members: Collection[str]) -> None:
@@ -125,12 +128,25 @@ class HelperPods:
         return [pod for pod in helpers if pod["metadata"]["annotations"]["raftkv/volume-of"] == member]
 
     def _machine_of(self, member: str) -> str:
-        """An earlier run's helper may keep the volume attached to a machine that the member has left."""
+        """Returns where the member's volume is attached, or "". A helper that is bound there bypasses the
+        scheduler, so that a cordon can't keep it out. This therefore checks that the machine is ready."""
+
+        def find() -> str:
+            pods = self._deployment.pods()
+            # An earlier run's helper may keep the volume attached to a machine that the member has left.
+            helpers = [pod for pod in self.mounting(member, pods) if pod["status"]["phase"] == "Running"]
+            if (user := next(iter(helpers), pods.get(member))) is None:
+                return ""
+            if problem := self._deployment.machine_problem(user):
+                raise NotYet(_explain_machine(user, problem))
+            return str(user["spec"].get("nodeName", ""))
+
         if not _volume_of(member):
             return ""
-        pods = self._deployment.pods()
-        users = [pod for pod in self.mounting(member, pods) if pod["status"]["phase"] == "Running"]
-        return next((pod["spec"].get("nodeName", "") for pod in (*users, pods.get(member)) if pod), "")
+        try:
+            return self._deployment.wait(f"the machine of {member}", find, MACHINE_SECONDS_MAX)
+        except NotYet as error:
+            raise Rejected(str(error)) from error
 
     def _start(self, member: str, seconds_max: float) -> Helper:
         """`seconds_max` counts from the helper's creation."""
@@ -142,7 +158,7 @@ class HelperPods:
             return helper
 
         def check_running() -> None:
-            helper.pod = self._read(helper)
+            self._refresh(helper)
             if helper.pod["status"]["phase"] != "Running":
                 raise NotYet(describe(helper.pod))
 
@@ -156,10 +172,7 @@ class HelperPods:
                 self.delete([member])
                 return self._start(member, seconds_max)
             if machine and not helper.pod["status"].get("containerStatuses"):
-                raise Rejected(
-                    f"the machine {machine} does not respond, and {member} may still be running there. Bring "
-                    f"it back, or make sure that it is powered off and run `kubectl delete node {machine}`"
-                ) from None
+                raise Rejected(_explain_machine(helper.pod, "its kubelet does not respond")) from None
             raise _NotStarted(str(error), helper.pod) from error
         helper.has_started = True
         return helper
@@ -218,16 +231,34 @@ class HelperPods:
         self._kubectl.delete(self._helpers[member].pod)
         self._deleted.append(self._helpers.pop(member).pod)
 
-    def _read(self, helper: Helper) -> Object:
-        """Returns the helper's current state. Fails if it has ended."""
-        name = helper.name
-        found = self._kubectl.get(f"pod/{name}")
-        if not found or is_terminating(found[0]):
+    def _refresh(self, helper: Helper) -> None:
+        """Updates `helper.pod`, and fails if it has ended."""
+        found = self._kubectl.get(f"pod/{helper.name}")
+        pod = helper.pod = found[0] if found else helper.pod
+        if not found or is_terminating(pod):
             self._record.check_ownership()
-            raise RecoveryError(f"the command's pod {name} was deleted. {self._workload.suspend_advice}")
-        if found[0]["status"]["phase"] in ("Failed", "Succeeded"):
-            raise RecoveryError(f"the command's pod {name} has ended: {describe(found[0])}")
-        return found[0]
+            if found:
+                self._check_machine(helper)
+            if reason := self._deployment.eviction_of(pod):
+                raise RecoveryError(f"the command's pod {helper.name} was evicted: {reason}")
+            raise RecoveryError(
+                f"the command's pod {helper.name} was deleted, and Kubernetes has recorded no reason. "
+                f"{self._workload.suspend_advice}, unless its machine was drained or removed"
+            )
+        if pod["status"]["phase"] in ("Failed", "Succeeded"):
+            raise RecoveryError(f"the command's pod {helper.name} has ended: {describe(pod)}")
+
+    def _check_machine(self, helper: Helper) -> None:
+        if problem := self._deployment.machine_problem(helper.pod):
+            raise Rejected(_explain_machine(helper.pod, problem))
+
+
+def _explain_machine(pod: Object, problem: str) -> str:
+    machine = pod["spec"]["nodeName"]
+    return (
+        f"the machine {machine} is unavailable ({problem}), and members may still be running there. Bring "
+        f"it back, or make sure that it is powered off and run `kubectl delete node {machine}`"
+    )
 
 
 def _volume_of(member: str) -> str:

@@ -17,7 +17,7 @@ from itertools import count
 
 import msgspec
 
-from cluster.kubernetes.kubectl import Conflict, NotYet, OverQuota
+from cluster.kubernetes.kubectl import Conflict, Denied, NotYet, OverQuota
 from cluster.kubernetes.plan import Backup, RecoveryError, Rejected, Stores, Verdict, Volume
 from cluster.kubernetes.workload import Call, variables_of
 from tests.chart.rendering import NAME, NAMESPACE, objects, one
@@ -142,6 +142,8 @@ class Simulation:
 
     def get(self, *names):
         self._request()
+        if names[0].startswith("node/"):
+            raise Denied("nodes are outside of the namespace")
         return copied(
             [each for key, each in self.objects.items() if key in names or key.split("/")[0] in names]
         )

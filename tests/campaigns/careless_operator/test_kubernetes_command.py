@@ -404,6 +404,40 @@ def test_a_pod_on_a_silent_machine_is_not_taken_for_lost():
     rejected(world, "kubectl delete node machine-")
 
 
+def test_no_helper_is_put_on_a_machine_that_is_not_ready():
+    world, _ = strike("member damaged")
+    for name in world.pods:
+        world.objects[f"pod/{name}"]["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
+    forbid_pods(world, lambda pod: "nodeName" in pod["spec"])
+    rejected(world, "node controller .*kubectl delete node machine-")
+    del world.save
+    for name in world.pods:
+        world.objects[f"pod/{name}"]["status"]["conditions"][0]["reason"] = "ContainersNotReady"
+    recover(world)
+    check_recovered(world)
+
+
+@pytest.mark.parametrize(
+    ("reason", "expected"),
+    [
+        ("DeletionByTaintManager", "its message.*delete node"),
+        ("PreemptionByScheduler", "its message$"),
+        ("", "GitOps"),
+    ],
+)
+def test_kubernetes_explains_why_a_helper_was_deleted(reason, expected):
+    world, _ = strike("member broken")
+    condition = {"type": "DisruptionTarget", "status": "True", "reason": reason, "message": "its message"}
+
+    def evict(_is_change):
+        for helper in world.helpers()[1:]:
+            helper["metadata"]["deletionTimestamp"] = "now"
+            helper["status"]["conditions"] = [condition] * bool(reason)
+
+    world.before_request = evict
+    rejected(world, expected, kind=RecoveryError)
+
+
 def test_a_pod_whose_claim_is_being_deleted_is_not_stopped():
     world = Simulation()
     world.objects[f"persistentvolumeclaim/data-{NAME}-1"]["metadata"]["deletionTimestamp"] = "now"
