@@ -296,7 +296,7 @@ def test_a_hidden_process_is_terminated_once_and_awaited(holder: Holder, command
     assert (holder.child_runs(), holder.read("terminated")) == (False, "\n")
 
 
-@pytest.mark.parametrize(("command", "code"), [("lock", 3), ("lock", 0), (f"{WORK} --stop-children", 0)])
+@pytest.mark.parametrize(("command", "code"), [("lock", 3), ("lock", 0), ("lock --stop-children", 3)])
 def test_a_logger_outlasts_its_script(holder: Holder, command: str, code: int, capfd) -> None:
     holder.start(command, f"{LOGGER}; echo last; exit {code}", shell="bash")
     assert (holder.process.wait(HANG_S), holder.read("log")) == (code, "last\n")
@@ -304,8 +304,9 @@ def test_a_logger_outlasts_its_script(holder: Holder, command: str, code: int, c
 
 
 @pytest.mark.parametrize(("command", "is_lost"), [("lock", False), (WORK, True)])
-def test_a_script_can_log_while_it_is_stopped(holder: Holder, command: str, is_lost: bool) -> None:
-    holder.start(command, f"{LOGGER}; trap 'echo last; exit 1' TERM; touch finish; sh child.sh", shell="bash")
+def test_a_logger_that_ignores_sigterm_records_the_stop(holder: Holder, command: str, is_lost: bool) -> None:
+    logger = LOGGER.replace(">(", ">(trap '' TERM; ")
+    holder.start(command, f"{logger}; trap 'echo last; exit 1' TERM; touch finish; sh child.sh", shell="bash")
     if is_lost:
         holder.revoke()
     else:
@@ -318,6 +319,64 @@ def test_the_reader_of_a_data_pipe_is_not_spared_as_a_logger(holder: Holder) -> 
     holder.start("lock", f"{LOGGER}; touch finish; sleep 600 | sh child.sh", shell="bash")
     holder.revoke()
     assert (holder.process.wait(HANG_S), holder.read("terminated")) == (6, "\n")
+
+
+@pytest.mark.parametrize(
+    ("command", "script", "number"),
+    [
+        ("lock", "sleep 600 2>&1 | sh publish", signal.SIGTERM),
+        ("lock", "trap : TERM; sleep 600 | timeout 600 sh publish", signal.SIGTERM),
+        ("lock", "exec > >(sh publish); exec sleep 600", signal.SIGHUP),
+        ("elect", "{ echo header; sleep 600; } > >(sh publish)", None),
+        (WORK, "sleep 600 2>&1 | sh publish", signal.SIGTERM),
+    ],
+)
+def test_a_stopped_pipeline_publishes_nothing(holder: Holder, command, script, number) -> None:
+    (holder.directory / "publish").write_text("echo $$ > child; while read line; do :; done; : > published")
+    # A busy machine can interrupt raftkv between any two signals.
+    setup = "import os, time; os.kill = lambda *call, kill=os.kill: (kill(*call), time.sleep(0.02))"
+    holder.start(command, script, shell="bash", setup=setup, grace_s=1)
+    if number is None:
+        holder.revoke()
+    else:
+        holder.signal(number)
+    holder.process.wait(HANG_S)
+    assert (holder.child_runs(), (holder.directory / "published").exists()) == (False, False)
+
+
+def test_a_reload_spares_both_a_logger_and_a_pipeline(holder: Holder) -> None:
+    dump = "{ echo $$ > child; until [ -e reloaded ]; do sleep 0.05; done; echo complete; }"
+    script = f"{LOGGER}; trap 'touch reloaded' HUP; {dump} 2>&1 | cat & wait $! || wait $!"
+    holder.start("lock", script, shell="bash")
+    holder.signal(signal.SIGHUP)
+    assert (holder.process.wait(HANG_S), holder.read("log")) == (0, "complete\n")
+
+
+def test_a_reload_reaches_the_server_behind_a_wrapper(holder: Holder) -> None:
+    holder.start("elect", "trap : HUP; (trap 'exit 42' HUP; . ./child.sh); exit $?", caller=': | "$@"')
+    holder.signal(signal.SIGHUP)
+    assert holder.process.wait(HANG_S) == 42
+
+
+def test_stop_children_does_not_wait_after_a_success(holder: Holder) -> None:
+    holder.start(f"{WORK} --stop-children", f"touch finish; sh child.sh & {AWAIT_CHILD}", grace_s=10 * HANG_S)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, False)
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize(("command", "code"), [("lock", 3), ("queue work", 143)])
+def test_the_process_of_another_user_is_awaited_until_a_signal(holder: Holder, command, code) -> None:
+    script = "setpriv --reuid 65534 sh -c 'echo $$; exec sleep 600' > child &"
+    script += "until [ -s child ]; do sleep 0.05; done; exit 3"
+    without_kill = 'exec setpriv --bounding-set -kill --inh-caps -kill "$@" 2> errors'
+    holder.start(command, script, caller=without_kill, grace_s=0)
+    waiting = f"waiting for processes of another user to exit (PID {int(holder.read('child'))})"
+    wait_until(lambda: waiting in holder.read("errors"), "the message")
+    assert holder.claims()
+    holder.signal(signal.SIGTERM)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (code, True)
+    errors = holder.read("errors")
+    assert (errors.count(waiting), "still running" in errors, "stopped" in errors) == (1, True, False)
 
 
 def test_a_loss_ends_the_time_to_finish(holder: Holder) -> None:

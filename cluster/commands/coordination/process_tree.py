@@ -37,10 +37,20 @@ class Process(NamedTuple):
     group: int
     session: int
     started: bytes | None  # This is None for a child that the process table hides.
+    handled_signals: int = -1  # a bit for each signal that is caught, ignored or blocked; all if unknown
 
     @property
     def identity(self) -> tuple[int, bytes | None]:
         return self.pid, self.started
+
+    @property
+    def target(self) -> int:
+        """The argument for `kill`. A whole group includes processes that are hidden or were forked a moment
+        ago, but our own may also contain the script that started us."""
+        return self.pid if self.group == os.getpgrp() else -self.group
+
+    def handles(self, number: int) -> bool:
+        return bool(self.handled_signals & (1 << (number - 1)))
 
 
 class ProcessTree:
@@ -72,7 +82,7 @@ class ProcessTree:
 
     def running(self, own_group: int | None) -> list[Process]:
         """`own_group` is a process group that was created for the command, and still exists."""
-        if self._adopts_orphans and not _has_children():
+        if self._adopts_orphans and not _has_child():
             return []  # This saves reading the process table for each job.
         table = list(_read_proc() if _IS_LINUX else _run_ps())
         table += self._hidden_children(table)
@@ -113,20 +123,30 @@ class ProcessTree:
 
     def _hidden_children(self, table: list[Process]) -> list[Process]:
         listed = {process.pid for process in table if process.parent == os.getpid()}
-        if self._adopts_orphans and may_hide_processes():
+        if self._adopts_orphans and _may_hide_processes():
             # No system call lists children, so this tries PIDs in the order in which they are allocated.
             # Trying all takes seconds, and is worthwhile only while some child is known to be missing.
             pids = chain(range(self._command_pid + 1, _PID_MAX), range(1, self._command_pid))
             for tried, pid in enumerate(pids):
                 if tried >= _PROBED_PIDS and (listed or self._children):
                     break
-                if _is_child(pid):
+                if _has_child(pid):
                     self._children.add(pid)
         hidden = []
         for pid in self._children - listed:
             with suppress(OSError):  # The process has exited.
                 hidden.append(Process(pid, os.getpid(), os.getpgid(pid), os.getsid(pid), None))
         return hidden
+
+
+def with_readers(writers: list[Process], processes: list[Process]) -> list[Process]:
+    """Adds the later stages of the writers' pipelines."""
+    inputs = {process: pipe_of(process.pid, 0) for process in processes}
+    found = list(writers)
+    for writer in found:
+        if output := pipe_of(writer.pid, 1):
+            found += [reader for reader in processes if inputs[reader] == output and reader not in found]
+    return found
 
 
 def pipe_of(pid: int, descriptor: int) -> tuple[int, int] | None:
@@ -151,19 +171,11 @@ def _exited_child() -> int | None:
     return None if status is None else status.si_pid
 
 
-def _has_children() -> bool:
-    try:
-        _exited_child()
-    except ChildProcessError:
-        return False
-    return True
-
-
-def _is_child(pid: int) -> bool:
+def _has_child(pid: int | None = None) -> bool:
     if sys.platform != "linux":
         return False
     try:
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        os.waitid(os.P_ALL if pid is None else os.P_PID, pid or 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return False
     return True
@@ -174,7 +186,7 @@ def _has_proc() -> bool:
     return Path("/proc/self").resolve().name == str(os.getpid())
 
 
-def may_hide_processes() -> bool:
+def _may_hide_processes() -> bool:
     return not _has_proc() or b"hidepid=" in Path("/proc/self/mounts").read_bytes()
 
 
@@ -186,7 +198,9 @@ def _read_proc() -> Iterator[Process]:
             fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()
             state, parent, group, session, *_, threads, _timer, started = fields[:20]
             if (state, threads) != (b"Z", b"1") or int(parent) == os.getpid():
-                yield Process(int(directory.name), int(parent), int(group), int(session), started)
+                blocked, ignored, caught = map(int, fields[29:32])
+                handled = blocked | ignored | caught
+                yield Process(int(directory.name), int(parent), int(group), int(session), started, handled)
 
 
 def _run_ps() -> Iterator[Process]:

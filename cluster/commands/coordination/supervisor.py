@@ -3,20 +3,26 @@
 The command must not outlive the claim, so this process polls the claim and stops the command if it is lost.
 In turn, the claim must outlive the command, so a signal to this process is forwarded instead of ending it.
 
-    how the command ends                 which of its remaining processes are stopped
-    a lost claim or a signal ends it     all
-    it fails                             all except daemons, which have their own session
-    it succeeds                          none, or all except daemons with `stop_children`
+1. A signal goes to the command's process group, so that a server can stop its other groups in its own order.
+   Ctrl-C is not forwarded if the terminal has delivered it.
+2. Whoever reads the output of a signaled process is signaled with it. Otherwise `dump | publish` would
+   publish partial data. Nothing distinguishes a logger from such a reader.
+3. A *reload* is a signal outside STOP_SIGNALS that the command handles. If the command has pipes or the
+   terminal, only the command gets it, because it would kill a script's logger or its current step.
+4. The command decides how long its shutdown takes, except under `queue work` (`is_worker`). There it stays in
+   our process group, no signal is a reload, and it is stopped KILL_AFTER_S after any signal.
+5. How the command ends decides which of its remaining processes are stopped:
 
-The last row exists because deployment scripts start servers in the background on purpose.
+       a lost claim or a signal   all, immediately
+       a failure                  all except daemons, after up to FINISH_S in which they can write its log
+       success                    none, or all except daemons with `stop_children`
 
-1. Stopping is SIGTERM, and SIGKILL after KILL_AFTER_S. The lease outlasts the claim by more than that, so
-   nothing is left when it expires. Sending SIGTERM earlier instead would shorten the outage that a holder
-   survives.
-2. After the command has exited, its processes get time to finish before they are stopped, as long as the
-   claim is held. They may still be writing its output.
-3. A *logger* is a process that reads the command's output, as in `exec > >(tee log)`. It gets no signal but
-   SIGKILL, because it exits after its input ends, and the command would die of SIGPIPE without it.
+   A daemon has its own session. A successful script may leave a server on purpose, so that only causes a
+   warning. Readers of its pipes cause none, because they end with their input.
+6. Stopping is one SIGTERM for every process, since many skip their cleanup on a second one, and SIGKILL after
+   KILL_AFTER_S. The lease outlasts the claim by more than that, so nothing is left when it expires.
+7. Another user's process can't be signaled, so it is reported and awaited. While stopping, a signal that is
+   not a reload ends this wait.
 
 If this process gets SIGKILL or SIGSTOP, nothing stops the command. Only fencing guards against that.
 """
@@ -31,11 +37,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
+from typing import Literal
 
 import click
 
-from cluster.commands.coordination.process_tree import Process, ProcessTree, may_hide_processes, pipe_of
+from cluster.commands.coordination.process_tree import Process, ProcessTree, pipe_of, with_readers
 from cluster.commands.coordination.user_command import (
     exit_code_for_signal,
     handling_signals,
@@ -49,11 +57,9 @@ from raftkv.client.wrappers import asynchronous_of
 POLL_INTERVAL_S = 0.1  # A lost claim or a signal is noticed within this time.
 KILL_AFTER_S = 5.0  # This is the grace period between SIGTERM and SIGKILL.
 KILL_TAKES_S = 1.0  # This allows for noticing a loss, and for SIGKILL to take effect.
-FINISH_S = 5.0  # how long processes may outlast the command before they are stopped
-FINISH_AFTER_SIGNAL_S = 1.0  # This is shorter, because the sender of the signal is waiting.
+FINISH_S = 5.0
 KEY_DELETED = "its key was deleted, or its lease was revoked"
 KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-# Other signals, such as SIGHUP, may only ask the command to reload.
 STOP_SIGNALS = frozenset({signal.SIGTERM, *KEYBOARD_SIGNALS})
 # Each of these would otherwise end this process and leave the command running.
 FORWARDED_SIGNALS = (
@@ -69,13 +75,7 @@ class CommandNotStarted(click.UsageError):
 
 class Supervisor:
     """Runs a command, once for each claim. `signals` lists the signals that arrived during the latest run,
-    and `was_interrupted` says whether one of them ended it. Create it before the client makes a claim.
-
-    For `raftkv lock` and `elect`, the command is the long-running service, so it decides what a signal means
-    and how long its shutdown takes. For `raftkv queue work` (`is_worker`), this process is the service, and
-    the command only handles one job. The command then stays in our process group, and is stopped if it still
-    runs KILL_AFTER_S after any signal.
-    """
+    and `was_interrupted` says whether one of them ended it. Create it before the client makes a claim."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class Supervisor:
             try:
                 code = self._wait(child, is_held)
             finally:
-                self.was_interrupted = any(self._has_ended_run(number, code) for number in self.signals)
+                self.was_interrupted = self._is_told_to_stop(code)
                 self._clean_up(child, code, is_held)
             return code
 
@@ -135,7 +135,7 @@ class Supervisor:
                             return  # A lock needs only write access, and each denial counts toward an alert.
                         raise
                     # An older key under the prefix is listed first once it gets a TTL, but admits no waiter.
-                    if all(each["token"] != claim.token for each in (lock, *lock["waiting"])):
+                    if all(entry["token"] != claim.token for entry in (lock, *lock["waiting"])):
                         is_over.set()
 
         threading.Thread(target=check_holder, daemon=True).start()
@@ -156,24 +156,28 @@ class Supervisor:
                 break
         return code
 
-    def _has_ended_run(self, number: int, code: int | None) -> bool:
+    def _is_told_to_stop(self, code: int | None) -> bool:
         """A reload signal that the command has survived says nothing about its exit, perhaps days later."""
-        return self._is_worker or number in STOP_SIGNALS or code in (-number, exit_code_for_signal(number))
+        return any(
+            self._is_worker or number in STOP_SIGNALS or code in (-number, exit_code_for_signal(number))
+            for number in self.signals
+        )
 
     def _clean_up(self, child: _Child, code: int | None, is_held: Callable[[], bool]) -> None:
-        if code is None or not is_held():
-            child.stop(include_daemons=True)
-        elif self.was_interrupted:
-            child.let_finish(FINISH_AFTER_SIGNAL_S, is_held, include_daemons=True)
-            child.stop(include_daemons=True)
-        elif code != 0 or self._stop_children:
-            remaining = child.let_finish(
-                FINISH_S, lambda: is_held() and STOP_SIGNALS.isdisjoint(self.signals), include_daemons=False
-            )
-            child.stop(include_daemons=False)
-            if remaining and not self._stop_children:
-                _warn(f"stopped the processes that the failed command left running ({_pids(remaining)})")
-        elif left := child.without_readers(child.let_finish(POLL_INTERVAL_S, is_held, include_daemons=False)):
+        is_told_to_stop = partial(self._is_told_to_stop, code)
+        if code is None or self.was_interrupted or not is_held():
+            child.stop(is_told_to_stop, include_daemons=True)
+            return
+        # Even after a success, a process that is about to exit gets one poll interval to do so.
+        deadline = time.monotonic() + (POLL_INTERVAL_S if code == 0 else FINISH_S)
+        while (left := child.processes()) and time.monotonic() < deadline:
+            if is_told_to_stop() or not is_held():
+                break
+            time.sleep(POLL_INTERVAL_S)
+        if code != 0 or self._stop_children:
+            if child.stop(is_told_to_stop, include_daemons=False) and left and not self._stop_children:
+                _warn(f"stopped the processes that the failed command left running ({_pids(left)})")
+        elif not child.are_readers(left):
             _warn(f"the command left processes running ({_pids(left)}). To stop them, pass --stop-children")
 
 
@@ -214,10 +218,8 @@ class _Child:
         tree.add_command(self._process.pid, variables)
         self._tree = tree
         self._own_group = None if shares_group else self._process.pid
-        self._terminated_group: int | None = None  # `forward` has sent it SIGTERM.
-        self._terminated: set[int] = set()  # all targets of SIGTERM so far, as arguments of `kill`
+        self._terminated: set[Process] = set()  # These have been sent SIGTERM.
         self._input = pipe_of(os.getpid(), self._process.stdin.fileno() if self._process.stdin else 0)
-        self._outputs: set[tuple[int, int]] = set()  # the pipes that loggers read
         # A command that does not read its input must not keep this process from polling the claim.
         self._waiter = threading.Thread(target=self._process.communicate, args=(stdin,), daemon=True)
         self._waiter.start()
@@ -226,113 +228,93 @@ class _Child:
         self._waiter.join(timeout_s)
         code = self._process.poll()
         self._tree.reap_orphans(self._process.pid if code is None else None)
-        if self._own_group is not None and not _group_exists(self._own_group):
+        if self._own_group is not None and _probe(-self._own_group) == "gone":
             self._own_group = None  # Its ID may be reused.
         return code
 
-    def let_finish(
-        self, timeout_s: float, may_wait: Callable[[], bool], *, include_daemons: bool
-    ) -> list[Process]:
-        """Waits for the processes to exit, and returns those that have not."""
-        deadline = time.monotonic() + timeout_s
-        while (remaining := self._processes(include_daemons)) and may_wait() and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_S)
-        return remaining
-
-    def without_readers(self, processes: list[Process]) -> list[Process]:
-        """Omits the processes that read a pipe that the command has created. They end with its writer."""
-        readers = _with_descendants(processes, lambda pid: pipe_of(pid, 0) not in (None, self._input))
-        return [process for process in processes if process.pid not in readers]
-
-    def forward(self, number: int, *, may_reload: bool) -> None:
-        """Signals the command's process group. A command that creates other groups, as a database server
-        does, gets the chance to shut them down in its own order."""
-        processes = self._processes(include_daemons=True)
-        group = next((process.group for process in processes if process.pid == self._process.pid), None)
-        if group == os.getpgrp() and is_in_foreground():
-            if number in KEYBOARD_SIGNALS:
-                return  # The terminal has sent it to the whole group.
-            if may_reload:  # It would kill the current step of a script that handles it.
-                processes = [process for process in processes if process.pid == self._process.pid]
-        self._send(number, [process for process in processes if process.group == group])
-        if number == signal.SIGTERM:
-            self._terminated_group = group
-
-    def stop(self, *, include_daemons: bool) -> None:
-        """Sends SIGTERM and later SIGKILL, and returns once no process is left. A group that already got
-        SIGTERM from `forward` doesn't get another, because many programs skip their cleanup on a second
-        one."""
-        kill_at = time.monotonic() + KILL_AFTER_S
-        remaining = self._processes(include_daemons)
-        self._send(signal.SIGTERM, [each for each in remaining if each.group != self._terminated_group])
-        while remaining:
-            # A hidden process is found only after its parent has exited.
-            missed = [each for each in remaining if self._terminated.isdisjoint((each.pid, -each.group))]
-            self._send(signal.SIGTERM, [each for each in missed if each.started is None])
-            if time.monotonic() >= kill_at:
-                self._send(signal.SIGKILL, remaining)
-            time.sleep(POLL_INTERVAL_S)
-            remaining = self._processes(include_daemons)
-        if self._had_terminal:
-            _reclaim_terminal()
-
-    def _processes(self, include_daemons: bool) -> list[Process]:
+    def processes(self, *, include_daemons: bool = False) -> list[Process]:
         self.wait(0)
         running = self._tree.running(self._own_group)
         return [process for process in running if include_daemons or process.session == os.getsid(0)]
 
-    def _send(self, number: int, processes: list[Process]) -> None:
-        """Signals whole groups, which includes processes that are hidden or were forked a moment ago. The
-        exceptions are a logger's group, and our own, which may contain the script that started us."""
-        if not processes:
+    def are_readers(self, processes: list[Process]) -> bool:
+        pids = {process.pid for process in processes}
+        return all(self._reads_pipe(process) for process in processes if process.parent not in pids)
+
+    def forward(self, number: int, *, may_reload: bool) -> None:
+        processes = self.processes(include_daemons=True)
+        command = next((process for process in processes if process.pid == self._process.pid), None)
+        on_terminal = command is not None and command.group == os.getpgrp() and is_in_foreground()
+        if command is None or (on_terminal and number in KEYBOARD_SIGNALS):
             return
-        loggers = set() if number == signal.SIGKILL else self._loggers(processes)
-        shared = {os.getpgrp()}
-        if loggers and not may_hide_processes():
-            shared |= {each.group for each in processes if each.pid in loggers}
-        targets = {
-            each.pid if each.group in shared else -each.group: None
-            for each in processes
-            if each.pid not in loggers
-        }
+        if _probe(command.pid) == "foreign":
+            _warn(f"cannot signal the command, which belongs to another user ({_pids([command])})")
+        if may_reload and command.handles(number) and (on_terminal or any(map(self._reads_pipe, processes))):
+            _signal_together(number, [command.pid])
+        else:
+            group = [process for process in processes if process.group == command.group]
+            self._send(number, with_readers(group, processes))
+
+    def stop(self, is_told_to_stop: Callable[[], bool], *, include_daemons: bool) -> bool:
+        """Returns whether all processes are gone."""
+        kill_at, has_warned = time.monotonic() + KILL_AFTER_S, False
+        left = self.processes(include_daemons=include_daemons)
+        groups = {process.group for process in self._terminated}
+        self._send(signal.SIGTERM, [process for process in left if process.group not in groups])
+        while left:
+            # A hidden process is found only after its parent has exited.
+            targets = {process.target for process in self._terminated}
+            hidden = [process for process in left if process.started is None]
+            self._send(signal.SIGTERM, [process for process in hidden if process.target not in targets])
+            if time.monotonic() >= kill_at:
+                self._send(signal.SIGKILL, left)
+                if all(_probe(process.pid) == "foreign" for process in left):
+                    if is_told_to_stop():
+                        _warn(f"exiting while processes of another user are still running ({_pids(left)})")
+                        break
+                    if not has_warned:
+                        _warn(f"waiting for processes of another user to exit ({_pids(left)})")
+                        has_warned = True
+            time.sleep(POLL_INTERVAL_S)
+            left = self.processes(include_daemons=include_daemons)
+        if self._had_terminal:
+            _reclaim_terminal()
+        return not left
+
+    def _reads_pipe(self, process: Process) -> bool:
+        return pipe_of(process.pid, 0) not in (None, self._input)
+
+    def _send(self, number: int, processes: list[Process]) -> None:
         if number == signal.SIGTERM:
-            self._terminated.update(targets)
-        for target in targets:
-            with suppress(OSError):  # It has exited, or belongs to another user and can only be waited for.
-                os.kill(target, number)
-                if number in STOP_SIGNALS or number == signal.SIGHUP:
-                    os.kill(target, signal.SIGCONT)  # A stopped process would not handle it.
-
-    def _loggers(self, processes: list[Process]) -> set[int]:
-        """Finds the readers of the command's stdout, and of any stderr. Other pipes carry data, as in
-        `pg_dump | upload`, and their reader must not mistake the death of the writer for the end."""
-        command = self._process.pid
-        outputs = [(each.pid, fd) for each in processes for fd in ((1, 2) if each.pid == command else (2,))]
-        self._outputs |= {pipe for pid, fd in outputs if (pipe := pipe_of(pid, fd))}
-        return _with_descendants(processes, lambda pid: pid != command and pipe_of(pid, 0) in self._outputs)
+            self._terminated.update(processes)
+        _signal_together(number, list(dict.fromkeys(process.target for process in processes)))
 
 
-def _with_descendants(processes: list[Process], is_chosen: Callable[[int], bool]) -> set[int]:
-    """Returns the chosen PIDs, and those of their descendants."""
-    pids = [process.pid for process in processes if is_chosen(process.pid)]
-    for pid in pids:
-        pids += [each.pid for each in processes if each.parent == pid and each.pid not in pids]
-    return set(pids)
+def _signal_together(number: int, targets: list[int]) -> None:
+    """Pauses several targets first, so that none can act on the death of another before its own signal."""
+    pauses = len(targets) > 1
+    calls = [(target, signal.SIGSTOP) for target in targets if pauses]
+    calls += [(target, number) for target in targets]
+    if pauses or number in (*STOP_SIGNALS, signal.SIGHUP):  # A stopped process would not handle the signal.
+        calls += [(target, signal.SIGCONT) for target in reversed(targets)]  # No shell sees a paused child.
+    for call in calls:
+        with suppress(OSError):  # The target has exited, or belongs to another user.
+            os.kill(*call)
 
 
-def _group_exists(group: int) -> bool:
+def _probe(target: int) -> Literal["ours", "foreign", "gone"]:
     try:
-        os.killpg(group, 0)  # Signal 0 only checks the target.
+        os.kill(target, 0)  # Signal 0 only checks the target.
     except OSError as error:
-        return isinstance(error, PermissionError)
-    return True
+        return "foreign" if isinstance(error, PermissionError) else "gone"
+    return "ours"
 
 
 def _reclaim_terminal() -> None:
     """Moves our process group back to the terminal's foreground. An interactive shell that is killed leaves
     its own, empty process group in the foreground."""
     with suppress(OSError), Path("/dev/tty").open() as terminal:
-        if not _group_exists(os.tcgetpgrp(terminal.fileno())):
+        if _probe(-os.tcgetpgrp(terminal.fileno())) == "gone":
             before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
             try:
                 os.tcsetpgrp(terminal.fileno(), os.getpgrp())
