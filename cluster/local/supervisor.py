@@ -91,7 +91,9 @@ class Supervisor:
         Calls `on_ready` when the cluster first becomes ready.
         """
         for number in STOP_SIGNALS:
-            signal.signal(number, self._on_signal)
+            # nohup ignores SIGHUP on purpose. A script ignores SIGINT for every `&`, and may still send it.
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, self._on_signal)
         signal.signal(signal.SIGCONT, self._retry_failed_nodes)
         self._announcer.print_nodes()
         for name in self._cluster.names:

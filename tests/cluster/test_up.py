@@ -218,6 +218,19 @@ def test_a_shutdown_keeps_the_quorum_until_the_first_backup(tmp_path, monkeypatc
     assert unread == [0 if waits else 1]
 
 
+@pytest.mark.parametrize("inherited", [signal.SIG_DFL, signal.SIG_IGN])
+def test_only_an_ignored_sighup_stays_ignored(tmp_path, monkeypatch, inherited) -> None:
+    handlers = dict.fromkeys((signal.SIGHUP, signal.SIGINT, signal.SIGTERM), inherited)
+    with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
+        patched.setattr(signal, "getsignal", handlers.get)
+        patched.setattr(signal, "signal", handlers.__setitem__)
+        patched.setattr(cluster, "start", lambda name: handlers[signal.SIGINT](signal.SIGINT, None))
+        patched.setattr(cluster, "status", lambda name: None)
+        patched.setattr(cluster, "stopping_order", list)
+        assert Supervisor(cluster).run() == 0
+    assert handlers[signal.SIGHUP] == (inherited if inherited == signal.SIG_IGN else handlers[signal.SIGTERM])
+
+
 def test_cluster_is_not_ready_until_its_leader_is_known(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
