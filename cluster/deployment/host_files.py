@@ -40,6 +40,11 @@ raft = "{raft}"
 member = {_array(map(_entry, plan.members))}
 bootstrap_token_file = "/etc/raftkv/{TOKEN_HASH_FILE}"
 
+# Recommended in production: a memory limit that suits this host, and a daily restore drill.
+# The drill requires a backup store.
+# memory_bytes_max = "4GiB"
+# drill_interval = "24h"
+
 auth = "tokens"
 secret_file = "/etc/raftkv/secret"
 tls_cert = "/etc/raftkv/node.pem"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import tomllib
@@ -103,6 +104,16 @@ def test_neither_a_directory_nor_another_clusters_context_is_overwritten() -> No
     assert files_in(Path()) == before
     assert "--context test" in run("init", "--dir", "test", *THREE).stdout
     assert json.loads(run("context", "list", "-o", "json").stdout)["current"] == "prod"
+
+
+def test_the_recommended_settings_work_once_uncommented() -> None:
+    run("init", "--dir", "prod", "--snapshots", "file:///mnt/backup", "kv1")
+    file = Path("prod/kv1/raftkv.toml").absolute()
+    text = file.read_text().replace("/etc/raftkv", str(file.parent))
+    assert tomllib.loads(text).keys().isdisjoint({"memory_bytes_max", "drill_interval"})
+    file.write_text(re.sub(r"(?m)^# (\w+ = )", r"\1", text))
+    config = load({}, {}, config_file=file)
+    assert (config.limits.memory_bytes_max, config.drill_interval) == (4 << 30, 24 * 3600)
 
 
 def test_renewal_replaces_only_the_certificates() -> None:
