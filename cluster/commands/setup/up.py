@@ -11,19 +11,22 @@ import signal
 import subprocess
 import sys
 import time
-from functools import partial
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 import click
 
 from cluster.commands.arguments import Number
 from cluster.local import LocalCluster
-from cluster.local.background import continue_in_background
+from cluster.local.background import Caller, continue_in_background
 from cluster.local.backup_settings import BackupSettings, choose_backups, save_backups, warn_of_missing_key
 from cluster.local.data_directory import (
     DEFAULT_DATA_DIR,
     NODES_MAX,
+    ClusterSettings,
     check_ports_are_free,
     command_for,
     has_members,
@@ -52,6 +55,44 @@ from cluster.local.supervisor import (
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.etcd_directory import reject_etcd_directory
+
+
+@dataclass(frozen=True, slots=True)
+class _UpOptions:
+    detach: bool
+    data_dir: Path
+    nodes: int | None
+    base_port: int | None
+    tls: bool | None
+    auth: bool | None
+    snapshots: str | None
+    no_snapshots: bool
+    values_in_store: bool
+    restore_from: str | None
+    cluster: str
+    copy: bool
+    backup_key_file: Path | None
+    after_stop: str | None
+    check_only: bool
+    serve_arguments: tuple[str, ...]
+
+    @property
+    def serve_flags(self) -> set[str]:
+        return {word.split("=")[0] for word in self.serve_arguments if word.startswith("--")}
+
+    @property
+    def overrides_store(self) -> bool:
+        """Whether a store is named after `--`, where it applies to this run only."""
+        return "--snapshots" in self.serve_flags
+
+
+@dataclass(frozen=True, slots=True)
+class _BackupPlan:
+    url: str | None  # the store that the nodes are given
+    key_file: Path | None
+    variables: Mapping[str, str]  # These locate the store.
+    to_save: BackupSettings | None  # what later runs reuse
+    is_key_wrong: bool = False
 
 
 @click.command(
@@ -145,24 +186,7 @@ Examples:
     "--check-only", hidden=True, is_flag=True, help="Check the options and ports, and start nothing."
 )
 @click.argument("serve_arguments", nargs=-1, type=click.UNPROCESSED)
-def up(
-    detach: bool,
-    data_dir: Path,
-    nodes: int | None,
-    base_port: int | None,
-    tls: bool | None,
-    auth: bool | None,
-    snapshots: str | None,
-    no_snapshots: bool,
-    values_in_store: bool,
-    restore_from: str | None,
-    cluster: str,
-    copy: bool,
-    backup_key_file: Path | None,
-    after_stop: str | None,
-    check_only: bool,
-    serve_arguments: tuple[str, ...],
-) -> None:
+def up(**arguments: Any) -> None:
     """Start a local cluster. The cluster has three nodes by default, and a node that is killed is restarted
     automatically.
 
@@ -173,100 +197,146 @@ def up(
     Arguments after `--` are passed to `raftkv serve` on every node. They apply to this run only, and the
     next run warns about any that it omits.
     """
-    if copy and restore_from is None:
+    options = _checked(_UpOptions(**arguments))
+    data_dir = options.data_dir
+    if options.detach and options.restore_from is None and has_members(data_dir) and supervisors_in(data_dir):
+        _report_running(options)
+        return
+    caller = continue_in_background() if options.detach and not options.check_only else None
+    with locked(data_dir):
+        settings = _resolve_settings(options)
+        check_ports_are_free(data_dir, settings)
+        if options.check_only:
+            return
+        backups = _prepare_data_dir(options, settings, _resolve_backups(options))
+        code = _run_cluster(options, settings, backups, caller)
+        if options.after_stop:
+            subprocess.run(options.after_stop, shell=True, check=False)
+        sys.exit(code)
+
+
+def _checked(options: _UpOptions) -> _UpOptions:
+    """Raises UsageError, or returns the options with `snapshots` as a URL."""
+    url = options.snapshots
+    if options.copy and options.restore_from is None:
         raise click.UsageError("--copy needs --restore-from. A restored copy remains a copy without the flag")
-    if no_snapshots and snapshots is not None:
+    if options.no_snapshots and url is not None:
         raise click.UsageError("--snapshots and --no-snapshots are mutually exclusive")
+    if url and ":" not in url:
+        url = Path(url).resolve().as_uri()
     try:
-        if snapshots is not None:
-            snapshots = snapshots if ":" in snapshots or not snapshots else Path(snapshots).resolve().as_uri()
-            SETTING_BY_NAME["snapshots"].parse(snapshots)
-        if restore_from is None and not has_members(data_dir):
-            reject_etcd_directory(data_dir)
+        if url is not None:
+            SETTING_BY_NAME["snapshots"].parse(url)
+        if options.restore_from is None and not has_members(options.data_dir):
+            reject_etcd_directory(options.data_dir)
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
-    if detach and restore_from is None and has_members(data_dir) and supervisors_in(data_dir):
-        settings = resolve_settings(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
-        with LocalCluster(data_dir, **settings._asdict()) as running:
-            wanted = [*_store_options(snapshots, backup_key_file, values_in_store), serve_arguments]
-            _wait_for_running(running, wanted, no_snapshots=no_snapshots and not values_in_store)
-            if not check_only:
-                _warn_of_other_cluster(running)
-                click.echo(f"The cluster in {data_dir} is already running, and all its nodes are ready.")
-                Announcer(running, brief=True, detached=True).print_usage()
-        return
-    caller = continue_in_background() if detach and not check_only else None
-    with locked(data_dir):
-        settings = resolve_settings(data_dir, nodes=nodes, base_port=base_port, tls=tls, auth=auth)
-        check_ports_are_free(data_dir, settings)
-        if check_only:
-            return
-        passed_on = {word.split("=")[0] for word in serve_arguments if word.startswith("--")}
-        backups = choose_backups(
-            data_dir,
-            url=snapshots,
-            key_file=backup_key_file,
-            needs_store=values_in_store,
-            reuses_store=not no_snapshots and "--snapshots" not in passed_on,
+    return replace(options, snapshots=url)
+
+
+def _resolve_settings(options: _UpOptions) -> ClusterSettings:
+    return resolve_settings(
+        options.data_dir, nodes=options.nodes, base_port=options.base_port, tls=options.tls, auth=options.auth
+    )
+
+
+def _report_running(options: _UpOptions) -> None:
+    """`up --detach` succeeds if the cluster already runs with the requested options."""
+    wanted = _store_options(options.snapshots, options.backup_key_file, options.values_in_store)
+    no_snapshots = options.no_snapshots and not options.values_in_store
+    with LocalCluster(options.data_dir, **_resolve_settings(options)._asdict()) as running:
+        _wait_for_running(running, [*wanted, options.serve_arguments], no_snapshots=no_snapshots)
+        if not options.check_only:
+            _warn_of_other_cluster(running)
+            click.echo(f"The cluster in {options.data_dir} is already running, and all its nodes are ready.")
+            Announcer(running, brief=True, detached=True).print_usage()
+
+
+def _resolve_backups(options: _UpOptions) -> _BackupPlan:
+    """Combines the options with the saved backup settings, and warns where they disagree."""
+    chosen = choose_backups(
+        options.data_dir,
+        url=options.snapshots,
+        key_file=options.backup_key_file,
+        needs_store=options.values_in_store,
+        reuses_store=not (options.no_snapshots or options.overrides_store),
+    )
+    if chosen is None:
+        return _BackupPlan(url=None, key_file=options.backup_key_file, variables={}, to_save=None)
+    if options.serve_flags.isdisjoint({"--snapshots", "--backup-key-file"}):
+        warn_of_missing_key(options.data_dir, chosen)
+    if options.no_snapshots:
+        click.echo(
+            f"raftkv: warning: tiered storage needs {chosen.url}, so --no-snapshots is ignored.", err=True
         )
-        if backups and backups.key_file:
-            backup_key_file = Path(backups.key_file)
-        if backups and passed_on.isdisjoint({"--snapshots", "--backup-key-file"}):
-            warn_of_missing_key(data_dir, backups)
-        if backups and no_snapshots:
-            click.echo(
-                f"raftkv: warning: tiered storage needs {backups.url}, so --no-snapshots is ignored.",
-                err=True,
-            )
-        store = backups.url if backups else own_store(data_dir).as_uri()
-        # A mistyped option must not replace settings that work, so they are saved once the nodes are ready.
-        # A new cluster has none to lose, and may be interrupted before that.
-        save = partial(save_backups, data_dir, None if "--snapshots" in passed_on else backups)
-        is_key_wrong = backups is not None and has_members(data_dir) and _warn_of_wrong_key(backups)
-        if not has_members(data_dir):
-            save()
-        if restore_from is not None:
-            layout = settings.layout(data_dir)
-            has_tokens = _restore(
-                layout, restore_from, old_cluster=cluster, key_file=backup_key_file, store=store, is_copy=copy
-            )
-            if has_tokens and auth is None:
-                leave_auth_undecided(data_dir)
-            # The restore has created the default store, so later runs need its key.
-            if backups is None and "--snapshots" not in passed_on and has_offloaded_values(data_dir):
-                save = partial(save_backups, data_dir, BackupSettings.of(store, backup_key_file))
-                save()
-        warn_if_auth_is_undecided(data_dir)
-        options = _store_options(store if backups else None, backup_key_file, values_in_store)
-        warn_of_dropped_flags(data_dir, passed_on.union(*options))
-        notices = BackupNotices(data_dir)
+    is_key_wrong = has_members(options.data_dir) and _warn_of_wrong_key(chosen)
+    return _plan_backups(options, chosen, is_key_wrong=is_key_wrong)
 
-        def on_ready() -> None:
-            notices.show("store_has_other_cluster")
-            save_flags(data_dir, passed_on)
-            if not is_key_wrong:
-                save()
 
-        with LocalCluster(
-            data_dir,
-            nodes=settings.nodes,
-            base_port=settings.base_port,
-            extra_args=[*chain(*options), *serve_arguments],
-            # The user's values of the first two variables may name another cluster's stores.
-            env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": "", **(backups.variables if backups else {})},
-            tls=settings.tls,
-            auth=settings.auth,
-        ) as local:
-            if settings.tls:
-                _renew_certificates(local.tls_dir)
-            _warn_of_other_cluster(local)
-            brief = detach or sys.stdout.isatty()
-            supervisor = Supervisor(local, values_in_store=values_in_store, brief=brief, caller=caller)
-            code = supervisor.run(on_ready=on_ready)
-            notices.show("backup_incomplete")
-        if after_stop:
-            subprocess.run(after_stop, shell=True, check=False)
-        sys.exit(code)
+def _plan_backups(options: _UpOptions, chosen: BackupSettings, *, is_key_wrong: bool) -> _BackupPlan:
+    key_file = Path(chosen.key_file) if chosen.key_file else options.backup_key_file
+    to_save = None if options.overrides_store else chosen
+    return _BackupPlan(chosen.url, key_file, chosen.variables, to_save, is_key_wrong)
+
+
+def _prepare_data_dir(options: _UpOptions, settings: ClusterSettings, backups: _BackupPlan) -> _BackupPlan:
+    """Sets up a new or restored cluster. Its backup settings are saved immediately, because it has none to
+    lose, and may be interrupted before it is ready."""
+    data_dir = options.data_dir
+    if not has_members(data_dir):
+        save_backups(data_dir, backups.to_save)
+    if options.restore_from is None:
+        return backups
+    store = backups.url or own_store(data_dir).as_uri()
+    has_tokens = _restore(
+        settings.layout(data_dir),
+        options.restore_from,
+        old_cluster=options.cluster,
+        key_file=backups.key_file,
+        store=store,
+        is_copy=options.copy,
+    )
+    if has_tokens and options.auth is None:
+        leave_auth_undecided(data_dir)
+    if backups.url is None and not options.overrides_store and has_offloaded_values(data_dir):
+        # The restore has created the default store, so later runs need its key.
+        backups = replace(backups, to_save=BackupSettings.of(store, backups.key_file))
+        save_backups(data_dir, backups.to_save)
+    return backups
+
+
+def _run_cluster(
+    options: _UpOptions, settings: ClusterSettings, backups: _BackupPlan, caller: Caller | None
+) -> int:
+    """Runs the nodes until they are stopped, and returns the exit code."""
+    data_dir = options.data_dir
+    store_options = _store_options(backups.url, backups.key_file, options.values_in_store)
+    warn_if_auth_is_undecided(data_dir)
+    warn_of_dropped_flags(data_dir, options.serve_flags.union(*store_options))
+    notices = BackupNotices(data_dir)
+
+    def on_ready() -> None:
+        notices.show("store_has_other_cluster")
+        # A mistyped option must not replace settings that work, so they are saved only now.
+        save_flags(data_dir, options.serve_flags)
+        if not backups.is_key_wrong:
+            save_backups(data_dir, backups.to_save)
+
+    with LocalCluster(
+        data_dir,
+        **settings._asdict(),
+        extra_args=[*chain(*store_options), *options.serve_arguments],
+        # The user's values of the first two variables may name another cluster's stores.
+        env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": "", **backups.variables},
+    ) as local:
+        if settings.tls:
+            _renew_certificates(local.tls_dir)
+        _warn_of_other_cluster(local)
+        brief = options.detach or sys.stdout.isatty()
+        supervisor = Supervisor(local, values_in_store=options.values_in_store, brief=brief, caller=caller)
+        code = supervisor.run(on_ready=on_ready)
+        notices.show("backup_incomplete")
+    return code
 
 
 def _warn_of_wrong_key(backups: BackupSettings) -> bool:
@@ -316,7 +386,8 @@ def _wait_for_running(
                 )
             time.sleep(POLL_SECONDS)
     commands = " ".join(f"{node.command} " for node in nodes_in(data_dir).values())
-    missing = [each for each in map(" ".join, filter(None, wanted_options)) if f" {each} " not in commands]
+    wanted = [" ".join(words) for words in wanted_options if words]
+    missing = [option for option in wanted if f" {option} " not in commands]
     if no_snapshots and re.search(" --snapshots[ =]", commands) and not has_offloaded_values(data_dir):
         missing.append("--no-snapshots")
     if missing:
