@@ -65,6 +65,28 @@ _ADMISSIONS = {
 
 
 @dataclass(frozen=True, slots=True)
+class _InitOptions:
+    hosts: tuple[str, ...]
+    path: Path
+    snapshots: str | None
+    port: int
+    aliases: tuple[str, ...]
+    package: Path | None
+    zone: Sequence[tuple[str, str]]
+    leader_priority: Sequence[tuple[str, int]]
+    learner: bool
+    add: bool
+    remove: str | None
+    replace: str | None
+    upgrade: Path | None
+    renew: bool
+    rotate_secret: bool
+    no_install: bool
+    promote_mirror: bool
+    yes: bool
+
+
+@dataclass(frozen=True, slots=True)
 class _NewHosts:
     """What the options say about the hosts that this run adds."""
 
@@ -198,67 +220,60 @@ If any of these commands is interrupted, you can safely run it again."""
     help="Make the mirror the backup store in every host folder, for a site failover.",
 )
 @yes_option
-def init(
-    hosts: tuple[str, ...],
-    path: Path,
-    snapshots: str | None,
-    port: int,
-    aliases: tuple[str, ...],
-    package: Path | None,
-    zone: Sequence[tuple[str, str]],
-    leader_priority: Sequence[tuple[str, int]],
-    learner: bool,
-    add: bool,
-    remove: str | None,
-    replace: str | None,
-    upgrade: Path | None,
-    renew: bool,
-    rotate_secret: bool,
-    no_install: bool,
-    promote_mirror: bool,
-    yes: bool,
-) -> None:
+def init(**arguments: Any) -> None:
     """Generate or update the deployment files for a cluster with TLS and token authentication.
 
     The command creates a folder for each host. The folder contains the configuration, certificate, cluster
     secret and systemd unit, and an install.sh script that installs them over SSH. An administrator token is
     also generated and saved in a context.
     """
-    directory = ClusterDirectory(path)
+    options = _InitOptions(**arguments)
     changes = _given_options(_CHANGES)
-    if no_install and changes != ["rotate_secret"]:
+    _check_modifiers(options, changes, has_placement=bool(_given_options(PLACEMENT)))
+    directory = ClusterDirectory(options.path)
+    new = _NewHosts({"zone": options.zone, "leader_priority": options.leader_priority}, options.learner)
+    try:
+        if changes:
+            _check_change(directory, changes, len(options.hosts))
+            _change(directory, options, new)
+        else:
+            plan = _new_plan(options.hosts, options.port, options.snapshots, options.aliases)
+            _create(directory, plan, options.package, new)
+    except (OSError, ValueError, ConfigError) as error:
+        raise click.ClickException(f"{options.path}: {error}") from None
+
+
+def _check_modifiers(options: _InitOptions, changes: list[str], *, has_placement: bool) -> None:
+    """Raises UsageError for an option that the chosen change would ignore."""
+    if options.no_install and changes != ["rotate_secret"]:
         raise click.UsageError("--no-install applies only to --rotate-secret")
-    admits = add or replace is not None
-    if learner and not admits:
+    adds_host = options.add or options.replace is not None
+    if options.learner and not adds_host:
         raise click.UsageError("--learner applies only to --add and --replace")
-    if _given_options(PLACEMENT) and not (admits or hosts):
+    if has_placement and not (adds_host or options.hosts):
         raise click.UsageError(
             "--zone and --leader-priority apply only to new hosts. For an existing host, edit its "
             "raftkv.toml, and run its install.sh"
         )
-    new = _NewHosts({"zone": zone, "leader_priority": leader_priority}, learner)
-    try:
-        if changes:
-            _check_change(directory, changes, len(hosts))
-        if add:
-            add_host(directory, hosts[0], new, yes=yes)
-        elif remove is not None:
-            remove_host(directory, remove, yes=yes)
-        elif replace is not None:
-            replace_host(directory, replace, hosts[0] if hosts else None, new, yes=yes)
-        elif upgrade is not None:
-            _upgrade(directory, upgrade)
-        elif renew:
-            _renew(directory)
-        elif promote_mirror:
-            for name, url in directory.promote_mirror(directory.plan()).items():
-                click.echo(f"{name}: backup store {url or 'none'}, no mirror")
-        elif rotate_secret:
-            _rotate_secret(directory, _exit_with_instructions if no_install else _run_installers)
-        else:
-            _create(directory, _new_plan(hosts, port, snapshots, aliases), package, new)
-    except (OSError, ValueError, ConfigError) as error:
-        raise click.ClickException(f"{path}: {error}") from None
+
+
+def _change(directory: ClusterDirectory, options: _InitOptions, new: _NewHosts) -> None:
+    hosts = options.hosts
+    if options.add:
+        add_host(directory, hosts[0], new, yes=options.yes)
+    elif options.remove is not None:
+        remove_host(directory, options.remove, yes=options.yes)
+    elif options.replace is not None:
+        replace_host(directory, options.replace, hosts[0] if hosts else None, new, yes=options.yes)
+    elif options.upgrade is not None:
+        _upgrade(directory, options.upgrade)
+    elif options.renew:
+        _renew(directory)
+    elif options.promote_mirror:
+        for name, url in directory.promote_mirror(directory.plan()).items():
+            click.echo(f"{name}: backup store {url or 'none'}, no mirror")
+    elif options.rotate_secret:
+        _rotate_secret(directory, _exit_with_instructions if options.no_install else _run_installers)
 
 
 def _given_options(names: Iterable[str]) -> list[str]:
