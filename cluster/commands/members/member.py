@@ -10,6 +10,7 @@ import shlex
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -296,40 +297,63 @@ def replace(
 ) -> None:
     """Replace a member after a permanent node or disk failure. Prompts for confirmation on a terminal."""
     listed = {member["name"]: member for member in client.cluster()["members"]}
-    members = {key: Member(key, each["peer"], each["client_url"]) for key, each in listed.items()}
-    learners = {key for key, each in listed.items() if each.get("role") == "learner"}
-    old = members.get(name)
-    if old is None:
-        click.echo(f"raftkv: no member {name}; the members are {', '.join(members)}", err=True)
+    if name not in listed:
+        click.echo(f"raftkv: no member {name}; the members are {', '.join(listed)}", err=True)
         sys.exit(EXIT_NOT_FOUND)
-    if by is not None and by in learners - {name} and peer is None and client_url is None:
-        change = client.replace_member(name, by=by, dry_run=True)
+    plan = _plan_replacement(listed, name, by, peer, client_url)
+    if isinstance(plan, _ByLearner):
+        change = client.replace_member(name, by=plan.name, dry_run=True)
         if not dry_run:
             _confirm_removal(name, yes=yes)
-            change = client.replace_member(name, by=by)
-        _print_change(change, output)
-        return
-    new = Member(by or name, peer or old.peer, client_url or old.client_url)
-    _check_can_be_added(new, [member for member in members.values() if member is not old])
-    # `promoting` marks a learner that is only catching up, and will become a voter automatically.
-    was_learner = name in learners and not listed[name].get("promoting")
-    if not dry_run:
-        if list(client.endpoints) == [old.client_url]:
-            raise click.UsageError(
-                f"{name} stops once it is removed, so give another member as --endpoints. Nothing was changed"
-            )
-        _confirm_removal(name, yes=yes)
-    change = client.remove_member(name, dry_run=dry_run)
-    if dry_run:
-        # In a dry run the old member is not removed, and its name and addresses are still taken. So the
-        # leader can't preview the addition, and its result is predicted here.
-        change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
+            change = client.replace_member(name, by=plan.name)
+    elif dry_run:
+        # The old member's name and addresses are still taken, so the leader can't preview the addition.
+        change = client.remove_member(name, dry_run=True)
+        change["after"]["learners"] = sorted({*change["after"]["learners"], plan.new.name})
     else:
-        click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
-        change["after"] = _add_replacement(client, new, votes=not was_learner)["after"]
-        if was_learner:
-            click.echo(f"{new.name} stays a learner until `raftkv member promote {new.name}`", err=True)
+        change = _remove_and_add(client, plan, yes=yes)
     _print_change(change, output)
+
+
+@dataclass(frozen=True, slots=True)
+class _ByLearner:
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class _ByNewMember:
+    old: Member
+    new: Member
+    votes: bool
+
+
+def _plan_replacement(
+    listed: dict[str, dict[str, Any]], name: str, by: str | None, peer: str | None, client_url: str | None
+) -> _ByLearner | _ByNewMember:
+    learners = {key for key, entry in listed.items() if entry.get("role") == "learner"}
+    if by is not None and by in learners - {name} and peer is None and client_url is None:
+        return _ByLearner(by)
+    members = {key: Member(key, entry["peer"], entry["client_url"]) for key, entry in listed.items()}
+    old = members.pop(name)
+    new = Member(by or name, peer or old.peer, client_url or old.client_url)
+    _check_can_be_added(new, list(members.values()))
+    # `promoting` marks a learner that is only catching up, and will become a voter automatically.
+    return _ByNewMember(old, new, votes=name not in learners or bool(listed[name].get("promoting")))
+
+
+def _remove_and_add(client: SyncClient, plan: _ByNewMember, *, yes: bool) -> dict[str, Any]:
+    old, new = plan.old, plan.new
+    if list(client.endpoints) == [old.client_url]:
+        raise click.UsageError(
+            f"{old.name} stops once it is removed, so give another member as --endpoints. Nothing was changed"
+        )
+    _confirm_removal(old.name, yes=yes)
+    change = client.remove_member(old.name, dry_run=False)
+    click.echo(f"{old.name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
+    change["after"] = _add_replacement(client, new, votes=plan.votes)["after"]
+    if not plan.votes:
+        click.echo(f"{new.name} stays a learner until `raftkv member promote {new.name}`", err=True)
+    return change
 
 
 def _add_replacement(client: SyncClient, new: Member, *, votes: bool) -> dict[str, Any]:
