@@ -74,13 +74,7 @@ def watch(
     --initial and --retry-forever, it prints the current keys again instead, followed by a deletion for each
     previously printed key that no longer exists.
     """
-    if glob is not None and (key is not None or prefix is not None):
-        raise click.UsageError("--glob cannot be combined with a KEY or a --prefix")
-    if glob is None and (key is None) == (prefix is None):
-        raise click.UsageError("specify either a KEY or a --prefix")
-    if key is not None and key.endswith("/") and sys.stderr.isatty():
-        advice = f"For the keys under it, pass --prefix {shlex.quote(key)}"
-        click.echo(f"raftkv: watching only the key {key!r}. {advice}", err=True)
+    _check_selection(key, prefix, glob)
     timeout_s = click.get_current_context().params["timeout_s"]
     start = partial(
         client.watch, key, prefix=prefix, glob=glob, initial=initial, progress=True, timeout_s=timeout_s
@@ -97,15 +91,20 @@ def watch(
         for change in changes:
             if change.type == "progress" and not progress:
                 continue
-            if output == "json":
-                print_json(_change_json(change) | ({"cursor": change.cursor} if cursors else {}))
-            else:
-                position = change.cursor if cursors else change.revision
-                print_row((position, change.type, change.key, _summary(change)))
-            sys.stdout.flush()
+            _print_change(change, output, cursors=cursors)
             printed += change.type != "progress"
             if printed == count:
                 break
+
+
+def _check_selection(key: str | None, prefix: str | None, glob: str | None) -> None:
+    if glob is not None and (key is not None or prefix is not None):
+        raise click.UsageError("--glob cannot be combined with a KEY or a --prefix")
+    if glob is None and (key is None) == (prefix is None):
+        raise click.UsageError("specify either a KEY or a --prefix")
+    if key is not None and key.endswith("/") and sys.stderr.isatty():
+        advice = f"For the keys under it, pass --prefix {shlex.quote(key)}"
+        click.echo(f"raftkv: watching only the key {key!r}. {advice}", err=True)
 
 
 def _retrying(changes: Iterator[Change], retries: Retries) -> Iterator[Change]:
@@ -138,6 +137,15 @@ def _relisting(changes: Iterator[Change], restart: Callable[[], Iterator[Change]
         except Compacted as error:
             click.echo(f"raftkv: listing the keys again after {describe(error)}", err=True)
             changes, unconfirmed = restart(), set(existing)
+
+
+def _print_change(change: Change, output: str, *, cursors: bool) -> None:
+    if output == "json":
+        print_json(_change_json(change) | ({"cursor": change.cursor} if cursors else {}))
+    else:
+        position = change.cursor if cursors else change.revision
+        print_row((position, change.type, change.key, _summary(change)))
+    sys.stdout.flush()
 
 
 def _change_json(change: Change) -> dict[str, Any]:
