@@ -59,7 +59,7 @@ class _NodeState:
     restart_at: float = 0.0
 
 
-class Supervisor:
+class NodeSupervisor:
     """Polls the nodes from the main thread. With `values_in_store` (tiered storage), it also waits for their
     backup store.
 

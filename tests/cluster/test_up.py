@@ -24,7 +24,7 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.local import LocalCluster, NodeFailed, find_base_port, get, port_is_free, port_owner, ports_of
-from cluster.local.supervisor import Announcer, Supervisor, cause_of
+from cluster.local.supervisor import Announcer, NodeSupervisor, cause_of
 from raftkv.client import SyncClient
 from tests.support.waiting import HANG_S
 
@@ -181,7 +181,7 @@ def test_only_a_second_ctrl_c_kills_the_nodes(tmp_path: Path, monkeypatch: pytes
     with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
         patched.setattr(cluster, "pid", lambda name: 57)
         patched.setattr(os, "kill", lambda pid, number: killed.append(pid))
-        up = Supervisor(cluster)
+        up = NodeSupervisor(cluster)
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGHUP, signal.SIGHUP, signal.SIGINT):
             up._on_signal(number, None)
         assert killed == []
@@ -214,7 +214,7 @@ def test_a_shutdown_keeps_the_quorum_until_the_first_backup(tmp_path, monkeypatc
         patched.setattr(cluster, "start", lambda name: None)
         patched.setattr(cluster, "status", lambda name: statuses.pop())
         patched.setattr(cluster, "stopping_order", lambda: unread.append(len(statuses)) or [])
-        assert Supervisor(cluster).run() == 0
+        assert NodeSupervisor(cluster).run() == 0
     assert unread == [0 if waits else 1]
 
 
@@ -227,7 +227,7 @@ def test_only_an_ignored_sighup_stays_ignored(tmp_path, monkeypatch, inherited) 
         patched.setattr(cluster, "start", lambda name: handlers[signal.SIGINT](signal.SIGINT, None))
         patched.setattr(cluster, "status", lambda name: None)
         patched.setattr(cluster, "stopping_order", list)
-        assert Supervisor(cluster).run() == 0
+        assert NodeSupervisor(cluster).run() == 0
     assert handlers[signal.SIGHUP] == (inherited if inherited == signal.SIG_IGN else handlers[signal.SIGTERM])
 
 

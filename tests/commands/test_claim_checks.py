@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster.commands.coordination.supervisor import Supervisor
+from cluster.commands.coordination.supervisor import CommandSupervisor
 from raftkv.client import BadRequest
 from raftkv.client.responses import Problem
 from raftkv.testing import raftkv_node, raftkv_settings
@@ -16,7 +16,7 @@ __all__ = ["raftkv_node", "raftkv_settings"]
 
 def survives_checks(claim, lock_holder: Mock) -> bool:
     """Waits until the supervisor has checked the claim several times, or has stopped checking."""
-    supervisor = Supervisor((), Mock(lock_holder=lock_holder), ttl_s=0.01, stop_children=False)
+    supervisor = CommandSupervisor((), Mock(lock_holder=lock_holder), ttl_s=0.01, stop_children=False)
     others = set(threading.enumerate())
     with supervisor.watching(claim) as is_held:
         checkers = [each for each in set(threading.enumerate()) - others if "check_holder" in each.name]

@@ -13,7 +13,12 @@ import click
 
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import with_client
-from cluster.commands.coordination.supervisor import KEY_DELETED, POLL_INTERVAL_S, STOP_SIGNALS, Supervisor
+from cluster.commands.coordination.supervisor import (
+    KEY_DELETED,
+    POLL_INTERVAL_S,
+    STOP_SIGNALS,
+    CommandSupervisor,
+)
 from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_code_for_signal,
@@ -81,7 +86,7 @@ def lock(
         hint = "To list lock holders and waiters, run `raftkv locks`, or `raftkv kv list NAME/`"
         click.echo(f"raftkv: taking the lock {name!r}. {hint}", err=True)
     claim = asynchronous_of(client).lock(name, ttl_s=ttl_s, wait_s=wait_s)
-    supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
+    supervisor = CommandSupervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
     with _signals_while_waiting(command, is_service=retry_forever):
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
@@ -126,7 +131,7 @@ def elect(
         print_text(leader)
         return
     claim = asynchronous_of(client).election(name, value, ttl_s=ttl_s, wait_s=wait_s)
-    supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
+    supervisor = CommandSupervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
     with _signals_while_waiting(command, is_service=True):
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
@@ -152,7 +157,12 @@ def _signals_while_waiting(command: tuple[str, ...], *, is_service: bool) -> Ite
 
 
 def _hold(
-    client: SyncClient, claim: Lock, supervisor: Supervisor, wait_s: float | None, *, retry_forever: bool
+    client: SyncClient,
+    claim: Lock,
+    supervisor: CommandSupervisor,
+    wait_s: float | None,
+    *,
+    retry_forever: bool,
 ) -> int:
     """Runs the command under the lock and returns its exit code, or EXIT_UNKNOWN if the lock was lost."""
     if retry_forever and wait_s is not None:
@@ -197,7 +207,7 @@ def _revoke_previous_lease(client: SyncClient, claim: Lock) -> None:
                     raise
 
 
-def _run(supervisor: Supervisor, claim: Lock) -> int | None:
+def _run(supervisor: CommandSupervisor, claim: Lock) -> int | None:
     code = supervisor.run(claim, {"RAFTKV_LOCK": claim.name, "RAFTKV_LOCK_TOKEN": str(claim.token)})
     if code is not None and code < 0:
         code = exit_code_for_signal(-code)
@@ -206,7 +216,7 @@ def _run(supervisor: Supervisor, claim: Lock) -> int | None:
     return code
 
 
-def _wait_for_interrupt(supervisor: Supervisor, claim: Lock) -> int | None:
+def _wait_for_interrupt(supervisor: CommandSupervisor, claim: Lock) -> int | None:
     """Returns 0 after Ctrl-C, or None if the lock is lost."""
     with suppress(KeyboardInterrupt), supervisor.watching(claim) as is_held:
         click.echo(f"{claim.name} is held with token {claim.token}; Ctrl-C releases it")

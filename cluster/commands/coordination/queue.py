@@ -15,7 +15,7 @@ from click.core import ParameterSource
 from cluster.commands.arguments import Duration, Number
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.connection import with_client
-from cluster.commands.coordination.supervisor import KEY_DELETED, CommandNotStarted, Supervisor
+from cluster.commands.coordination.supervisor import KEY_DELETED, CommandNotStarted, CommandSupervisor
 from cluster.commands.coordination.user_command import (
     RunsUserCommand,
     exit_on_signal,
@@ -129,7 +129,7 @@ def work(
         raise click.UsageError("specify a COMMAND after --")
     if which(command[0]) is None:  # Otherwise a missing command would go unnoticed until a job arrives.
         raise click.UsageError(f"{command[0]}: no such command")
-    supervisor = Supervisor(command, client, ttl_s=ttl_s, stop_children=stop_children, is_worker=True)
+    supervisor = CommandSupervisor(command, client, ttl_s=ttl_s, stop_children=stop_children, is_worker=True)
     jobs = client.queue(
         name,
         ttl_s=ttl_s,
@@ -154,7 +154,7 @@ def work(
             _exit_if_signaled(supervisor)
 
 
-def _exit_if_signaled(supervisor: Supervisor) -> None:
+def _exit_if_signaled(supervisor: CommandSupervisor) -> None:
     if signal.SIGINT in supervisor.signals:
         raise KeyboardInterrupt
     if supervisor.signals:
@@ -169,7 +169,7 @@ def _attempts_max(attempts: int) -> int | None:
     return None if attempts == 0 else attempts
 
 
-def _run(supervisor: Supervisor, job: Job) -> None:
+def _run(supervisor: CommandSupervisor, job: Job) -> None:
     """Raises CommandFailed unless the command succeeds. That makes `take` count a failed attempt."""
     if "\0" in str(job.id):
         raise CommandFailed("its name contains a NUL character, which no environment variable can hold")

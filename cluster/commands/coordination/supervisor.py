@@ -73,7 +73,7 @@ class CommandNotStarted(click.UsageError):
     """The command could not be executed."""
 
 
-class Supervisor:
+class CommandSupervisor:
     """Runs a command, once for each claim. `signals` lists the signals that arrived during the latest run,
     and `was_interrupted` says whether one of them ended it. Create it before the client makes a claim."""
 

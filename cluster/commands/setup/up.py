@@ -48,7 +48,7 @@ from cluster.local.supervisor import (
     RESTART_DELAYS_SECONDS,
     STUCK_SECONDS,
     Announcer,
-    Supervisor,
+    NodeSupervisor,
     end_of_log,
     report,
 )
@@ -333,7 +333,9 @@ def _run_cluster(
             _renew_certificates(local.tls_dir)
         _warn_of_other_cluster(local)
         brief = options.detach or sys.stdout.isatty()
-        supervisor = Supervisor(local, values_in_store=options.values_in_store, brief=brief, caller=caller)
+        supervisor = NodeSupervisor(
+            local, values_in_store=options.values_in_store, brief=brief, caller=caller
+        )
         code = supervisor.run(on_ready=on_ready)
         notices.show("backup_incomplete")
     return code
