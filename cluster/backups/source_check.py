@@ -67,7 +67,11 @@ class SourceCheck:
             self._add_unchecked(f"the cluster has moved to {moved_to}: restore from that backup store")
         membership = own.last_membership()
         stores = None if membership is None else membership.stores
-        urls = (self._url, new_url, *policy.other_stores)
+        urls = [url for url in (self._url, new_url, *policy.other_stores) if url]
+        # This machine's Ceph settings complete a recorded URL. One of S3 may belong to any provider.
+        primary = "" if stores is None else stores.primary.url
+        if primary.startswith("rados:") and primary not in map(location_of, urls):
+            urls.append(primary)
         missed = search_stores(own.cluster, stores, urls, open_store, compare)
         if stores is None or not self._wants_newest:
             return

@@ -6,7 +6,7 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from cluster.backups import source_check
+from cluster.backups import restore, source_check
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.model import StoreIdentity
 from raftkv.raft.membership import encode_membership
@@ -18,12 +18,12 @@ from tests.unit.snapshot_samples import MEMBERSHIP
 class Site:
     """The store, a download and a copy of the store's files all end at entry 4. Entry 5 is a no-op."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, url=None):
         self.source, self.numbers = (
             Source(directory, bucket=DirectoryBucket(directory / "store")),
             itertools.count(),
         )
-        store = StoreIdentity(self.source.store.url, self.source.store.id())
+        store = StoreIdentity(url or self.source.store.url, self.source.store.id())
         self.source.log[3] = (TERM, encode_membership(replace(MEMBERSHIP, store=store)))
         self.newest = self.source.archive(4)
         assert run("backup", "download", "latest", "download", "--from=store").exit_code == 0
@@ -91,3 +91,15 @@ def test_damage_in_the_clusters_store_does_not_prevent_a_restore_from_elsewhere(
     site.source.publish(9)
     next(tmp_path.glob("store/objects/*.manifest")).unlink()
     assert "could not be compared" in site.restore("download", "--strict", "--snapshots=store")
+
+
+@pytest.mark.parametrize(("url", "code"), [("rados://raftkv/prod", 2), ("s3://raftkv/prod", 0)])
+def test_a_recorded_pool_is_tried_but_not_a_bucket_of_an_unknown_provider(tmp_path, monkeypatch, url, code):
+    monkeypatch.chdir(tmp_path)
+    site = Site(tmp_path, url)
+    site.write(9)
+    monkeypatch.setattr(
+        restore, "open_bucket", lambda at, *_: site.source.bucket if at == url else DirectoryBucket.at(at)
+    )
+    assert url in site.restore("download", "--strict", code=code)
+    site.restore("download", "--strict", f"--snapshots={url}", code=2)
