@@ -553,9 +553,7 @@ def error_response(request: Request, error: Exception) -> Response:
     audit_denial(request, error)
     leader_url = request.service.leadership.leader_url
     body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)
-    # Behind a load balancer, a retry reaches another node only on a new connection.
-    is_cut_off = body.status == 503 and not request.service.consensus.expects_leader
-    close = is_cut_off or isinstance(error, Draining)
+    close = isinstance(error, Draining)
     return Response(body.status, encode_json(body), PROBLEM, problem_headers(error), close=close)
 
 

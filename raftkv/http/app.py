@@ -64,7 +64,7 @@ log = logging.getLogger("raftkv.http")
 
 OPS_CONNECTIONS_MAX = 16  # the connections reserved for probes and metrics, beyond --connections-max
 TIMEOUT_CHECK_S = 1.0  # the interval between checks of all connections; 10,000 of them take 2 ms
-UNREADY_CHECKS = 3  # A node sheds its clients after this many checks, which outlast an ordinary election.
+SHED_CHECKS = 3  # A node sheds its clients after this many checks, which outlast an ordinary election.
 # A client that is silent this long probably has no request in transit, since most round trips are shorter.
 SILENCE_S = 0.1
 DRAIN_POLL_S = 0.01  # the interval between checks for in-flight requests during shutdown
@@ -86,10 +86,10 @@ class ApiServer:
 
     __slots__ = (  # Connections use several of these for each request.
         "__dict__",
+        "_failed_checks",
         "_snapshot_operations",
         "_tasks",
         "_timeout_check",
-        "_unready_checks",
         "access_control",
         "accounting",
         "bytes_received",
@@ -189,7 +189,7 @@ class ApiServer:
         self.flusher = Flusher()
         self._tasks: set[asyncio.Task[None]] = set()  # those from `_spawn` that still run
         self._timeout_check: asyncio.TimerHandle | None = None  # the next `check_timeouts`, once it is open
-        self._unready_checks = 0  # the consecutive checks at which the node could not serve
+        self._failed_checks = 0  # the consecutive checks at which the node could not serve
 
         # Connections update these directly, since a method would cost each request a call.
         self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
@@ -408,16 +408,17 @@ class ApiServer:
         self._timeout_check = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self.check_timeouts)
         for connection in list(self.connections):
             connection.check_timeouts(now)
-        self._shed_clients_if_unready()
+        self._shed_stranded_clients()
 
-    def _shed_clients_if_unready(self) -> None:
+    def _shed_stranded_clients(self) -> None:
         """Asks clients to reconnect while this node can't serve them, for example during a partition.
 
         A load balancer that has noticed only redirects new connections. The request is repeated every few
-        seconds rather than in every response, so that stale reads stay cheap if the whole cluster is down."""
-        self._unready_checks = 0 if self.service.consensus.can_serve else self._unready_checks + 1
-        if self._unready_checks == UNREADY_CHECKS:
-            self._unready_checks = 0
+        seconds rather than in every response, or an outage of the whole cluster would cost a TLS handshake
+        for each request."""
+        self._failed_checks = 0 if self.service.consensus.can_serve else self._failed_checks + 1
+        if self._failed_checks == SHED_CHECKS:
+            self._failed_checks = 0
             for connection in list(self.connections):
                 connection.leave()
 

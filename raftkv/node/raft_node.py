@@ -594,10 +594,13 @@ class RaftNode:
 
     @property
     def can_serve(self) -> bool:
-        if self.engine is None or self._why_not_ready():
+        engine = self.engine
+        if engine is None:
             return False
-        core = self.engine.core
-        return core.is_leader or core.leader in core.connected
+        core = engine.core
+        is_stalled = engine.syncs.why_stalled() or engine.catch_up.why_stalled()
+        # Hearing from the leader is not enough, because a firewall may block only the other direction.
+        return core.is_leader or (core.leader in core.connected and not is_stalled)
 
     @property
     def keeps_up(self) -> bool:

@@ -156,7 +156,11 @@ class Consensus(Protocol):
 
     @property
     def can_serve(self) -> bool:
-        """Whether this node is ready, and can send to its leader. A firewall may block one direction."""
+        """Whether requests on an open connection can succeed: this node leads, or it reaches its leader and
+        can store what that sends.
+
+        This is not readiness, which says where new connections should go. A node that is draining, or whose
+        certificate has expired, is not ready but still serves the clients that it has."""
         ...
 
     @property

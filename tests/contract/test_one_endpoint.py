@@ -48,9 +48,15 @@ def stream(revision: int, tail: bytes = b"", *, silent: bool = False) -> Raw:
     return Raw(head + b'{"revision": %d, "ready": true}\n' % revision + tail, silent)
 
 
-async def test_a_node_that_is_cut_off_closes_after_the_last_pipelined_response(node: Node) -> None:
+async def test_a_node_that_is_cut_off_closes_periodically_and_not_after_each_error(node: Node) -> None:
+    node.api._timeout_check.cancel()
     node.consensus.follow(None, None)
     async with node.http.connect() as connection:
+        connection.send(request("PUT", "/v1/kv/k", body=b"v"))
+        reply = await connection.reply()
+        assert (reply.status, reply.headers.get("connection")) == (503, None)
+        for _ in range(app.SHED_CHECKS):
+            node.api.check_timeouts()
         connection.send(request("PUT", "/v1/kv/k", body=b"v") * 2)
         replies = [await connection.reply() for _ in range(2)]
         assert [reply.status for reply in replies] == [503, 503]
@@ -59,13 +65,13 @@ async def test_a_node_that_is_cut_off_closes_after_the_last_pipelined_response(n
 
 
 @pytest.mark.parametrize("is_ready", [True, False])
-async def test_only_a_node_that_stays_unready_asks_its_clients_to_reconnect(node: Node, is_ready) -> None:
+async def test_only_a_node_that_stays_cut_off_asks_its_clients_to_reconnect(node: Node, is_ready) -> None:
     read = request("GET", "/v1/kv?consistency=stale")
     async with node.http.connect() as plain, h2.Client("127.0.0.1", node.api.port) as grpc:
         plain.send(read)
         await plain.reply()
         await grpc.grpc("/unknown")
-        for check in range(2 * app.UNREADY_CHECKS if is_ready else app.UNREADY_CHECKS):
+        for check in range(2 * app.SHED_CHECKS if is_ready else app.SHED_CHECKS):
             node.consensus.ready = is_ready and check % 2 == 1  # Brief elections don't add up.
             node.api.check_timeouts()
         plain.send(read)
@@ -80,7 +86,7 @@ async def test_only_a_node_that_stays_unready_asks_its_clients_to_reconnect(node
 async def test_a_ready_node_keeps_its_clients_before_its_first_read(node: Node, monkeypatch) -> None:
     monkeypatch.setattr(type(node.consensus), "keeps_up", False)
     async with node.http.connect() as connection:
-        for _ in range(app.UNREADY_CHECKS + 1):
+        for _ in range(app.SHED_CHECKS + 1):
             connection.send(request("PUT", "/v1/kv/k", body=b"v"))
             assert "connection" not in (await connection.reply()).headers
             node.api.check_timeouts()
@@ -92,7 +98,7 @@ async def test_a_node_that_has_recovered_drops_no_pipelined_write(node: Node) ->
         connection.send(write)
         await connection.reply()
         node.consensus.ready = False
-        for _ in range(app.UNREADY_CHECKS):
+        for _ in range(app.SHED_CHECKS):
             node.api.check_timeouts()
         node.consensus.ready = True
         connection.send(write * count)

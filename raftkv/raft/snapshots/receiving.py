@@ -122,6 +122,10 @@ class CatchUp:
         """Returns "" unless this node is fetching a snapshot, or still lacks one that it failed to fetch."""
         if self._fetch is not None:
             return "the node is catching up through a snapshot"
+        return self.why_stalled()
+
+    def why_stalled(self) -> str:
+        """Returns "" unless this node still lacks a snapshot that it failed to fetch or store."""
         failure = self._failure
         if failure is not None and failure.log_index > self._core.commit_index and not self._core.is_leader:
             return f"the node needs a snapshot to catch up, and its last attempt failed: {failure.cause}"
