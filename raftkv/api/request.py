@@ -525,6 +525,11 @@ class Request:
         body = self.body_reader
         return self.base_deadline if body is None else Deadline(self.base_deadline + body.waited_s)
 
+    @property
+    def asks_to_wait(self) -> bool:
+        """Whether this is a long poll, or has some of its `wait` left, which extends the deadline."""
+        return "after" in self.query or self.timeout_s < self.base_deadline - monotonic() < inf
+
     def start_timeout(self, seconds: float) -> None:
         self.timeout_s = seconds
         self.base_deadline = Deadline(min(self.base_deadline, monotonic() + seconds))

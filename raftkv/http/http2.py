@@ -19,6 +19,16 @@ Every connection shares the event loop with Raft's heartbeats, so what a client 
   **credit**, and the connection ends when none is left. A client gets `CONTROL_FRAMES_PER_SECOND`. It gets
   more for each response and each DATA frame, because honest clients react to those: grpc-go estimates
   bandwidth with a PING after every message, and resets the streams that it is done with.
+
+**Leaving.** GOAWAY asks a client to reconnect, and lets its open streams finish (§6.8). gRPC clients follow
+that, but httpx and Java 17 fail every request whose response the application has not yet received. A
+connection that has carried other requests than gRPC therefore leaves in steps:
+
+1. It ignores new streams from now on. Otherwise a busy connection would always owe a response.
+2. It sends the short responses that it owes. An ignored stream waits for those no longer than the default
+   timeout of a request.
+3. It gives the client `DELIVERY_S` to pass them on to the application.
+4. It sends GOAWAY, which tells the client that the ignored streams are safe to retry.
 """
 
 from __future__ import annotations
@@ -95,12 +105,14 @@ RAPID_RESET_S: Final = 0.1
 # silent for 30 s or more.
 KEEPALIVE_S: Final = 20.0
 PING_DELAY_S: Final = 0.01  # how long the acknowledgement of a PING may wait for a response to join
+DELIVERY_S = 0.25  # between the last response and GOAWAY; ignored streams are delayed by this much
 
 CONNECTION_WINDOW_BYTES: Final = 8 * STREAM_WINDOW_BYTES  # the receive window of the connection
 DEFAULT_WINDOW_BYTES: Final = 65_535  # the protocol's default window
 PRIORITY_BYTES: Final = 5  # a stream dependency and a weight
 GOAWAY_BYTES_MIN: Final = 8  # the last stream and an error code
 FRAME_SIZE_LIMIT: Final = (1 << 24) - 1  # the most that a client may announce (§6.5.2)
+_PING: Final = frames.frame(frames.PING, 0, 0, bytes(8))
 
 
 class State(IntEnum):  # An IntEnum hashes faster than a plain Enum.
@@ -157,11 +169,16 @@ class Http2Connection(StreamConnection):
     __slots__ = (
         "_announced",
         "_announced_max",
+        "_awaits_responses",
         "_block",
         "_block_bytes_max",
         "_blocks",
         "_control_credit",
         "_goaway_sent",
+        "_goaway_timer",
+        "_ignored_since",
+        "_is_grpc_only",
+        "_last_accepted",
         "_long_lived",
         "_newest",
         "_ops",
@@ -185,6 +202,7 @@ class Http2Connection(StreamConnection):
         "_unparsed_since",
         "_unreported_bytes",
         "_waiting",
+        "_wakeups_left",
         "active_at",
         "certificate",
         "initial_send_window",
@@ -240,7 +258,14 @@ class Http2Connection(StreamConnection):
         # highest one is enforced, because the client may not have received a lower one yet.
         self._announced = FREE_CALLS_MAX
         self._announced_max = FREE_CALLS_MAX
-        # Once set, it stays set, and new streams are ignored (§6.8).
+
+        # The steps of leaving.
+        self._is_grpc_only = True
+        self._last_accepted = frames.STREAM_MAX  # Step 1 lowers it. Streams with higher numbers are ignored.
+        self._ignored_since: float | None = None  # when the first of those arrived
+        self._awaits_responses = False  # during step 2
+        self._goaway_timer: Any = None  # during step 3; uvloop has its own type of timer
+        self._wakeups_left = 0  # see `_wake_reader`
         self._goaway_sent = False
 
         # The send window of the connection, and the one that each new stream starts with, in bytes (§6.9).
@@ -377,7 +402,7 @@ class Http2Connection(StreamConnection):
             self.give_back(size)  # Even a discarded frame counts against the connection's window (§6.9).
             if not stream_id or stream_id > self._newest:
                 raise Http2Error(PROTOCOL_ERROR, "a DATA frame arrived before the request's headers")
-            if stream_id not in self._recently_reset:
+            if not self._is_ignored(stream_id):
                 raise Http2Error(STREAM_CLOSED, "the stream has ended", stream_id)
             return
         stream.receive_window -= size
@@ -435,14 +460,18 @@ class Http2Connection(StreamConnection):
         self._newest = stream_id
         # Even an ignored block is decoded, because it updates HPACK's table.
         request = self._blocks.request(block, stream_id)
-        if self._goaway_sent:
-            self._recently_reset.append(stream_id)  # GOAWAY told the client that it is not processed.
-        else:
+        if stream_id <= self._last_accepted:
             self._open_stream(stream_id, request, ends=ends)
+        elif self._ignored_since is None:
+            self._ignored_since = self.active_at
+
+    def _is_ignored(self, stream_id: int) -> bool:
+        """Whether the client may not know yet that this stream is closed."""
+        return self._last_accepted < stream_id <= self._newest or stream_id in self._recently_reset
 
     def _on_trailers(self, stream_id: int, block: bytes, *, ends: bool) -> None:
         stream = self._streams.get(stream_id)
-        if stream is None and stream_id not in self._recently_reset:
+        if stream is None and not self._is_ignored(stream_id):
             ended = stream_id in self._recently_ended
             raise Http2Error(STREAM_CLOSED if ended else PROTOCOL_ERROR, "this stream can't be opened")
         fields = self._blocks.trailers(block)
@@ -489,7 +518,9 @@ class Http2Connection(StreamConnection):
                 raise Http2Error(PROTOCOL_ERROR, "a PING frame is on a stream")
             if len(payload) != 8:
                 raise Http2Error(FRAME_SIZE_ERROR, "a PING frame has the wrong size")
-            if not flags & frames.ACK:
+            if flags & frames.ACK:
+                self._wake_reader()
+            else:
                 self._acknowledge_ping(payload)
         elif kind == frames.SETTINGS:
             self._on_settings(flags, stream_id, payload)
@@ -499,7 +530,7 @@ class Http2Connection(StreamConnection):
             _check_priority(stream_id, payload)
         elif kind == frames.GOAWAY:
             _check_goaway(stream_id, payload)
-            self.leave()
+            self._send_goaway()
         elif kind == frames.PUSH_PROMISE:
             raise Http2Error(PROTOCOL_ERROR, "a client can't push")
 
@@ -588,6 +619,7 @@ class Http2Connection(StreamConnection):
 
     def _open_http(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
         streams = self._streams
+        self._is_grpc_only = False
         if len(streams) >= self._announced_max:
             raise Http2Error(REFUSED_STREAM, f"{len(streams)} streams are open already", number)
         streams[number] = stream = RequestStream(self, number, request, self._server)
@@ -744,10 +776,12 @@ class Http2Connection(StreamConnection):
         self._out += frames
 
     def flush(self) -> None:
-        """Writes the queued frames. If the server is closing, GOAWAY follows the last response, because
-        some clients, such as the Python package `h2`, accept none after it. The connection stays open for
-        now: a request that is on its way would cause a reset, which could overtake the GOAWAY."""
-        if self._server.phase is RETIRED and self._newest > 0 and self._has_no_requests:
+        """Writes the queued frames. If the server is closing, the connection leaves after its last response.
+        It stays open for now: a request that is on its way would cause a reset, which could overtake the
+        GOAWAY."""
+        if self._awaits_responses:
+            self._schedule_goaway()
+        elif self._server.phase is RETIRED and self._newest > 0 and self._has_no_requests:
             self.leave()
         if self._out:
             if self._ping_acks:
@@ -808,7 +842,10 @@ class Http2Connection(StreamConnection):
         else:
             self._check_silence(now)
         if self._server.phase is RETIRED:
-            self.leave()  # Send GOAWAY without waiting for the last response, since some streams never end.
+            self.leave()  # Don't wait for the last response, since some streams never end.
+        ignored_s = 0.0 if self._ignored_since is None else now - self._ignored_since
+        if ignored_s > self._server.limits.timeout_seconds + DELIVERY_S:
+            self._send_goaway()
         self._check_streams(now)
 
     def _check_silence(self, now: float) -> None:
@@ -817,9 +854,9 @@ class Http2Connection(StreamConnection):
             if self._goaway_sent:
                 self._close()
             elif is_silent:
-                self.leave()  # Only the next check closes it, since a request may be on its way.
+                self._send_goaway()  # Only the next check closes it, since a request may be on its way.
         elif is_silent or now - self.active_at > KEEPALIVE_S:
-            self.send(frames.frame(frames.PING, 0, 0, bytes(8)))  # also detects a client that has vanished
+            self.send(_PING)  # also detects a client that has vanished
 
     def _check_streams(self, now: float) -> None:
         for stream in list(self._streams.values()):
@@ -853,6 +890,7 @@ class Http2Connection(StreamConnection):
     def evict(self) -> bool:
         """Evicts the connection in favor of another client."""
         if self._has_no_requests and self._stalled is None:
+            self._send_goaway()
             self.close_if_idle()
             asyncio.get_running_loop().call_later(EVICTION_S, self._transport.abort)
         else:
@@ -860,20 +898,61 @@ class Http2Connection(StreamConnection):
         return True
 
     def leave(self) -> None:
-        """Sends GOAWAY. Open streams continue."""
+        """Asks the client to reconnect, in the steps that the module describes. Open streams continue."""
+        if self._is_grpc_only:
+            self._send_goaway()
+        elif self._last_accepted > self._newest:
+            self._last_accepted = self._newest
+            self._awaits_responses = True
+            self._schedule_goaway()
+
+    def _schedule_goaway(self) -> None:
+        """Goes from step 2 to step 3, unless a short response is still owed."""
+        for stream in self._streams.values():
+            if isinstance(stream, RequestStream) and stream.owes_short_response:
+                return
+        self._awaits_responses = False
+        silent_s = 0.0 if self._out else monotonic() - self.active_at
+        delay_s = max(0.0, DELIVERY_S - silent_s)
+        self._goaway_timer = asyncio.get_running_loop().call_later(delay_s, self._send_goaway)
+        self._wakeups_left = min(self._newest - self._last_accepted, FREE_CALLS_MAX)  # two per ignored stream
+        self._wake_reader()
+
+    def _wake_reader(self) -> None:
+        """Sends the next PING of step 3.
+
+        In httpcore 1.0 (`_receive_events`), concurrent requests take turns to block on the socket. One whose
+        response has arrived can be queued behind ignored ones, and each of those yields only to a frame."""
+        if self._wakeups_left > 0:
+            self._wakeups_left -= 1
+            self._control_credit += 1  # for the acknowledgement
+            self.send(_PING)
+
+    def _send_goaway(self) -> None:
         if not self._goaway_sent:
             self._goaway_sent = True
-            self.send(frames.goaway(self._newest, NO_ERROR, ""))
+            self._skip_to_goaway()
+            self.send(frames.goaway(self._last_accepted, NO_ERROR, ""))
+
+    def _skip_to_goaway(self) -> None:
+        """Accepts no more streams, and ends the waits of steps 2 and 3."""
+        self._last_accepted = min(self._last_accepted, self._newest)
+        self._awaits_responses = False
+        self._wakeups_left = 0
+        if self._goaway_timer is not None:
+            self._goaway_timer.cancel()
+            self._goaway_timer = None
 
     def close_if_idle(self) -> None:
         if self._has_no_requests and self._state is not CLOSED:
             self.leave()
-            self._close()
+            if self._goaway_sent:
+                self._close()
 
     def _fail(self, error: Http2Error) -> None:
         """Sends GOAWAY for a connection error, and closes the connection."""
         self._ping_acks = b""  # Nothing may follow this GOAWAY.
-        self.send(frames.goaway(self._newest, error.code, str(error)))
+        self.send(frames.goaway(min(self._last_accepted, self._newest), error.code, str(error)))
         self._close()
 
     def _close(self) -> None:
@@ -884,6 +963,9 @@ class Http2Connection(StreamConnection):
         self._stalled = Stall()
 
     def abort(self) -> None:
+        if self._ignored_since is not None and not self._goaway_sent and not self._transport.is_closing():
+            # Without this, the outcome of the ignored requests would be unknown to their client.
+            self._transport.write(frames.goaway(self._last_accepted, NO_ERROR, ""))
         self._transport.abort()
 
     def drop(self) -> None:
@@ -910,6 +992,7 @@ class Http2Connection(StreamConnection):
         """Ends all streams. Frames that are queued already can still be flushed."""
         self._unparsed = b""
         self._enter(CLOSED)
+        self._skip_to_goaway()
         for stream in list(self._streams.values()):
             stream.lose()
         self._streams.clear()

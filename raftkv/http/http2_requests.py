@@ -17,12 +17,12 @@ from raftkv.access.caller import ANYONE
 from raftkv.api.request import Request, Streamed
 from raftkv.budget import STREAM
 from raftkv.errors import Overloaded, RaftkvError
-from raftkv.http.connection import Server, send_streamed
+from raftkv.http.connection import RETIRED, Server, send_streamed
 from raftkv.http.http2_transport import StreamTransport
 from raftkv.wire.body import Body, overload_error
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Http2Error, header_frames
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
-from raftkv.wire.http2.streams import Stream, StreamConnection
+from raftkv.wire.http2.streams import OPEN, Stream, StreamConnection
 from raftkv.wire.request_head import NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
 from raftkv.wire.responses import Response, fields_of, streamed_fields_of
 
@@ -87,14 +87,21 @@ class RequestStream(Stream):
             # reference cycle.
             request.body_reader = request.head.rejection = None
 
+    @property
+    def owes_short_response(self) -> bool:
+        """Whether the response is incomplete, and is neither a download nor waiting for another client."""
+        request = self._request
+        if request is None:
+            return False
+        if self.state is OPEN:
+            return request.endpoint.effect == "write"  # A batch streams the outcomes of its writes.
+        return not request.asks_to_wait or self.server.phase is RETIRED  # Retiring ends every wait.
+
     def responded(self, request: Request) -> None:
         response = request.response
         if self._request is None or response is None:
             return  # the client is gone
         self.server.pipeline.measure(request, response, monotonic())
-        # Some clients accept no response after GOAWAY, so a node that keeps running sends it later.
-        if response.close and self.server.pipeline.service.retiring:
-            self.link.leave()
         if response.body and response.status != 304 and request.method != "HEAD":
             self._begin(request, response, response.fields or fields_of(response), ends=False)
             self.send(response.body, last=True)

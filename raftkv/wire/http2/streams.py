@@ -99,10 +99,6 @@ class StreamConnection(Protocol):
         """Called when one of the streams has been authenticated."""
         ...
 
-    def leave(self) -> None:
-        """Tells the client to send further requests elsewhere."""
-        ...
-
     def reset(self, number: int, code: int) -> None:
         """Sends RST_STREAM with this error code."""
         ...
