@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Collection
+from collections.abc import Callable
 from mmap import mmap
 from pathlib import Path
 
-from cluster.formats.records import Omitted, Unusable, Warn
+from cluster.formats.records import Omitted, SuspectValue, Unchecked, Warn
 from raftkv.client.encoding import key_text
 
 GIT_TIMEOUT_S = 60.0
@@ -40,36 +40,28 @@ def placeholder_problem(data: bytes | bytearray | mmap) -> str | None:
     return None
 
 
-def has_conflict(data: bytes | mmap) -> bool:
-    """Requires all three markers, in order and of one length, since each alone is a common decoration. A
-    conflict that begins in a Markdown code block is taken for an example."""
+def conflicts(data: bytes | mmap) -> set[bytes]:
+    """Returns the first line of each conflict. That takes all three markers, in order and of one length,
+    since each alone is a common decoration. One that begins in a Markdown code block counts as an example."""
+    found: set[bytes] = set()
     if b"\0" in data[:BINARY_PROBE_BYTES] or data.find(b"<<<<<<< ") < 0:
-        return False
+        return found
     expected: list[bytes] = []
+    openings: list[bytes] = []  # A conflict may begin within another one.
     is_example = False
     for line in _MARKER.finditer(data):
         marker = line[1] or line[2]
         if not marker:
             is_example = not is_example
         elif marker.startswith(b"<") and not is_example:
+            openings.append(line[0].rstrip())
             expected = [b"=" * len(marker), b">" * len(marker)]
         elif expected == [marker]:
-            return True
+            found.update(openings)
+            expected, openings = [], []
         elif expected[:1] == [marker]:
             del expected[0]
-    return False
-
-
-def filtered_files(root: Path, paths: Collection[Path]) -> set[Path]:
-    """Returns the paths whose real content comes from a Git filter, such as that of LFS or git-crypt."""
-    if not paths:
-        return set()
-    fields = _git(root, "check-attr", "-z", "--stdin", "filter", stdin=b"\0".join(map(os.fsencode, paths)))
-    return {
-        Path(os.fsdecode(path))
-        for path, value in zip(fields[::3], fields[2::3], strict=True)
-        if value not in (b"unspecified", b"unset")
-    }
+    return found
 
 
 def is_submodule(folder: Path) -> bool:
@@ -83,20 +75,26 @@ def is_submodule(folder: Path) -> bool:
     return False
 
 
-def check_index(root: Path, warn: Warn) -> None:
+def check_index(root: Path, key_of: Callable[[str], str], warn: Warn) -> None:
     """Warns of the faults that only the Git index shows, such as a conflict in a binary file."""
-    for entry in _git(root, "ls-files", "--stage", "-t", "-z"):
+    for entry in _read_index(root, warn):
         fields, _, raw_name = entry.partition(b"\t")
         status, mode, _, stage = fields.split()
         name, path = key_text(raw_name), root / os.fsdecode(raw_name)
         if stage != b"0":
-            warn(Unusable(f"file {name!r} {CONFLICT} and run `git add`"))
+            problem = f"file {name!r} {CONFLICT} and run `git add`"
+            warn(SuspectValue(problem, key_of(name)))
+            warn(Omitted(problem, key_of(name)))  # The file may be missing, or have only one side's content.
         elif mode == _SUBMODULE_MODE and not any(path.glob("*")):
             warn(Omitted(f"{name!r} {UNFETCHED}", f"{name}/"))
         elif status == b"S" and not path.exists():
-            warn(Omitted(f"the sparse checkout omits {name!r}; run `git sparse-checkout disable`", name))
+            problem = f"the sparse checkout omits {name!r}; run `git sparse-checkout disable`"
+            warn(Omitted(problem, key_of(name)))
+            warn(Omitted(problem, f"{name}/"))  # It may be a link to a directory.
         elif mode == _LINK_MODE and not path.is_symlink() and _names_a_file(path):
-            warn(Unusable(f"the symbolic link {name!r} was checked out as text; set core.symlinks", name))
+            problem = f"the symbolic link {name!r} was checked out as text; set core.symlinks"
+            warn(SuspectValue(problem, key_of(name)))
+            warn(Omitted(problem, f"{name}/", is_common=True))
 
 
 def _names_a_file(path: Path) -> bool:
@@ -104,26 +102,23 @@ def _names_a_file(path: Path) -> bool:
     return bool(target) and os.path.exists(path.parent / target)
 
 
-def _git(root: Path, *arguments: str, stdin: bytes = b"") -> list[bytes]:
-    """Returns the null-terminated fields of a command's output, or none if Git can't run it in `root`."""
+def _read_index(root: Path, warn: Warn) -> list[bytes]:
     if not any(os.path.exists(folder / ".git") for folder in (root, *root.parents)):
         return []
     # A repository's own configuration could name any program as its file system monitor.
-    command = ["git", "-c", "core.fsmonitor=", *arguments]
+    command = ["git", "-c", "core.fsmonitor=", "ls-files", "--stage", "-t", "-z"]
     # In a Git hook, these variables may refer to another repository.
     inherited = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
     environment = {name: value for name, value in os.environ.items() if name not in inherited}
     environment["GIT_ALLOW_PROTOCOL"] = ""  # A partial clone must not fetch anything.
     try:
         listed = subprocess.run(
-            command,
-            input=stdin,
-            cwd=root,
-            env=environment,
-            capture_output=True,
-            check=True,
-            timeout=GIT_TIMEOUT_S,
+            command, input=b"", cwd=root, env=environment, capture_output=True, timeout=GIT_TIMEOUT_S
         )
-    except (OSError, subprocess.SubprocessError):
-        return []
-    return listed.stdout.split(b"\0")[:-1]
+        if listed.returncode == 0:
+            return listed.stdout.split(b"\0")[:-1]
+        cause = " ".join(listed.stderr.decode(errors="replace").split()) or f"exit code {listed.returncode}"
+    except (OSError, subprocess.TimeoutExpired) as error:
+        cause = str(error)
+    warn(Unchecked(f"Git could not check whether the checkout is complete ({cause})"))
+    return []

@@ -18,17 +18,7 @@ from dataclasses import dataclass
 from itertools import islice
 from textwrap import shorten
 
-from cluster.formats.records import (
-    Entry,
-    FormatError,
-    Omitted,
-    Record,
-    Unusable,
-    Warn,
-    as_text,
-    decode_base64,
-    put,
-)
+from cluster.formats.records import Entry, FormatError, Omitted, Record, Warn, as_text, decode_base64, put
 from cluster.formats.streams import DOCUMENT_BYTES_MAX
 from raftkv.client.encoding import key_bytes, key_text
 
@@ -132,15 +122,19 @@ def _check_titles(text: str, header: Header, warn: Warn) -> None:
             f"row {number} ({key!r}) is above the CSV header in line {header.line}, so it is not imported; "
             "move the header to the top, or remove the row"
         )
-        if (value or row.get("content_type") or re.fullmatch(r"\S+/\S+", key)) and not key.startswith("#"):
-            is_prose = " " in key or key.endswith(":") or value.startswith(" ")
-            is_wider = any(map(str.strip, cells[header.width :]))
-            is_set_off = not all(map(any, rows[number:]))
-            if is_prose or is_wider or is_set_off:
-                warn(warning)
-            else:
-                warn(Unusable(f"{warning}. If it is a title, add an empty line below it"))
-        warn(Omitted(warning, key.removeprefix("'") if header.is_exported else key))
+        has_data = (value or row.get("content_type") or re.fullmatch(r"\S+/\S+", key)) and key[0] != "#"
+        is_prose = " " in key or key.endswith(":") or value.startswith(" ")
+        is_wider = any(map(str.strip, cells[header.width :]))
+        is_set_off = not all(map(any, rows[number:]))
+        is_title = not has_data or is_prose or is_wider or is_set_off
+        if has_data and is_title:
+            warn(warning)
+        if header.is_exported:
+            key = key.removeprefix("'")
+        if row.get("encoding") == "base64-key":
+            key = key_text(decode_base64(key, f"the key in row {number}"))
+        advice = "" if is_title else ". If it is a title, add an empty line below it"
+        warn(Omitted(warning + advice, key, is_common=is_title))
 
 
 def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:

@@ -18,6 +18,8 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import cache
+from itertools import accumulate
 from pathlib import Path
 
 import msgspec
@@ -25,13 +27,12 @@ import msgspec
 from cluster.formats import checkout
 from cluster.formats.records import (
     FILE_BYTES_MAX,
-    EmptyFolder,
     Entry,
     FormatError,
-    IncompleteInput,
-    PossiblyStored,
+    Omitted,
     Record,
-    Unusable,
+    SuspectValue,
+    Unchecked,
     Warn,
     put,
 )
@@ -57,14 +58,30 @@ class _Original(msgspec.Struct):
     sha256: str = ""  # It is set if the stored value itself looks like a file of a broken checkout.
 
 
+class Manifests:
+    """The manifests below a directory, which may hold several exports. Each describes its own folder."""
+
+    def __init__(self, root: Path) -> None:
+        self._of_folder = cache(lambda folder: _read_manifest(root, folder + MANIFEST))
+
+    def original(self, name: str) -> _Original:
+        for folder in reversed(["", *accumulate(f"{part}/" for part in name.split("/")[:-1])]):
+            if found := self._of_folder(folder).get(name.removeprefix(folder)):
+                return msgspec.structs.replace(found, key=folder + found.key)
+        return _Original(name)
+
+    def key_of(self, name: str) -> str:
+        """Returns the key that depends on a file. For a manifest, that is its whole folder."""
+        return name.removesuffix(MANIFEST) if Path(name).name == MANIFEST else self.original(name).key
+
+
 def read(root: Path, warn: Warn) -> Iterator[Record]:
     """Reads one file at a time. Raises OSError or FormatError."""
     root = root.resolve()
-    manifest = _read_manifest(root / MANIFEST)
-    suspects: dict[Path, PossiblyStored] = {}
+    manifests = Manifests(root)
     for path in _files(root, folder=root, ancestors=(root,), warn=warn):
         name = key_text(os.fsencode(path.relative_to(root)))
-        original = manifest.get(name) or _Original(name)
+        original = manifests.original(name)
         location = f"file {name!r}"
         with path.open("rb") as file:
             # The import streams such a large file later.
@@ -75,16 +92,12 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
                 record = put(location, original.key, file.read(), original.content_type)
                 problem = _problem(record.operation["value"])
         if problem and _digest(path) != original.sha256:
-            suspects[path] = PossiblyStored(f"{location} {problem}", original.key)
+            warn(SuspectValue(f"{location} {problem}", original.key))
         yield record
-    # An export before 0.9.0 looks like any other directory, so only Git can prove that a file is not a value.
-    filtered = checkout.filtered_files(root, suspects)
-    for path, warning in suspects.items():
-        warn(Unusable(warning, warning.key) if path in filtered else warning)
 
 
 def _problem(data: bytes | mmap.mmap) -> str | None:
-    return checkout.CONFLICT if checkout.has_conflict(data) else checkout.placeholder_problem(data)
+    return checkout.CONFLICT if checkout.conflicts(data) else checkout.placeholder_problem(data)
 
 
 def _file_problem(path: Path) -> str | None:
@@ -103,15 +116,16 @@ def _digest(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _read_manifest(path: Path) -> dict[str, _Original]:
-    if path.is_symlink():
-        raise FormatError(f"{MANIFEST} must not be a symbolic link")
+def _read_manifest(root: Path, name: str) -> dict[str, _Original]:
+    path = Path(os.path.realpath(root / os.fsdecode(key_bytes(name))))
+    if not path.is_relative_to(root):
+        raise FormatError(f"{name} must not be a symbolic link that leaves the directory")
     try:
         return msgspec.convert(json.loads(read_text(path)), dict[str, _Original])
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return {}
     except (ValueError, msgspec.MsgspecError) as error:
-        raise FormatError(f"{MANIFEST} is damaged: {error}") from None
+        raise FormatError(f"{name} is damaged: {error}") from None
 
 
 def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) -> Iterator[Path]:
@@ -129,15 +143,16 @@ def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) ->
             raise FormatError(f"{name!r} is a broken or circular symbolic link")
         if path.is_dir():
             if all(_is_metadata(child.name) for child in path.iterdir()):
+                prefix = key_text(os.fsencode(name)) + "/"
                 if checkout.is_submodule(target):
-                    warn(Unusable(f"{name!r} {checkout.UNFETCHED}"))
-                else:
-                    warn(EmptyFolder(f"the directory {name!r} is empty", key_text(os.fsencode(name)) + "/"))
+                    warn(Omitted(f"{name!r} {checkout.UNFETCHED}", prefix))
+                else:  # Its files may have been removed on purpose, or be on a volume that is not mounted.
+                    warn(Unchecked(f"the directory {name!r} is empty", prefix, is_common=True))
             yield from _files(root, path, (*ancestors, target), warn)
         elif path.is_file():
             yield path
         else:
-            warn(IncompleteInput(f"skipped {name!r}, which is not a regular file"))
+            warn(Omitted(f"skipped {name!r}, which is not a regular file"))
 
 
 def _is_metadata(name: str) -> bool:

@@ -20,7 +20,7 @@ from cluster.formats import (
     toml_file,
     yaml_file,
 )
-from cluster.formats.records import Ambiguity, FormatError, PossiblyStored, Record, Unusable, Warn, unique
+from cluster.formats.records import Ambiguity, FormatError, Record, SuspectValue, Warn, unique
 from cluster.formats.streams import check_size
 from raftkv.client.encoding import bytes_of
 from raftkv.system.text_files import NotText, normalize_newlines
@@ -74,20 +74,12 @@ def read_document(
     for record in records:
         if record.key != record.key.strip():
             warn(f"the key {record.key!r} begins or ends with whitespace")
-    if checkout.has_conflict(text.encode()):
-        _warn_of_conflicts(text, records, warn)
+    if checkout.conflicts(text.encode()):  # Within a multiline value, a conflict is valid syntax.
+        for record in records:
+            if "<<<<<<<" in record.key or b"<<<<<<<" in bytes_of(record.operation.get("value", "")):
+                warn(SuspectValue(f"{record.location} {checkout.CONFLICT}", record.key))
     description = _describe(format, text, records, choices)
     return Document(records, description if encoding == "UTF-8" else f"{description}, encoded in {encoding}")
-
-
-def _warn_of_conflicts(text: str, records: list[Record], warn: Warn) -> None:
-    """A conflict within a multiline value is valid syntax. In an export, it may be the stored value."""
-    header = csv_file.find_header(text)
-    is_export = text.startswith(env_file.HEADER) or (header is not None and header.is_exported)
-    for record in records:
-        if "<<<<<<<" in record.key or b"<<<<<<<" in bytes_of(record.operation.get("value", "")):
-            warning = f"{record.location} {checkout.CONFLICT}"
-            warn((PossiblyStored if is_export else Unusable)(warning, record.key))
 
 
 def _describe(format: str, text: str, records: list[Record], choices: Choices) -> str:

@@ -17,7 +17,6 @@ import io
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
 
 from dotenv.parser import parse_stream
 
@@ -75,7 +74,10 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
         if binding.error or (binding.key is not None and binding.value is None):
             raise _not_an_assignment(line)
         if binding.key is None or binding.value is None:  # a comment
-            entries.append(_original_key(source, line))
+            if (key := _original_key(source, line)) is not None:
+                entries.append(key)
+            elif entries and _comments_out(source, entries[-1]):
+                entries.append(None)
             continue
         written = source.partition("=")[2].lstrip()
         if dialect_is_guessed:
@@ -91,32 +93,44 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
         warn(f'line {commented[0]}{others}: " #" begins a comment; quote the value if it is part of it')
 
 
+def _comments_out(comment: str, key: Record | str | None) -> bool:
+    return isinstance(key, str) and bool(re.match(rf"[#\s]+(export\s+)?{_variable_name(key)}\s*=", comment))
+
+
 def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Iterator[Record]:
-    """Each entry is a variable, the key in an export's comment, or None for any other comment.
+    """Each entry is a variable, the key in an export's comment, or None if its variable is commented out.
 
     Lines get deleted, inserted and sorted, so a comment belongs to the variable that its key converts to,
     wherever that is. Concatenated exports can repeat a name, so the closest comment above it is preferred.
+    Raises FormatError if a comment could also be meant for the variable below it.
     """
-    unused: dict[str, str] = {}  # Maps variable names to keys.
-    keys: dict[int, str] = {}  # Maps positions in `entries` to keys.
-    for position, entry in enumerate(entries):
-        if isinstance(entry, str):
-            unused[_variable_name(entry)] = entry
-        elif entry is not None and entry.key in unused:
-            keys[position] = unused.pop(entry.key)
-    names = {entry.key for entry in entries if isinstance(entry, Record)}
-    for position, (above, entry) in enumerate(pairwise([None, *entries])):
-        if not isinstance(entry, Record):
-            continue
-        key = keys.get(position, unused.get(entry.key))
-        if key is None and isinstance(above, str) and _variable_name(above) not in names:
-            warn(
-                Ambiguity(
-                    f"{entry.location}: the comment above {entry.key} is ignored, because it names the key "
-                    f"{above!r}; remove the comment, or name the variable {_variable_name(above)}"
-                )
+    variables = {at: entry for at, entry in enumerate(entries) if isinstance(entry, Record)}
+    keys = {at: entry for at, entry in enumerate(entries) if isinstance(entry, str)}
+    unused: dict[str, int] = {}  # Maps variable names to the positions of their comments.
+    comment_of: dict[int, int] = {}  # Maps the position of a variable to that of its comment.
+    for at in [*range(len(entries)), *variables]:  # The second round finds comments below their variables.
+        if at in keys:
+            unused[_variable_name(keys[at])] = at
+        elif at in variables and at not in comment_of and variables[at].key in unused:
+            comment_of[at] = unused.pop(variables[at].key)
+    used = set(comment_of.values())
+    mismatched = [at for at in variables if at - 1 in keys and comment_of.get(at) != at - 1]
+    are_swapped = {comment_of.get(at) for at in mismatched} == {at - 1 for at in mismatched}
+    for at in mismatched:
+        if are_swapped or not (at in comment_of or at - 1 in used):
+            variable, key = variables[at], keys[at - 1]
+            raise FormatError(
+                f"{variable.location}: the comment above {variable.key} names the key {key!r}; remove the "
+                f"comment, or name the variable {_variable_name(key)}"
             )
-        yield entry if key is None else put(entry.location, key, entry.operation["value"])
+    for name, at in unused.items():
+        warn(f"the key {keys[at]!r} is not imported, because its comment has no variable {name}")
+    for at, variable in variables.items():
+        yield (
+            put(variable.location, keys[comment_of[at]], variable.operation["value"])
+            if at in comment_of
+            else variable
+        )
 
 
 def _check_unambiguous(written: str, subject: str, warn: Warn) -> None:

@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from cluster.formats import other_stores
-from cluster.formats.records import Damaged, FormatError, Record, Unverified, Warn, decode_base64
+from cluster.formats.records import Damaged, FormatError, Record, Truncated, Unverified, Warn, decode_base64
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 from raftkv.system.phrases import counted, phrase
 
@@ -113,16 +113,14 @@ class Parser:
         return self._own_record(document, location)
 
     def finish(self) -> None:
-        """Call it at the end of the file, for the warnings that concern all of it. Raises Damaged."""
-        if self._requires_end_line:
-            raise Damaged(
-                "the export is truncated: it was made with --with-end, but has no end line; if it was edited "
-                f"on purpose, append the line {_UNCHECKED_END}"
-            )
+        """Call it at the end of the file, for the warnings that concern all of it."""
         if self._keys_with_consul_flags:
             keys = counted(self._keys_with_consul_flags, "key has", "keys have")
             self._warn(phrase("Consul's flags are not imported; ", keys, " some"))
-        if self._expects_end_line:
+        if self._requires_end_line:
+            problem = "the export is truncated or filtered: it was made with --with-end, but has no end line"
+            self._warn(Truncated(f"{problem}; if that is intended, append the line {_UNCHECKED_END}"))
+        elif self._expects_end_line:
             self._warn(
                 Unverified("the export was made without --with-end or is truncated, so it can't be verified")
             )

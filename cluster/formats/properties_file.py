@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 import javaproperties
 
 from cluster.formats.records import (
+    Ambiguity,
     Entry,
     FormatError,
-    IncompleteInput,
     Record,
     Warn,
     as_text,
@@ -35,7 +35,7 @@ def read(text: str, warn: Warn, document: str | None) -> Iterator[Record]:
             if isinstance(element, javaproperties.KeyValue):
                 documents[-1].append(put(f"line {line}", element.key, element.value))
                 if element.source.startswith("<<<<<<< "):
-                    warn(IncompleteInput(f"line {line} is the marker of an unresolved merge conflict"))
+                    warn(Ambiguity(f"line {line} is the marker of an unresolved merge conflict"))
                 if re.fullmatch(r'"[^"]*"', element.value):
                     warn(f"line {line}: as in Java, the quotes are part of the value of {element.key}")
             elif element.source.rstrip() in _DOCUMENT_STARTS:

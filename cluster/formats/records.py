@@ -36,12 +36,6 @@ class Ambiguity(str):
     __slots__ = ()
 
 
-class IncompleteInput(str):
-    """A warning that a part of the input is missing or unusable. `--prune` makes it an error."""
-
-    __slots__ = ()
-
-
 class Unverified(str):
     """A warning that the input has no checksum. Exports have none by default, so it is shown only with
     `--strict`, or with `--prune`, which deletes the keys that a truncated file lacks."""
@@ -49,33 +43,36 @@ class Unverified(str):
     __slots__ = ()
 
 
-class KeyWarning(str):
-    """A warning about one key, or about a folder if `key` ends with a slash. It stops a sync only if that
-    would change those keys. Without a `key`, it concerns the whole input."""
+class Doubt(str):
+    """A warning that the input may be incomplete or damaged. Its effect depends on the keys that it harms.
 
-    key: str | None
+    `key` is one key, a folder with its slash, or "" for all keys. A sign that `is_common` in correct input,
+    such as an empty directory, is reported only if it harms a key.
+    """
 
-    def __new__(cls, text: str, key: str | None = None) -> Self:
-        warning = super().__new__(cls, text)
-        warning.key = key
-        return warning
+    key: str
+    is_common: bool
 
-
-class Unusable(KeyWarning):
-    """The input does not hold the real data. A plain import fails too, unless `--partial` is given."""
-
-
-class PossiblyStored(Unusable):
-    """The input may be an export of a value that was stored like this. A plain import only warns."""
+    def __new__(cls, text: str, key: str = "", *, is_common: bool = False) -> Self:
+        doubt = super().__new__(cls, text)
+        doubt.key, doubt.is_common = key, is_common
+        return doubt
 
 
-class Omitted(KeyWarning):
-    """The input lacks the key, although its author has not removed it. Only a sync reports this."""
+class SuspectValue(Doubt):
+    """The key's value looks like a placeholder or a merge conflict."""
 
 
-class EmptyFolder(KeyWarning):
-    """The files may have been removed on purpose, or be on a volume that is not mounted. Only a sync reports
-    this, and fails only with `--strict`."""
+class Omitted(Doubt):
+    """The input seems to lack keys that its author has not removed."""
+
+
+class Truncated(Omitted):
+    """The end of the input is missing. If that stops the import, the error is `Damaged`."""
+
+
+class Unchecked(Doubt):
+    """There is no way to tell whether the input lacks keys."""
 
 
 class Record(NamedTuple):

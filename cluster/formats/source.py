@@ -90,7 +90,7 @@ def _read_directory(root: Path, warn: Warn) -> Source:
     long = sorted(
         (record for record in directory.read(root, warn) if record.file), key=_file_size, reverse=True
     )
-    checkout.check_index(root.resolve(), warn)
+    checkout.check_index(root.resolve(), directory.Manifests(root.resolve()).key_of, warn)
     keys = {record.key for record in long}
 
     def batches() -> Iterator[list[Record]]:

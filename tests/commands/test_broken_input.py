@@ -163,7 +163,8 @@ def test_a_placeholder_is_synced_only_once_it_is_stored(client, content, cause) 
     (export("dir") / "mode").write_text(content)
     assert_rejected(client, cause, "--prune")
     assert_rejected(client, cause, "--strict")
-    done = load()
+    assert_rejected(client, "--force")
+    done = load("--force")
     assert (done.returncode, cause in done.stderr) == (0, True)
     assert_in_sync()
     assert run_text("kv", "import", str(export("dir", "again")), "--strict").returncode == 0
@@ -175,6 +176,7 @@ def test_a_placeholder_is_synced_only_once_it_is_stored(client, content, cause) 
 def test_a_directory_export_without_digests_is_restored(client, content, script) -> None:
     (export("dir") / "mode").write_text(content)
     subprocess.run(["sh", "-ec", script], check=True)
+    client.delete("app/mode")
     done = load()
     assert (done.returncode, "file 'mode'" in done.stderr, values(client)["mode"]) == (0, True, content)
 
@@ -206,9 +208,6 @@ def test_similar_text_is_imported(client, content) -> None:
         ("env", f'mode="a\n{CONFLICT}"', "conflict"),
         ("toml", f'mode = """\n{CONFLICT}"""', "conflict"),
         ("csv", f'key,value\nmode,"a\n{CONFLICT}"', "conflict"),
-        ("csv", "api,1\nkey,value\nmode,x\n", "above the CSV header"),
-        ("csv", "Timeout,5\nkey,value\nmode,x\n", "above the CSV header"),
-        ("csv", "5432;db/port\nvalue;key\nx;mode\n", "above the CSV header"),
     ],
 )
 def test_a_broken_document_is_rejected(client, format, text, cause) -> None:
@@ -262,7 +261,10 @@ def test_an_empty_directory_is_an_error_if_it_is_a_submodule(client) -> None:
     [
         ("git update-index --skip-worktree in/mode; rm in/mode", "sparse checkout"),
         (f"git rm -rf in/db; git update-index --add --cacheinfo 160000,{'1' * 40},in/db", "submodule"),
-        (f"printf '100644 {'1' * 40} 2\\tin/logo\\n' | git update-index --index-info", "conflict"),
+        (
+            f"echo >in/mode; printf '100644 {'1' * 40} 2\\tin/mode\\n' | git update-index --index-info",
+            "conflict",
+        ),
         ("ln -sf db/host in/mode; git add .; rm in/mode; git -c core.symlinks=false checkout in", "symbolic"),
     ],
 )
@@ -290,7 +292,7 @@ def test_an_export_that_announces_its_end_must_have_one(client) -> None:
     ):
         Path("in").write_bytes(data)
         assert_rejected(client, "truncated", "--prune")
-        assert_rejected(client, "truncated")
+        assert_rejected(client, "truncated", "--strict")
     Path("in").write_text(first + '{"_end":true}\n')
     assert (load("--prune").returncode, values(client)) == (0, {"db/host": "db"})
 
@@ -309,7 +311,7 @@ def test_the_comment_of_an_env_export_applies_only_to_its_own_variable(client) -
         assert_in_sync("--format=env")
     Path("in").write_text(re.sub("DB_PORT.*\n", "", text))
     assert_rejected(client, "remove the comment", "--prune")
-    assert (load().returncode, values(client)) == (0, SETTINGS)
+    assert_rejected(client, "remove the comment")
     Path("in").write_text(text.replace("DB_PORT", "new=1\nDB_PORT"))
     assert (load("--prune").returncode, values(client)) == (0, SETTINGS | {"new": "1"})
 
@@ -318,7 +320,7 @@ def test_a_leftover_comment_does_not_apply_to_a_similar_variable(client) -> None
     file = export("env")
     file.write_text(re.sub("DB_HOST.*", "REDIS_HOST=cache", file.read_text()))
     assert_rejected(client, "remove the comment", "--prune")
-    assert (load().returncode, values(client)) == (0, SETTINGS | {"REDIS_HOST": "cache"})
+    assert_rejected(client, "remove the comment")
 
 
 def test_max_deletes_is_exact_and_ignores_leased_keys(client) -> None:

@@ -9,7 +9,8 @@ reverting.py    previews a plan and `writing.py` writes it, for both kinds of re
 watch.py        `raftkv watch`
 export.py       `kv export`
 import_.py      the options of `kv import`; `import_file.py`, `import_prune.py` and `import_etcd.py` do the
-                work. `import_dry_run.py` shows what would change, and `import_capacity.py` whether it fits
+                work. `import_dry_run.py` shows what would change, `import_capacity.py` whether it fits,
+                and `import_checks.py` whether damaged input would do harm
 
 `selection.py` and `retry_options.py` have shared options, and `key_completion.py` completes keys.
 """

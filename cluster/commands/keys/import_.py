@@ -63,8 +63,9 @@ Examples:
 @click.option(
     "--strict",
     is_flag=True,
-    help="Reject ambiguous input and suspicious deletions instead of printing a warning.",
+    help="Reject ambiguous or incomplete input and suspicious deletions instead of printing a warning.",
 )
+@click.option("--force", is_flag=True, help="Accept input that looks incomplete or damaged.")
 @click.option(
     "--prefix", help="Prefix to add to every key. With --from-etcd, copy only the keys with this prefix."
 )
@@ -104,6 +105,7 @@ def import_(
     document: str | None,
     partial: bool | None,
     strict: bool,
+    force: bool,
     prefix: str | None,
     prune: bool,
     max_deletes: int | None,
@@ -126,10 +128,13 @@ def import_(
     once, even if nodes fail during the import. Leases are not imported from files, so keys that had a TTL
     become permanent, and locks are no longer held.
 
+    Input that looks incomplete or damaged, such as a Git LFS pointer, is rejected if an existing key would be
+    deleted or overwritten as a result. Otherwise it causes a warning, or is rejected if you set --strict.
+
     With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
-    skipped. Empty, malformed, ambiguous or demonstrably incomplete input is rejected. Use --max-deletes and
-    --strict to guard against input that only looks valid. If another client writes one of the keys
-    concurrently, its write is kept and the command exits with code 4.
+    skipped. Empty or ambiguous input is rejected. Use --max-deletes and --strict to guard against input that
+    only looks valid. If another client writes one of the keys concurrently, its write is kept and the command
+    exits with code 4.
 
     With --from-etcd, the command copies keys and leases, and then replicates changes continuously. When you
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,
@@ -145,9 +150,9 @@ def import_(
     if prune and not (prefix or "").endswith("/"):
         raise click.UsageError("--prune needs a --prefix that ends with a slash, such as app/")
     if file is None and from_etcd is not None:
-        if format or dialect or document or strict or dry_run or partial is not None:
+        if format or dialect or document or strict or force or dry_run or partial is not None:
             raise click.UsageError(
-                "--format, --dialect, --document, --partial, --strict and --dry-run need a FILE"
+                "--format, --dialect, --document, --partial, --strict, --force and --dry-run need a FILE"
             )
         from cluster.commands.keys import import_etcd  # The import of a file doesn't need to load this.
 
@@ -175,6 +180,7 @@ def import_(
             prefix=prefix or "",
             partial=partial,
             strict=strict,
+            force=force,
             as_json=as_json,
             reports_drift=exit_code,
             deletes_max=max_deletes,

@@ -29,12 +29,21 @@ class _Value(NamedTuple):
     def of_digest(cls, sha256: str, content_type: str) -> _Value:
         return cls(data=b"", content_type=content_type, sha256=sha256)
 
+    @property
+    def digest(self) -> str:
+        return self.sha256 or hashlib.sha256(self.data).hexdigest()
 
-class _Change(NamedTuple):
+
+class Change(NamedTuple):
     kind: str  # "created", "changed", "deleted", or the name of another operation, such as "incr"
     key: str
     old: _Value | None  # None if the key does not exist
     new: _Value | None  # None unless the record is a put
+
+    @classmethod
+    def of(cls, difference: Difference) -> Change:
+        old, new = (None if item is None else _value_of_item(item) for item in difference)
+        return cls(difference.kind, key_text(difference.key), old, new)
 
 
 class DryRun:
@@ -44,18 +53,13 @@ class DryRun:
     """
 
     def __init__(self, unchanged: int = 0) -> None:
-        self._changes: list[_Change] = []
+        self.changes: list[Change] = []
         self._planned: dict[str, _Value | None] = {}  # what earlier records would leave; None is deleted
         self._counts = Counter(created=0, changed=0, unchanged=unchanged)
 
-    @property
-    def has_changes(self) -> bool:
-        return bool(self._changes)
-
     def add_difference(self, difference: Difference) -> None:
-        old, new = (None if item is None else _value_of_item(item) for item in difference)
         self._counts[difference.kind] += 1
-        self._changes.append(_Change(difference.kind, key_text(difference.key), old, new))
+        self.changes.append(Change.of(difference))
 
     def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
         """`stored` is the key's current item, or None if it doesn't exist."""
@@ -70,14 +74,14 @@ class DryRun:
         if kind in ("created", "changed", "deleted"):
             self._planned[key] = new
         if kind not in ("unchanged", "get"):
-            self._changes.append(_Change(kind, key, old, new))
+            self.changes.append(Change(kind, key, old, new))
 
     def show(self, *, as_json: bool) -> None:
         if as_json:
-            for kind, key, old, new in self._changes:
+            for kind, key, old, new in self.changes:
                 print_json({"change": kind, **fields_of_key(key), "old": _fields(old), "new": _fields(new)})
-        elif self._changes:
-            print_table(("change", "key", "old", "new"), map(_row, self._changes))
+        elif self.changes:
+            print_table(("change", "key", "old", "new"), map(_row, self.changes))
         counts = ", ".join(f"{count} {kind}" for kind, count in self._counts.items())
         click.echo(f"dry run, nothing was written: {counts}", err=True)
 
@@ -154,7 +158,7 @@ def _preview(value: _Value | None) -> str:
     return preview(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
 
 
-def _row(change: _Change) -> tuple[str, ...]:
+def _row(change: Change) -> tuple[str, ...]:
     """Shows the part of a long value where it begins to differ."""
     kind, key, old, new = change
     if old is None or new is None or old.sha256 != new.sha256:

@@ -26,6 +26,7 @@ import click
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_capacity import CapacityCheck, size_after
+from cluster.commands.keys.import_checks import MESSAGES_MAX, InputChecks
 from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.undo_command import UndoReport
@@ -33,18 +34,7 @@ from cluster.commands.keys.writing import put_file, read_limits
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
 from cluster.commands.wording import report, worded
-from cluster.formats.records import (
-    Ambiguity,
-    Damaged,
-    FormatError,
-    IncompleteInput,
-    KeyWarning,
-    PossiblyStored,
-    Record,
-    Unusable,
-    Unverified,
-    Warn,
-)
+from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.client import (
     BadRequest,
     Client,
@@ -58,6 +48,7 @@ from raftkv.client.claims import is_claim
 from raftkv.client.compat import Compat
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
+from raftkv.errors import ValueLost
 from raftkv.model import UNREACHABLE_REVISION
 from raftkv.system.phrases import counted, phrase
 from raftkv.system.threads import in_thread
@@ -75,14 +66,12 @@ TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 _BatchLine = dict[str, Any]
 
 
-MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImportOptions:
     prefix: str  # prepended to each key
     partial: bool | None  # None if the user gave neither --partial nor --no-partial
-    strict: bool  # A warning that the file is ambiguous fails the import.
+    strict: bool  # A warning that the file is ambiguous or damaged fails the import.
+    force: bool  # Input that looks damaged is accepted.
     as_json: bool
     reports_drift: bool  # A dry run that finds differences has its own exit code.
     deletes_max: int | None = None  # A sync that would delete more keys is rejected.
@@ -148,7 +137,7 @@ class FileImport:
             exit_code = failure.exit_code
         else:
             plan.show(as_json=self._options.as_json)
-            has_drift = self._options.reports_drift and plan.has_changes
+            has_drift = self._options.reports_drift and plan.changes
             exit_code = EXIT_USAGE if self._counts.rejected else EXIT_PRECONDITION if has_drift else 0
         print_dropped_leases(self._counts)
         return exit_code
@@ -158,11 +147,14 @@ class FileImport:
         """Yields the file's records, and shows the progress. Expected errors become ImportFailed."""
         try:
             with self._progress, report_retries():
-                source = self._read(Warnings(self._progress, self._options).warn)
+                checks = InputChecks(self._progress, self._options)
+                source = self._read(checks.warn)
                 if source.description:
                     self._progress.report(
                         escaped(f"raftkv: reading {self._file_name} as {source.description}")
                     )
+                if checks.pending:
+                    asyncio.run(self._check_values(source, checks))
                 yield source
         except FormatError as error:
             raise ImportFailed(
@@ -172,6 +164,22 @@ class FileImport:
             raise ImportFailed(describe(error), exit_code_of(error)) from error
         except (KeyboardInterrupt, click.Abort):
             raise ImportFailed("interrupted", EXIT_OTHER) from None
+
+    async def _check_values(self, source: Source, checks: InputChecks) -> None:
+        """Compares the values that look damaged with the stored ones."""
+        plan = DryRun()
+
+        def on_error(record: Record, error: ClientError) -> None:
+            # A token may write keys that it can't read, and an import may replace a lost value.
+            if not isinstance(error, BadRequest) and error.problem.code != ValueLost.code:
+                raise error
+            checks.warn(f"could not compare {record.location} with the stored value: {describe(error)}")
+            plan.add(record, None)
+
+        records = (record async for record in self._records(source) if record.key in checks.pending)
+        async with self._connect() as client:
+            await self._read_keys(client, records, plan.add, on_error)
+        checks.check(plan.changes)
 
     async def _compare(self, source: Source) -> DryRun:
         plan, is_partial = DryRun(), self._options.is_partial(source)
@@ -440,41 +448,6 @@ class Counts:
     in_transaction: int = 0  # Puts of a transaction without a known outcome. All or none are written.
     leased: int = 0  # They had a lease, and are imported without it.
     claims: int = 0  # They were skipped, because a lock without a lease would never be released.
-
-
-class Warnings:
-    """Shows the first warnings of a file's reader."""
-
-    def __init__(self, progress: Progress, options: ImportOptions, *, prunes: bool = False) -> None:
-        self._prunes = prunes
-        self._progress = progress
-        self._strict = options.strict
-        self._partial = options.partial
-        self.by_key: dict[str, KeyWarning] = {}  # A sync checks its changes against these.
-        self._count = 0
-
-    def warn(self, warning: str) -> None:
-        """Raises FormatError for the warnings that are errors with the given options."""
-        if isinstance(warning, KeyWarning):
-            if self._prunes and warning.key is not None:
-                self.by_key[warning.key] = warning
-                return
-            if not isinstance(warning, Unusable):
-                return
-            if self._strict or not (self._partial or isinstance(warning, PossiblyStored)):
-                is_optional = not (self._prunes or self._strict)
-                raise FormatError(
-                    f"{warning}. To import it as it is, pass --partial" if is_optional else warning
-                )
-        if self._prunes and isinstance(warning, Ambiguity | IncompleteInput):
-            raise FormatError(f"--prune needs complete and unambiguous input: {warning}")
-        if self._strict and isinstance(warning, Ambiguity):
-            raise FormatError(warning)
-        if isinstance(warning, Unverified) and not (self._strict or self._prunes):
-            return
-        self._count += 1
-        if self._count <= MESSAGES_MAX:
-            self._progress.report(escaped(f"raftkv: {worded(warning, err=True)}"))
 
 
 def print_totals(counts: Counts, seconds: float, undo: UndoReport, *, as_json: bool) -> None:

@@ -2,8 +2,8 @@
 as the state to revert to.
 
 A key that the reader overlooks would be deleted. So the whole input is read before anything is written, and
-whatever makes it ambiguous or incomplete is an error, even if a plain import would only warn. Input can also
-be valid but wrong, such as a saved error page. That shows only in what it would delete (`_check_deletions`).
+its changes are checked against the reader's warnings (`import_checks.py`). Input can also be valid but wrong,
+such as a saved error page. That shows only in what it would delete (`_check_deletions`).
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import re
 import sys
 import time
 import unicodedata
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import accumulate, chain
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import click
@@ -25,8 +25,9 @@ import click
 from cluster.backups.comparison import Difference, RevertPlan, differences, from_client_item
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_USAGE
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.import_dry_run import DryRun, content_of
-from cluster.commands.keys.import_file import ImportOptions, Warnings
+from cluster.commands.keys.import_checks import InputChecks
+from cluster.commands.keys.import_dry_run import Change, DryRun, content_of
+from cluster.commands.keys.import_file import ImportOptions
 from cluster.commands.keys.reverting import Revert, current_items, print_skipped
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport
@@ -34,7 +35,7 @@ from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, rea
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, Progress
 from cluster.commands.wording import readable
-from cluster.formats.records import Damaged, EmptyFolder, FormatError, KeyWarning, Record, Unusable, Warn
+from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.client import ClientError, StreamCut
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.errors import ValueLost
@@ -61,11 +62,11 @@ def import_and_prune(
     started_at = time.monotonic()
     try:
         with exit_on_error(), _without_garbage_collection():
-            warnings = Warnings(Progress("import"), options, prunes=True)
-            source = read(warnings.warn)
+            checks = InputChecks(Progress("import"), options, prunes=True)
+            source = read(checks.warn)
             if source.description:
                 click.echo(escaped(f"raftkv: reading {name} as {source.description}"), err=True)
-            job = _Prune(request, options, source, warnings.by_key)
+            job = _Prune(request, options, source, checks)
             if request.dry_run:
                 return job.dry_run()
             return job.run(undo, started_at)
@@ -100,11 +101,11 @@ class _Prune:
         request: Revert,
         options: ImportOptions,
         batches: Iterable[Iterable[Record]],
-        warnings: Mapping[str, KeyWarning],
+        checks: InputChecks,
     ) -> None:
         self._request = request
         self._options = options
-        self._warnings = warnings
+        self._checks = checks
         self._prefix = options.prefix
         self._records: dict[str, Record] = {}  # These are indexed by key, including the prefix.
         self._items: dict[Key, Item] = {}  # Only the records that may differ are converted to items.
@@ -184,7 +185,7 @@ class _Prune:
         found = list(differences(current, (self._items[key] for key in sorted(self._items))))
         changes = [difference for difference in found if plan.consider(difference)]
         self._check_names(changes)
-        self._check_warnings(changes)
+        self._checks.check(map(Change.of, changes))
         return plan, changes, len(self._records) - sum(each.new is not None for each in found)
 
     async def _compare(self) -> list[Item]:
@@ -220,25 +221,6 @@ class _Prune:
         self._items = items
         return any(write.key not in planned and not write.is_deletion for write in writes)
 
-    def _warnings_about(self, changes: list[Difference]) -> Iterator[tuple[str, KeyWarning]]:
-        """Yields each key that would be changed because of a fault in the input, with that fault."""
-        for change in changes if self._warnings else ():
-            key = key_text(change.key)
-            name = key.removeprefix(self._prefix)
-            folders = accumulate(f"{part}/" for part in name.split("/")[:-1])
-            for warning in filter(None, map(self._warnings.get, (name, *folders))):
-                if change.new is None or isinstance(warning, Unusable):
-                    yield key, warning
-
-    def _check_warnings(self, changes: list[Difference]) -> None:
-        for key, warning in self._warnings_about(changes):
-            if isinstance(warning, Unusable):
-                raise FormatError(
-                    f"{warning}. If this is the real value, first store it with `raftkv kv put`"
-                )
-            if not isinstance(warning, EmptyFolder):
-                raise FormatError(f"it would delete {key!r}, but {warning}")
-
     def _check_deletions(self, plan: RevertPlan, changes: list[Difference]) -> None:
         count, limit = plan.counts["deleted"], self._options.deletes_max
         if limit is not None and count > limit:
@@ -256,14 +238,17 @@ class _Prune:
     def _suspicions(self, plan: RevertPlan, changes: list[Difference]) -> Iterator[str]:
         """Yields the signs that deletions are a mistake. A correct sync can show them too."""
         not_kept = {*plan.leased_keys, *(each.key for each in changes if each.old is None)}
-        if all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records):
-            yield f"this sync keeps none of the existing keys under {self._prefix!r}"
+        keeps_none = all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records)
+        # A generous limit is no consent: a CI job has one, and an error page would replace a small prefix.
+        if keeps_none and (count := plan.counts["deleted"]) != self._options.deletes_max:
+            yield (
+                f"this sync keeps none of the existing keys under {self._prefix!r} (to confirm that, set "
+                f"--max-deletes to exactly {count})"
+            )
         owners = {_owner(old): key_text(old.key) for old, new in reversed(changes) if old and new is None}
         for owner, key in owners.items():
             if owner:
                 yield f"this sync deletes keys of {owner}, such as {key!r}"
-        for warning in dict.fromkeys(warning for _, warning in self._warnings_about(changes)):
-            yield f"{warning}, so this sync deletes all of its keys"
 
     def _check_names(self, changes: list[Difference]) -> None:
         """Rejects input that would delete a key and recreate it under a mistaken name, such as app/app/x for

@@ -1,0 +1,167 @@
+"""Input that looks damaged is rejected if that harms an existing key, and otherwise causes a warning."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from raftkv.embedded import Node
+from tests.cluster.commands import run_text
+from tests.commands.test_broken_input import (
+    CONFLICT,
+    POINTER,
+    SETTINGS,
+    assert_in_sync,
+    assert_rejected,
+    client,
+    export,
+    load,
+    shared_node,
+    values,
+)
+from tests.commands.test_undo import state
+
+__all__ = ["client", "shared_node"]
+
+TEMPLATE = "<<<<<<< SEARCH\nold\n=======\nnew\n>>>>>>> REPLACE\n"
+
+
+def shell(script: str) -> None:
+    subprocess.run(["sh", "-ec", script], check=True)
+
+
+def edit(file: Path, pattern: str, replacement: str) -> None:
+    file.write_text(re.sub(pattern, replacement, file.read_text()))
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize(
+    ("format", "script", "cause"),
+    [
+        ("ndjson", "head -n 3 in >cut; mv cut in", "truncated"),
+        ("csv", "(tail -n 1 in; head -n 4 in) >sorted; mv sorted in", "above the CSV header"),
+        ("dir", "rm in/z/key; echo 'path = in/z' >.gitmodules", "submodule"),
+        ("dir", "git init; git add .; git update-index --skip-worktree in/z/key; rm -r in/z", "sparse"),
+        ("dir", "rm in/z/key; mkfifo in/z/key", "not a regular file"),
+    ],
+)
+def test_incomplete_input_is_rejected_if_it_would_delete_a_key(client, format, script, cause) -> None:
+    client.put("app/z/key", "x")
+    export(format)
+    shell(script)
+    assert_rejected(client, cause, "--prune")
+    assert_rejected(client, "--force", "--prune", "--dry-run")
+    for options in ((), ("--prune", "--strict", "--force"), ("--prune",)):
+        done = load(*options)
+        assert (done.returncode, done.stderr.count(cause) > 0) == (0, True)
+    assert values(client) == SETTINGS
+    assert_rejected(client, cause, "--strict")
+    assert_rejected(client, cause, "--strict", "--prune")
+
+
+def test_an_unrelated_deletion_is_no_harm(client) -> None:
+    Path("in").write_text("db,production\nkey,value\nmode,fast\n")
+    assert (load("--prune").returncode, values(client)) == (0, {"mode": "fast"})
+
+
+@pytest.mark.parametrize("mode", [(), ("--prune",)])
+@pytest.mark.parametrize("content", [POINTER, CONFLICT], ids=["pointer", "conflict"])
+def test_a_suspect_value_is_rejected_if_it_would_overwrite_another(client, content, mode) -> None:
+    (export("dir") / "new").write_text(content)
+    assert_rejected(client, "file 'new'", "--strict", *mode)
+    assert ("file 'new'" in load(*mode).stderr, values(client)["new"]) == (True, content)
+    client.put("app/new", content, content_type="text/other")
+    same = load("--strict", *mode)
+    assert (same.returncode, "warning" in same.stderr) == (0, False)
+    client.put("app/new", "real")
+    assert_rejected(client, "overwrite 'app/new'", *mode)
+    assert_rejected(client, "--force", "--dry-run", *mode)
+    assert (load("--force", *mode).returncode, values(client)["new"]) == (0, content)
+
+
+def test_a_stored_template_can_be_edited_but_not_conflicted(client) -> None:
+    (file := Path("in")).write_text(f'prompt = """\n{TEMPLATE}"""\n')
+    assert load("--format=toml").returncode == 0
+    edit(file, "old", "older")
+    assert (load("--format=toml", "--strict").returncode, "older" in values(client)["prompt"]) == (0, True)
+    edit(file, "older\n", CONFLICT)
+    assert_rejected(client, "conflict", "--format=toml")
+
+
+@pytest.mark.slow
+def test_a_token_that_cannot_compare_a_suspect_value_gets_a_warning(tmp_path, monkeypatch) -> None:
+    admin = f"rkv_{secrets.token_hex(8)}_{secrets.token_hex(32)}"
+    with Node(data_dir=tmp_path / "node", auth="tokens", bootstrap_token=admin) as node:
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", node.url)
+        made = run_text("token", "create", "ci", "--write=app/", env={"RAFTKV_TOKEN": admin})
+        monkeypatch.setenv("RAFTKV_TOKEN", re.search(r"rkv_\w+", made.stdout)[0])
+        Path("in").write_text(f'prompt = """\n{TEMPLATE}"""\n')
+        done = load("--format=toml")
+        assert (done.returncode, "could not compare" in done.stderr) == (0, True)
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("fault", ["fails", "is missing"])
+def test_a_strict_sync_deletes_nothing_if_git_cannot_check_it(client, monkeypatch, fault) -> None:
+    export("dir")
+    shell("git init; git add .")
+    assert "warning" not in load("--prune", "--strict").stderr
+    if fault == "fails":
+        Path(".git/index").write_text("damaged")
+    else:
+        monkeypatch.setenv("PATH", "")
+    Path("in/mode").write_text("slow")
+    for options in (("--prune",), ()):
+        done = load("--strict", *options)
+        assert (done.returncode, "Git could not" in done.stderr) == (0, True)
+    Path("in/mode").unlink()
+    assert_rejected(client, "Git could not", "--prune", "--strict", "--max-deletes=1")
+    assert ("Git could not" in load("--prune").stderr, "mode" in values(client)) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "replacement"),
+    [
+        ("DB_HOST", "PGHOST"),
+        ("DB_HOST", "# The primary.\nPGHOST"),
+        ("db/", "live/"),
+        ("db/host", "db/port"),
+        ("(?s)db/host(.*)db/port", r"db/port\1db/host"),
+    ],
+)
+def test_an_env_export_that_contradicts_itself_is_rejected(client, pattern, replacement) -> None:
+    edit(export("env"), pattern, replacement)
+    assert_rejected(client, "remove the comment", "--force", "--partial")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "replacement", "removed"), [("DB_HOST.*", "", "db/host"), ("DB_PORT", "# DB_PORT", "db/port")]
+)
+def test_a_variable_can_be_removed_from_an_env_export(client, pattern, replacement, removed) -> None:
+    edit(export("env"), pattern, replacement)
+    assert load("--prune", "--strict").returncode == 0
+    assert values(client) == {key: value for key, value in SETTINGS.items() if key != removed}
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("omitted", ["db~1", ".raftkv-export.json"])
+def test_an_export_in_a_subfolder_keeps_its_names_and_types(client, omitted) -> None:
+    client.put("app/db", "{}", content_type="application/json")
+    expected = {key.replace("app/", "app/sites/eu/"): item for key, item in state(client).items()}
+    Path("in/sites").mkdir(parents=True)
+    export("dir", "in/sites/eu")
+    assert (load("--prune").returncode, state(client)) == (0, expected)
+    assert_in_sync()
+    shell(f"git init; git add .; cd in/sites/eu; git update-index --skip-worktree {omitted}; rm {omitted}")
+    assert_rejected(client, "delete 'app/sites/eu/db'", "--prune")
+
+
+def test_replacing_every_key_needs_the_exact_number_of_deletions(client) -> None:
+    Path("in").write_text("other: x")
+    assert_rejected(client, "--max-deletes to exactly 3", "--prune", "--strict", "--max-deletes=10")
+    assert (load("--prune", "--strict", "--max-deletes=3").returncode, values(client)) == (0, {"other": "x"})
