@@ -12,6 +12,7 @@ import pytest
 
 from raftkv.embedded import Node
 from tests.releases.history import RELEASES, TODAY, Build, Release, checkout, older_in_soak
+from tests.support.seeds import seeds as seed_range
 
 pytestmark = pytest.mark.needs("git history")
 
@@ -43,3 +44,19 @@ def test_a_script_gets_the_results_of_its_release(release: Release, seeds: int, 
             assert new["import"] == old["import"]
             if old["export"]["exit"] == 0:
                 assert new["export"] == old["export"]
+
+
+@pytest.mark.soak
+def test_correct_imports_and_undos_have_the_results_of_0_8_0(tmp_path: Path) -> None:
+    """That release had an undo, but none of the checks that could mistake a correct script for a fault."""
+
+    def run(build: Build) -> list[dict[str, Any]]:
+        command = build.python("-m", "tests.releases.undo_script", node.url, *map(str, seed_range(20)))
+        return json.loads(subprocess.check_output(command))
+
+    [release] = [release for release in RELEASES if release.version == "0.8.0"]
+    with Node(data_dir=tmp_path, transaction_operations_max=8) as node:
+        before, today = run(checkout(release)), run(TODAY)
+    assert {step["exit"] for step in before} == {0}
+    for old, new in zip(before, today, strict=True):
+        assert new == old
