@@ -6,8 +6,10 @@ import contextlib
 import os
 import re
 import sys
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import click
 
@@ -20,8 +22,29 @@ from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import suggesting_undo
 from cluster.commands.output import output_option
 from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
-from cluster.formats.records import Warn
 from raftkv.client import Client
+
+
+@dataclass(frozen=True, slots=True)
+class _Arguments:
+    file: str | None
+    format: str | None
+    dialect: str | None
+    document: str | None
+    partial: bool | None
+    strict: bool
+    force: bool
+    prefix: str | None
+    prune: bool
+    max_deletes: int | None
+    dry_run: bool
+    exit_code: bool
+    from_etcd: str | None
+    once: bool
+    yes: bool
+    output: str
+    endpoints: tuple[str, ...]
+    timeout_s: float
 
 
 def _document(ctx: click.Context, option: click.Parameter, value: str | None) -> str | None:
@@ -98,26 +121,7 @@ Examples:
 )
 @output_option
 @connection_options
-def import_(
-    file: str | None,
-    format: str | None,
-    dialect: str | None,
-    document: str | None,
-    partial: bool | None,
-    strict: bool,
-    force: bool,
-    prefix: str | None,
-    prune: bool,
-    max_deletes: int | None,
-    dry_run: bool,
-    exit_code: bool,
-    from_etcd: str | None,
-    once: bool,
-    yes: bool,
-    output: str,
-    endpoints: tuple[str, ...],
-    timeout_s: float,
-) -> None:
+def import_(**given: Any) -> None:
     """Import keys from a file, a directory or a running etcd cluster.
 
     FILE can be NDJSON (as for POST /v1/batch), nested JSON, YAML, TOML, .env, .properties, CSV, or the output
@@ -140,71 +144,81 @@ def import_(
     press Ctrl-C, it performs a final comparison of the two clusters. ETCDCTL_USER, ETCDCTL_CACERT,
     ETCDCTL_CERT and ETCDCTL_KEY have the same meaning as in etcdctl.
     """
-    as_json = output == "json"
-    if exit_code and not dry_run:
-        raise click.UsageError("--exit-code needs --dry-run")
-    if max_deletes is not None and not prune:
-        raise click.UsageError("--max-deletes needs --prune")
-    if prune and (from_etcd is not None or partial):
-        raise click.UsageError("--prune cannot be combined with --partial or --from-etcd")
-    if prune and not (prefix or "").endswith("/"):
-        raise click.UsageError("--prune needs a --prefix that ends with a slash, such as app/")
-    if file is None and from_etcd is not None:
-        if format or dialect or document or strict or force or dry_run or partial is not None:
-            raise click.UsageError(
-                "--format, --dialect, --document, --partial, --strict, --force and --dry-run need a FILE"
-            )
-        from cluster.commands.keys import import_etcd  # The import of a file doesn't need to load this.
-
-        import_etcd.copy(
-            from_etcd, prefix or "", endpoints, timeout_s=timeout_s, once=once, yes=yes, as_json=as_json
-        )
-        return
-    if file is None or from_etcd is not None:
+    args = _Arguments(**given)
+    _check_modes(args)
+    if args.file is None and args.from_etcd is not None:
+        _import_etcd(args.from_etcd, args)
+    elif args.file is not None and args.from_etcd is None:
+        _check_file_options(args)
+        _import_file(args.file, args)
+    else:
         raise click.UsageError("specify either a FILE or --from-etcd")
-    if once or (yes and not prune):
+
+
+def _check_modes(args: _Arguments) -> None:
+    if args.exit_code and not args.dry_run:
+        raise click.UsageError("--exit-code needs --dry-run")
+    if args.max_deletes is not None and not args.prune:
+        raise click.UsageError("--max-deletes needs --prune")
+    if args.prune and (args.from_etcd is not None or args.partial):
+        raise click.UsageError("--prune cannot be combined with --partial or --from-etcd")
+    if args.prune and not (args.prefix or "").endswith("/"):
+        raise click.UsageError("--prune needs a --prefix that ends with a slash, such as app/")
+
+
+def _check_file_options(args: _Arguments) -> None:
+    if args.once or (args.yes and not args.prune):
         raise click.UsageError("--once and --yes need --from-etcd. --yes also applies to --prune")
-    if dialect and format not in (None, "env"):
+    if args.dialect and args.format not in (None, "env"):
         raise click.UsageError("--dialect is only for --format env")
-    # Imported here, so that other commands don't pay for loading the parsers.
-    from cluster.formats.source import Source, read
 
-    settings = client_settings()
-    name, selections = "stdin" if file == "-" else file, [Keys(prefix=prefix or "")]
-    with _opened(file) as source, suggesting_undo(endpoints, selections) as undo:
 
-        def read_source(warn: Warn) -> Source:
-            return read(source, file, format, warn, dialect=dialect, document=document, once=prune)
-
-        options = ImportOptions(
-            prefix=prefix or "",
-            partial=partial,
-            strict=strict,
-            force=force,
-            as_json=as_json,
-            reports_drift=exit_code,
-            deletes_max=max_deletes,
+def _import_etcd(urls: str, args: _Arguments) -> None:
+    file_options = args.format, args.dialect, args.document, args.strict, args.force, args.dry_run
+    if any(file_options) or args.partial is not None:
+        raise click.UsageError(
+            "--format, --dialect, --document, --partial, --force, --strict and --dry-run need a FILE"
         )
-        if prune:
-            request = Revert(
-                selections,
-                only_missing=False,
-                dry_run=dry_run,
-                yes=yes,
-                output=output,
-                endpoints=endpoints,
-                timeout_s=timeout_s,
-            )
-            status = import_and_prune(name, read_source, request, options, undo)
+    from cluster.commands.keys import import_etcd  # The import of a file doesn't need to load this.
+
+    prefix, as_json = args.prefix or "", args.output == "json"
+    import_etcd.copy(
+        urls, prefix, args.endpoints, timeout_s=args.timeout_s, once=args.once, yes=args.yes, as_json=as_json
+    )
+
+
+def _import_file(file: str, args: _Arguments) -> None:
+    from cluster.formats.source import read  # Other commands don't need to load the parsers.
+
+    options = ImportOptions(
+        prefix=args.prefix or "",
+        partial=args.partial,
+        strict=args.strict,
+        force=args.force,
+        as_json=args.output == "json",
+        reports_drift=args.exit_code,
+        deletes_max=args.max_deletes,
+    )
+    request = Revert(
+        [Keys(prefix=options.prefix)],
+        only_missing=False,
+        dry_run=args.dry_run,
+        yes=args.yes,
+        output=args.output,
+        endpoints=args.endpoints,
+        timeout_s=args.timeout_s,
+    )
+    connect = partial(Client, args.endpoints, timeout_s=args.timeout_s, **client_settings())
+    name = "stdin" if file == "-" else file
+    with _opened(file) as source, suggesting_undo(args.endpoints, request.selections) as undo:
+        reader = partial(
+            read, source, file, args.format, dialect=args.dialect, document=args.document, once=args.prune
+        )
+        if args.prune:
+            status = import_and_prune(name, reader, request, options, undo)
         else:
-            job = FileImport(
-                name,
-                read_source,
-                lambda: Client(endpoints, timeout_s=timeout_s, **settings),
-                options,
-                undo,
-            )
-            status = job.dry_run() if dry_run else job.run()
+            job = FileImport(name, reader, connect, options, undo)
+            status = job.dry_run() if args.dry_run else job.run()
         if status:
             sys.exit(status)
 
