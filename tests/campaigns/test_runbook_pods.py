@@ -109,6 +109,18 @@ def test_a_restore_to_a_revision_survives_a_careless_operator(on_pods):
     on_pods(scenario, "manifests")
 
 
+def test_the_advice_works_while_a_client_writes_and_the_namespace_has_room_for_one_pod(on_pods):
+    def scenario(operator):
+        operator.limit_namespace()
+        operator.start_heartbeats()
+        operator.roll_back_volumes()
+        operator.restore_as_advised()
+        operator.delete_all_volumes()
+        operator.restore_as_advised()
+
+    on_pods(scenario, "helm")
+
+
 def test_a_site_fails_over_and_is_cloned(on_pods):
     on_pods(PodOperator.site_failure, "helm", owns_store=False)
 
@@ -202,10 +214,10 @@ class PodOperator(Operator):
             + shlex.quote(f"exec {block} --yes {options}")
         )
 
-    def recover(self, expected, *, as_admin=False):
+    def recover(self, expected, options="", *, as_admin=False):
         others = "sts/kv-raftkv pvc/stores pod/database-0 pvc/data-database-0"
         before = self.ids(others)
-        output = self.run(self.command(as_admin=as_admin))
+        output = self.run(self.command(options, as_admin=as_admin))
         print(output)
         assert expected in output
         assert self.ids(others) == before
@@ -238,10 +250,45 @@ class PodOperator(Operator):
         assert "Retain" in self.run(f"kubectl get pv {volume.name}")
 
     def lose_all_volumes(self):
+        self.delete_all_volumes()
+        self.recover("Restore cluster")
+
+    def delete_all_volumes(self):
         self.break_volumes(0, 1, 2)
         self.run("kubectl delete pvc/data-kv-raftkv-{0,1,2} pod/kv-raftkv-{0,1,2}")
         self.wait_for_voters(3)
-        self.recover("Restore cluster")
+
+    def roll_back_volumes(self):
+        volumes = " ".join(str(self.volume(f"data-kv-raftkv-{ordinal}")) for ordinal in range(3))
+
+        def on_stopped_volumes(command):
+            self.run("kubectl scale sts/kv-raftkv --replicas=0")
+            self.until('[ -z "$(kubectl get pod -l app.kubernetes.io/component=node -o name)" ]')
+            self.run(f"for volume in {volumes}; do (cd $volume && {command}); done")
+            self.run("kubectl scale sts/kv-raftkv --replicas=3 && kubectl rollout status sts/kv-raftkv")
+
+        on_stopped_volumes("cp -a node snapshot")
+        self.check()
+        on_stopped_volumes("rm -r node && mv snapshot node")
+
+    def limit_namespace(self):
+        spec = {"limits": [{"type": "Container", "min": {"memory": "128Mi"}}]}
+        limits = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "least"}, "spec": spec}
+        self.kubernetes.kubectl("create", "-f", "-", input=json.dumps(limits))
+        self.run("kubectl create quota most --hard=limits.memory=4Gi")
+
+    def start_heartbeats(self):
+        self.run("token=$(kubectl get secret kv-raftkv-admin-token -o 'jsonpath={.data.token}' | base64 -d)")
+        self.run("address=$(kubectl get service kv-raftkv -o 'jsonpath={.spec.clusterIP}')")
+        put = (
+            "curl -sk --noproxy '*' -m 5 -X PUT -d x --oauth2-bearer $token https://$address:8400/v1/kv/beat"
+        )
+        self.run(f"while sleep 1; do {put}; done >/dev/null 2>&1 &")
+
+    def restore_as_advised(self):
+        self.until(f"{self.raftkv} kv get beat")
+        advice = self.fails(self.command())
+        self.recover("Restore cluster", re.search("To restore the backup.* add (.*)", advice)[1])
 
     def site_failure(self):
         uninstall = "helm uninstall kv --wait && kubectl delete pvc,secret -l app.kubernetes.io/instance=kv"

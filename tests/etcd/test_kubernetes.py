@@ -19,6 +19,7 @@ from tests.campaigns.network import Network
 from tests.documentation.walk import START_CLUSTER, Walk
 from tests.kubernetes import SEARCH_PATH
 from tests.kubernetes.control_plane import ADMIN, ControlPlane
+from tests.kubernetes.real_kubectl import check_kubectl
 
 PAGE = Path(__file__).parents[2] / "docs/etcd/kubernetes-on-raftkv.md"
 
@@ -69,6 +70,7 @@ async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
             Client(nodes.api_urls(), token=nodes.token, tls=nodes.client_tls) as raftkv,
         ):
             await service_accounts(kubernetes, tmp_path)
+            await asyncio.to_thread(check_kubectl, kubernetes.admin, tmp_path)
             await check_config_maps(config_maps, kubernetes, nodes, raftkv)
             await run_deployment(pods, kubernetes, nodes, raftkv)
 

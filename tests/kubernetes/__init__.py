@@ -2,6 +2,7 @@
 
 control_plane.py   the API server, controllers and scheduler
 machines.py        the worker nodes: kubelets and containerd, Service addresses, and DNS
+real_kubectl.py    checks the requests of `raftkv kubernetes recover` against the control plane
 
 The programs come from `.cache/kubernetes`, where `scripts/test` installs them, or else from PATH.
 """
