@@ -19,6 +19,7 @@ from typing import Any
 
 import click
 
+from cluster.backups.locations import new_store_url
 from cluster.commands.arguments import Number
 from cluster.local import LocalCluster
 from cluster.local.background import Caller, continue_in_background
@@ -222,8 +223,7 @@ def _checked(options: _UpOptions) -> _UpOptions:
         raise click.UsageError("--copy needs --restore-from. A restored copy remains a copy without the flag")
     if options.no_snapshots and url is not None:
         raise click.UsageError("--snapshots and --no-snapshots are mutually exclusive")
-    if url and ":" not in url:
-        url = Path(url).resolve().as_uri()
+    url = url and new_store_url(url)
     try:
         if url is not None:
             SETTING_BY_NAME["snapshots"].parse(url)
