@@ -293,7 +293,7 @@ class _Child:
 def _signal_together(number: int, targets: list[int]) -> None:
     """Pauses several targets first, so that none can act on the death of another before its own signal."""
     pauses = len(targets) > 1
-    calls = [(target, signal.SIGSTOP) for target in targets if pauses]
+    calls: list[tuple[int, int]] = [(target, signal.SIGSTOP) for target in targets if pauses]
     calls += [(target, number) for target in targets]
     if pauses or number in (*STOP_SIGNALS, signal.SIGHUP):  # A stopped process would not handle the signal.
         calls += [(target, signal.SIGCONT) for target in reversed(targets)]  # No shell sees a paused child.
