@@ -44,6 +44,7 @@ RENAMED: dict[str, str] = {
     "Ledger": "ClientAccounting",
     "Notes": "Attestations",
     "Part": "Allocation",
+    "Supervisor": "CommandSupervisor",
     "Taken": "TakeResult",
     "FOUNDED_INDEX": "BOOTSTRAP_INDEX",
     "CUT_OFF": "ATTEMPT_TIMED_OUT",
