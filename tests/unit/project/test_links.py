@@ -65,6 +65,7 @@ def messages(source: str) -> str:
 @cache
 def links_shown_by(release: Release) -> set[str]:
     command = ["git", "grep", "-l", r"docs/.*\.md", release.commit, "--", "raftkv", "cluster", "helm"]
+    command.append(":!cluster/failover_demo.py")  # It ran only in a checkout, which has its own manual.
     links = set[str]()
     for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines():
         text = source_of(release, path := line.partition(":")[2])
