@@ -193,7 +193,7 @@ ROUTES: tuple[Route, ...] = (
     node_route(
         "multiplex",
         "POST /v1/multiplex",
-        "Send up to 64 independent single-key requests in one HTTP request",
+        "Send up to 64 independent single-key or job requests in one HTTP request",
         {
             200: "One line per request, in order of completion, containing its `index`, `status`, headers "
             "and base64-encoded `body`. If a line has no `status`, the request was not executed and "

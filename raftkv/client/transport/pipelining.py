@@ -49,6 +49,11 @@ PROBE_ROUND_TRIPS: Final = 4  # It also waits this many times as long as the lat
 PAUSE_S_FIRST: Final = 1.0
 PAUSE_S_MAX: Final = 600.0
 
+QUEUE_PATHS: Final = ("/v1/queues/add", "/v1/queues/complete")
+# Nodes before 0.9.1 decline these calls, which wastes a round trip. So after one is declined, they are sent
+# individually for this long. The node may then have been upgraded, or may only have been electing a leader.
+QUEUE_PAUSE_S: Final = 60.0
+
 # A proxy that compresses would hold back the early responses.
 _HEADERS: Final = {"Content-Type": "application/json", "Accept-Encoding": "identity"}
 _LOOP_BUSY: Final = "the event loop was too busy to send the request before its deadline"
@@ -97,7 +102,7 @@ class Batcher:
         if route is None:
             route = self._routes[attempt.origin] = _Route(self.connections, attempt.origin)
         is_small = len(call.target) + len(call.body) <= CALL_BYTES_MAX
-        may_share = may_share and is_small and self._is_enabled
+        may_share = may_share and is_small and self._is_enabled and not route.would_decline(call)
         if not (may_share and route.is_usable):
             alone = _Batch(self, route, purpose, pinned)
             alone.add(call, attempt, due_at)
@@ -137,6 +142,7 @@ class _Route:
         self._probe_connected_by = -math.inf  # It is set when the probe finds no idle connection.
         self._paused_until = -math.inf
         self._pause_s = PAUSE_S_FIRST
+        self._queues_paused_until = -math.inf
         self._latency_s = 0.0  # how long the latest individual request took
 
     @property
@@ -144,6 +150,13 @@ class _Route:
         if self._is_offered is None:
             return len(self._first_calls) >= FIRST_CALLS
         return self._is_offered and (self.is_verified or self._clock() >= self._paused_until)
+
+    def would_decline(self, call: Call) -> bool:
+        return call.target.startswith(QUEUE_PATHS) and self._clock() < self._queues_paused_until
+
+    def note_declined(self, call: Call) -> None:
+        if call.target.startswith(QUEUE_PATHS):
+            self._queues_paused_until = self._clock() + QUEUE_PAUSE_S
 
     def note_individual_request(self, task: asyncio.Task[None]) -> None:
         if self._is_offered is None:
@@ -354,6 +367,7 @@ class _Batch:
             if attempt not in self._calls:
                 continue
             if not line.status:
+                self._route.note_declined(self._calls[attempt])
                 self._move(attempt)
                 continue
             headers = {**common_headers}

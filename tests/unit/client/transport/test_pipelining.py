@@ -226,3 +226,26 @@ async def test_a_probe_gets_time_to_connect(probe_s: float, batches: int, ends_a
     nodes = Multiplexing()
     nodes.probe, requests_of(nodes.client).connections.multiplex = (probe_s, LINES), connect_first
     assert (await nodes.put(9, 9), len(nodes.batches), now_s()) == ([Written] * 2, batches, ends_at)
+
+
+@pytest.mark.parametrize(("declined", "shared"), [("/v1/queues", [1, 0, 0, 1]), ("/v1/kv", [1, 1, 1, 1])])
+@in_virtual_time
+async def test_a_node_that_declines_jobs_costs_one_round_trip(declined: str, shared: list[int]) -> None:
+    async def decline(url, body, headers, *, link, on_lines) -> Response:
+        link.established = True
+        for index, call in enumerate(json.loads(body)["requests"]):
+            targets.append(call["target"])
+            result = {} if call["target"].startswith(declined) else {"status": 200, "body": added.body}
+            on_lines({}, msgspec.json.encode({"index": index, **result}))
+        return LINES
+
+    added, targets = ok({"raftkv-multiplex": "1"}, revision=1, id=1), []
+    nodes = Multiplexing(added)
+    requests_of(nodes.client).connections.multiplex = decline
+    queue = nodes.client.queue("q")
+    for pause_s, batches in zip((0, 0, 1, pipelining.QUEUE_PAUSE_S), shared, strict=True):
+        await asyncio.sleep(pause_s)
+        assert await nodes.put(9, 9) == [Written, Written]
+        assert await asyncio.gather(queue.put(""), queue.put("")) == [1, 1]
+        assert targets == ["/v1/kv/k0", "/v1/kv/k1", *["/v1/queues/add?queue=q"] * 2 * batches]
+        targets.clear()
