@@ -1,7 +1,8 @@
 """The nemesis for work queues: real nodes, producers and workers, of 0.7.0 and of today.
 
-The cluster starts on 0.7.0, whose clients run a queue with transactions, and is upgraded node by node. Then
-each round injects every fault once, in the seed's order. The oracles are in `tests/model/queue_history.py`.
+The cluster starts on 0.7.0, whose clients run a queue with transactions, and is upgraded node by node. On
+the way, it loses two leaders while some nodes run the latest release. Then each round injects every fault
+once, in the seed's order. The oracles are in `tests/model/queue_history.py`.
 """
 
 from __future__ import annotations
@@ -53,10 +54,11 @@ class QueueCampaign:
         """Returns the number of events of each kind. Raises Violation."""
         ends = time.monotonic() + 60 * minutes
         self._start("produce", self._older, TODAY)
-        self._start("work", self._older, TODAY, TODAY)
+        self._start_workers()
         self._await_progress()
         faults = [self._kill_leader, self._pause_leader, self._disturb_workers, self._fill_quota]
-        plan = [self._upgrade, *self._rng.sample([*faults, self._restore], len(faults) + 1)]
+        plan = [self._upgrade_partly, self._kill_leader, self._pause_leader]
+        plan += [self._upgrade, *self._rng.sample([*faults, self._restore], len(faults) + 1)]
         while plan or time.monotonic() < ends:
             plan = plan or self._rng.sample(faults, len(faults))
             fault = plan.pop(0)
@@ -72,10 +74,17 @@ class QueueCampaign:
         check_drained(self._events(), dead, self._rolled_back)
         return Counter(event.kind for event in self._events()) + Counter(dead=len(dead))
 
+    def _upgrade_partly(self) -> None:
+        latest = checkout(RELEASES[-1])
+        self._restart_on(latest, TODAY, latest)
+
     def _upgrade(self) -> None:
-        for name in self._cluster.names:
+        self._restart_on(TODAY, TODAY, TODAY)
+
+    def _restart_on(self, *builds: Build) -> None:
+        for name, build in zip(self._cluster.names, builds, strict=True):
             self._cluster.stop(name)
-            self._cluster.builds[name] = TODAY
+            self._cluster.builds[name] = build
             self._cluster.start(name)
             self._cluster.wait_ready()
             self._await_progress()
@@ -99,7 +108,7 @@ class QueueCampaign:
         paused.send_signal(signal.SIGCONT)
         self._await_progress()
         self.kill("work")
-        self._start("work", self._older, TODAY, TODAY)
+        self._start_workers()
 
     def _fill_quota(self) -> None:
         """The backlog is large enough to be offloaded."""
@@ -111,7 +120,7 @@ class QueueCampaign:
             self._own_events.append(Event(time.monotonic(), "admin", "added", job))
         wait_until(lambda: self._offloaded_bytes() > before, "offloaded jobs")
         self._admin.set_prefix_quota("shop/", keys_max=0, bytes_max=0)
-        self._start("work", self._older, TODAY, TODAY)
+        self._start_workers()
         self._await_drained()
         self._admin.delete_prefix_quota("shop/")
 
@@ -150,7 +159,8 @@ class QueueCampaign:
                 for each in self._events()
                 if each.at > since and each.kind in ("added", "completed")
             }
-            return done >= {*self._named("produce"), *self._named(f"work{TODAY.level}")}
+            workers = [*self._named(f"work{TODAY.level}"), *self._named("work_in_tasks")]
+            return done >= {*self._named("produce"), *workers}
 
         wait_until(has_progressed, "progress of every client")
 
@@ -163,6 +173,10 @@ class QueueCampaign:
         files = self._directory.glob("*.events")
         lines = [line.split() for file in files for line in file.read_text().split("\n")[:-1]]
         return self._own_events + [Event(float(at), *words) for at, *words in lines]
+
+    def _start_workers(self) -> None:
+        self._start("work", self._older, TODAY)
+        self._start("work_in_tasks", TODAY)
 
     def _start(self, role: str, *builds: Build) -> None:
         for build in builds:

@@ -2,7 +2,7 @@
 
 They use only the client's public interface, so an earlier release can run them too:
 
-    python -m tests.model.queue_clients produce|work NAME URL...
+    python -m tests.model.queue_clients produce|work|work_in_tasks NAME URL...
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import asyncio
 import itertools
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
 
@@ -37,8 +37,10 @@ def name_of(value: bytes) -> str:
 
 
 async def produce(client: Client, name: str, rng: Random, report: Report) -> None:
-    queue = client.queue(QUEUE)
-    for number in itertools.count():
+    """Adds some jobs concurrently, so that they share a request."""
+    queue, numbers = client.queue(QUEUE), itertools.count()
+
+    async def add(number: int) -> None:
         job = f"{name}-{number}-{LARGE_BYTES if number % 40 == 3 else rng.choice((30, 2_000))}"
         report("adding", job)
         try:
@@ -47,10 +49,32 @@ async def produce(client: Client, name: str, rng: Random, report: Report) -> Non
             report("rejected" if error.outcome == "not_applied" else "unknown", job)
         else:
             report("added", job)
-        await asyncio.sleep(rng.choice((0, 0, 0.2, 2.0)))
+
+    while True:
+        await asyncio.gather(*map(add, itertools.islice(numbers, rng.choice((1, 1, 3)))))
+        await asyncio.sleep(rng.choice((0, 0.2, 2.5)))
 
 
 async def work(client: Client, _name: str, rng: Random, report: Report) -> None:
+    await _work(client, rng, report, lambda: asyncio.sleep(rng.choice((0, 0, 0.05, 1.2))))
+
+
+async def work_in_tasks(client: Client, _name: str, rng: Random, report: Report) -> None:
+    """Runs several workers on one client. Their jobs end together, so the completions share a request."""
+    tick = asyncio.Event()
+
+    async def end_jobs() -> None:
+        while True:
+            await asyncio.sleep(0.5)
+            tick.set()
+            tick.clear()
+
+    await asyncio.gather(end_jobs(), *(_work(client, rng, report, tick.wait) for _ in range(3)))
+
+
+async def _work(
+    client: Client, rng: Random, report: Report, run_job: Callable[[], Awaitable[object]]
+) -> None:
     queue = client.queue(QUEUE, ttl_s=TTL_S, backoff_s=0.3, attempts_max=3)
     while True:
         report("waiting", "-")
@@ -59,7 +83,7 @@ async def work(client: Client, _name: str, rng: Random, report: Report) -> None:
                 async with queue.take() as claimed:
                     job = name_of(claimed.value)
                     report("started" if claimed.value == value_of(job) else "corrupt", job)
-                    await asyncio.sleep(rng.choice((0, 0, 0.05, 1.2)))
+                    await run_job()
                     if rng.random() < 0.3:
                         raise JobFailed
                     report("completing", job)
@@ -72,7 +96,7 @@ async def work(client: Client, _name: str, rng: Random, report: Report) -> None:
 
 async def main(role: str, name: str, *urls: str) -> None:
     async with Client(urls) as client:
-        run = {"produce": produce, "work": work}[role]
+        run = {"produce": produce, "work": work, "work_in_tasks": work_in_tasks}[role]
         await run(
             client, name, Random(name), lambda *words: print(time.monotonic(), name, *words, flush=True)
         )

@@ -25,7 +25,7 @@ from raftkv.model import Item
 from raftkv.service import queue_waiters
 from raftkv.tiered.offload import Marks
 from tests.model.history import Violation
-from tests.model.queue_clients import QUEUE, TTL_S, name_of, produce, work
+from tests.model.queue_clients import QUEUE, TTL_S, name_of, produce, work, work_in_tasks
 from tests.model.queue_history import Event, check_drained, check_idle
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.node import API_PORT
@@ -161,8 +161,8 @@ class QueueWorld(World):
             node.start()
 
     def _start_workers(self) -> None:
-        for _ in range(4):
-            self._start("worker", work)
+        for role in (work, work, work_in_tasks):
+            self._start("worker", role)
 
     def _start(self, kind: str, role: Callable[..., Awaitable[None]]) -> None:
         async def run(name: str, rng: Random) -> None:
