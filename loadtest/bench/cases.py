@@ -158,6 +158,7 @@ class QueueLoad:
     step: QueueStep
     clients: int
     target: float | None = None
+    shares_client: bool = False  # whether they are tasks that use one client
 
     @property
     def against_nats(self) -> Comparison:
@@ -172,6 +173,8 @@ QUEUE_CASES: Final = (
     QueueLoad("drain, 64 workers", "drain", 64, target=0.7),
     QueueLoad("one job at a time, 1 worker", "one at a time", 1),
     QueueLoad("one job at a time, 64 workers", "one at a time", 64),
+    QueueLoad("add, 16 tasks on one client", "add", 16, shares_client=True),
+    QueueLoad("drain, 16 tasks on one client", "drain", 16, shares_client=True),
 )
 
 

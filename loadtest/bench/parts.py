@@ -277,7 +277,8 @@ def work_queues(run: Run, clusters: Sequence[Cluster], deadline: float) -> None:
 
 def _queue_load(case: QueueLoad, cluster: Cluster, figures: Figures) -> None:
     try:
-        figures[cases.RATE] = asyncio.run(queues.turn(cluster, case.step, case.clients)).jobs_per_s
+        turn = queues.turn(cluster, case.step, case.clients, shares_client=case.shares_client)
+        figures[cases.RATE] = asyncio.run(turn).jobs_per_s
     except Exception as error:  # Each client has its own errors.
         raise Failed(repr(error)) from error
 

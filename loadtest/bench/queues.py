@@ -1,7 +1,7 @@
 """Work queues from Python, beside a NATS JetStream work queue that also syncs every write.
 
-Each producer and worker has its own client, all in this process. A worker takes one job at a time, and waits
-until its completion is acknowledged.
+Each producer and worker has its own client, unless the case shares one. All run in this process. A worker
+takes one job at a time, and waits until its completion is acknowledged.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from statistics import median
@@ -72,7 +73,9 @@ async def growths(ours: Raftkv, rounds: int) -> list[float]:
     return [idle, await growth(f"{DELAYED_JOBS:,} delayed jobs", "drain", 1, "delayed")]
 
 
-async def turn(cluster: Cluster, case: QueueStep, clients: int, name: str = "") -> Turn:
+async def turn(
+    cluster: Cluster, case: QueueStep, clients: int, name: str = "", *, shares_client: bool = False
+) -> Turn:
     name, address = name or next(_NAMES), cluster.addresses[cluster.leader()]
     connect = _nats if isinstance(cluster, Nats) else _raftkv
     finished: asyncio.Queue[None] = asyncio.Queue()
@@ -88,9 +91,10 @@ async def turn(cluster: Cluster, case: QueueStep, clients: int, name: str = "") 
             await finished.get()
 
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
-        producer, *others = [
-            await stack.enter_async_context(connect(address, name, at == 0)) for at in range(clients + 1)
-        ]
+        (producer,) = await stack.enter_async_context(connect(address, name, True, 1))
+        others: list[Calls] = []
+        for tasks in [clients] if shares_client else [1] * clients:
+            others += await stack.enter_async_context(connect(address, name, False, tasks))
         workers = []
         if case == "one at a time":
             workers = [group.create_task(repeat(each.process, JOBS + clients)) for each in others]
@@ -115,7 +119,7 @@ async def turn(cluster: Cluster, case: QueueStep, clients: int, name: str = "") 
 
 
 @asynccontextmanager
-async def _raftkv(address: str, name: str, _is_first: bool) -> AsyncIterator[Calls]:
+async def _raftkv(address: str, name: str, _is_first: bool, tasks: int) -> AsyncIterator[list[Calls]]:
     async with Client(f"http://{address}", timeout_s=TIMEOUT_S) as client:
         queue = client.queue(name, ttl_s=TIMEOUT_S)
         await client.status()  # Like the client of NATS, it connects before the turn.
@@ -124,11 +128,11 @@ async def _raftkv(address: str, name: str, _is_first: bool) -> AsyncIterator[Cal
             async with queue.take() as job:
                 assert job.value == JOB
 
-        yield Calls(lambda: queue.put(JOB), process)
+        yield [Calls(lambda: queue.put(JOB), process)] * tasks
 
 
 @asynccontextmanager
-async def _nats(address: str, name: str, is_first: bool) -> AsyncIterator[Calls]:
+async def _nats(address: str, name: str, is_first: bool, tasks: int) -> AsyncIterator[list[Calls]]:
     nats: Any = import_module("nats")
     async with await nats.connect(f"nats://{address}") as connection:
         stream = connection.jetstream()
@@ -138,13 +142,15 @@ async def _nats(address: str, name: str, is_first: bool) -> AsyncIterator[Calls]
                     await stream.add_stream(name=name, subjects=[name], retention="workqueue", num_replicas=3)
                     break
                 await asyncio.sleep(0.2)
-        subscription = await stream.pull_subscribe(name, "workers", stream=name)
+        # Concurrent fetches from one subscription would compete for its inbox.
+        subscriptions = [await stream.pull_subscribe(name, "workers", stream=name) for _ in range(tasks)]
 
-        async def process() -> None:
+        async def process(subscription: Any) -> None:
             (message,) = await subscription.fetch(1, timeout=TIMEOUT_S)
             assert message.data == JOB
             await message.ack_sync(TIMEOUT_S)
 
-        yield Calls(lambda: stream.publish(name, JOB, timeout=TIMEOUT_S), process)
+        add = partial(stream.publish, name, JOB, timeout=TIMEOUT_S)
+        yield [Calls(add, partial(process, subscription)) for subscription in subscriptions]
         if is_first:
             await stream.delete_stream(name)
