@@ -75,9 +75,9 @@ class Client(Queues, Copying, Registrations, Mirrors, Batches, Administration, Q
         node on each read, unless `max_staleness_ms` allows it to be returned without a request. The client
         always sees its own writes.
 
-        When `pipelining` is enabled, small concurrent single-key calls are combined into shared HTTP
-        requests. Each call still has its own result, error and timeout. Disable pipelining if a proxy needs
-        to see the URL of every key.
+        When `pipelining` is enabled, small concurrent calls that address one key, or that add or complete a
+        job, are combined into shared HTTP requests. Each call still has its own result, error and timeout.
+        Disable pipelining if a proxy needs to see the URL of every key.
         """
         if endpoints is None:
             tls = tls or tls_of(os.environ)
