@@ -545,6 +545,8 @@ def _rebuild_error(kind: type[BaseException], args: tuple[object, ...]) -> BaseE
 
 _CREDENTIALS = re.compile(
     r"""://
+    # The name of a Ceph pool may contain an @.
+    (?! (?<=rados://) [^\s":]* @ )
     # A password with an unescaped / ? or # makes a URL invalid, so an error quotes it. Digits are a port.
     (?: [\w.%+~-]+ : (?!\d+\b) [^\s"@]{0,256} @ )?
     # Otherwise the credentials end at the last @ before the path.

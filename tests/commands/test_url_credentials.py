@@ -19,6 +19,7 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from raftkv.access.redaction import redacted
+from raftkv.backup.buckets.rados import Location
 from raftkv.client import ClientError, SyncClient
 from raftkv.embedded import Node
 from raftkv.errors import without_credentials
@@ -112,7 +113,7 @@ def test_stored_urls_are_printed_as_they_are(proxy) -> None:
         "status --endpoints ci:{secret},{secret}@{address}",
         "status http://ci:{secret}@{address}",
         "kv get a --timeout 0.1s --endpoints http://ci:{secret}@{address}",
-        "doctor --snapshots rados://ci:{secret}/{secret}@pool",
+        "doctor --snapshots rados://ci:AQ{secret}/{secret}/AAAAAAAAAAAAAAAAAAAA==@pool?conf=/missing",
         "doctor --snapshots rados://pool?key={secret}",
         "backup list --from https://id:{secret}/{secret}@{address}",
         "serve --otlp-endpoint grpc://ci:{secret}@{address}",
@@ -146,9 +147,21 @@ def test_credentials_are_removed_from_every_url_of_a_log_line(credentials) -> No
         "file:///a@b",
         "http://a:1/b@c",
         "rados://pool?user=a@b",
+        "rados://team@site/prod",
         '{"url":"http://a","who":"b@c"}',
         "s3://a: b@c",
     ],
 )
 def test_other_at_signs_are_kept(text) -> None:
     assert without_credentials(text, "hidden") == text
+
+
+@pytest.mark.parametrize("pool", ["team@site", "team:a", "team:a@site"])
+def test_a_pool_may_have_any_name(pool) -> None:
+    assert Location.parse(f"rados://{pool}/prod", {}) == Location(pool, "prod")
+
+
+@pytest.mark.parametrize("end", ["AAA==", "A/+==", "A%2FA%3D%3D"])
+def test_a_ceph_key_in_a_url_is_hidden_and_stops_no_node(end) -> None:
+    location = Location.parse(f"rados://ci:AQ{'A' * 33}{end}@pool/prod", {})
+    assert location == Location("ci:REDACTED@pool", "prod")

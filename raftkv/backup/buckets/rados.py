@@ -90,6 +90,7 @@ OPTIONS: Final = {
 }
 OPERATION_S: Final = 15.0  # the timeout of a small request to an OSD; Ceph's default is infinite
 CONNECT_S: Final = 17.0  # two attempts and the request for the monitors between them, plus a margin
+_KEY_IN_URL: Final = re.compile(r":A[\w+/%=]{39,}@")  # A Ceph key has at least 28 bytes, in base64.
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +110,13 @@ class Location:
         """Parses `rados://POOL[/NAMESPACE][?conf=…&keyring=…&user=…]`. Missing options come from
         RAFTKV_CEPH_CONF, RAFTKV_CEPH_KEYRING and RAFTKV_CEPH_USER. Raises ConfigError.
         """
+        # A key in the URL becomes part of the pool's name, which alarms quote. No such pool exists, but a
+        # node must still start, as it does with any other wrong name.
+        url = _KEY_IN_URL.sub(":REDACTED@", url)
         parts = urlsplit(url)
         query = parse_qs(parts.query)
         namespace = unquote(parts.path.strip("/"))
         shown = without_credentials(url).partition("?")[0]  # An unknown option may be a key.
-        if ":" in parts.netloc and without_credentials(url) != url:
-            raise ConfigError(f"{shown}: a key doesn't belong in the URL; use ?user=NAME&keyring=PATH")
         if parts.scheme != "rados" or not parts.netloc or "/" in namespace:
             raise ConfigError(f"{shown}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
         if unknown := query.keys() - {*_OPTIONS, "monitors"}:  # see `with_current_monitors`
