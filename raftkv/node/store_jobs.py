@@ -92,7 +92,9 @@ class StoreJobs:
         return recorded is not None and self.values.stores.of(recorded) is store
 
     def _is_store_unreachable(self) -> bool:
-        return any(probe.finds_outage for probe in (self._store_probe, self._mirror_probe) if probe)
+        """A slow store also misses probes, and is still better than a mirror that is silent for longer."""
+        probes = filter(None, (self._store_probe, self._mirror_probe))
+        return max(probes, key=lambda probe: probe.silent_s).finds_outage
 
     def start(self, engine: Engine, local: DirectoryStore, supervisor: Supervisor, copy_of: str = "") -> None:
         """Starts the background jobs. `local` has the node's own snapshots, which the backup uploads.

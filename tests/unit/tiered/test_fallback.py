@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv.errors import StoreUnavailable, ValueLost
+from raftkv.node import store_jobs
 from raftkv.system.clock import deadline_in
 from raftkv.tiered import fallback
 from raftkv.tiered.store import READ_THREADS, ValueStore
@@ -103,3 +105,17 @@ async def test_a_value_that_neither_has_is_lost(node: Reader) -> None:
     with pytest.raises(ValueLost, match=OLD):
         await node.read(b"recent")
     assert node.values.suspects == {number}
+
+
+@pytest.mark.parametrize(
+    ("store_s", "mirror_s", "prefers_mirror"), [(2, 1, False), (6, 1, True), (60, 6, True), (6, 60, False)]
+)
+def test_a_slow_store_is_not_left_for_a_hanging_mirror(
+    monkeypatch, store_s, mirror_s, prefers_mirror
+) -> None:
+    monkeypatch.setattr(store_jobs, "now_s", lambda: 0.0)
+    store, mirror = (store_jobs.StoreProbe(each, None, OLD.__eq__, None, "probe") for each in (OLD, MIRROR))
+    store._worked_at, mirror._worked_at = -store_s, -mirror_s
+    jobs = SimpleNamespace(_store_probe=store, _mirror_probe=mirror)
+
+    assert store_jobs.StoreJobs._is_store_unreachable(jobs) is prefers_mirror
