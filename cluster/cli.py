@@ -10,6 +10,7 @@ import errno
 import gc
 import importlib
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -134,11 +135,11 @@ class _Commands(Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_ARGUMENTS] = list(args)
-        with _hiding_credentials(), _usage_advice(ctx):
+        with _hiding_credentials(ctx), _usage_advice(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        with _hiding_credentials(), _usage_advice(ctx):
+        with _hiding_credentials(ctx), _usage_advice(ctx):
             return super().invoke(ctx)
 
 
@@ -159,12 +160,15 @@ def _without_system_authorities() -> Iterator[None]:
 
 
 @contextmanager
-def _hiding_credentials() -> Iterator[None]:
-    """An error may quote any argument, such as a URL that was given to the wrong option."""
+def _hiding_credentials(ctx: click.Context) -> Iterator[None]:
+    """An error may quote any argument, such as a URL that was given to the wrong option. Any other URL in
+    an error of `kv` is part of a key, which must stay exact."""
     try:
         yield
     except click.ClickException as error:
-        error.message = without_credentials(error.message)  # type: ignore[misc]  # keeps its class
+        urls = re.findall(r"(?m)^(?:--[\w-]+=|@)?(\w+://\w*)", "\n".join(ctx.meta[_ARGUMENTS]))
+        if ctx.invoked_subcommand != "kv" or any(url in error.message for url in urls):
+            error.message = without_credentials(error.message)  # type: ignore[misc]  # keeps its class
         raise
 
 

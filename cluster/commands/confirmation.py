@@ -10,15 +10,13 @@ import sys
 
 import click
 
-from raftkv.errors import without_credentials
-
 yes_option = click.option("-y", "--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
 def confirm(question: str, *, yes: bool) -> None:
     """Prompts on a terminal, unless `--yes` was given. Exits if the user declines."""
     if not yes and sys.stdin.isatty():
-        click.confirm(without_credentials(question), abort=True, err=True)
+        click.confirm(question, abort=True, err=True)
 
 
 def is_unattended(*, yes: bool) -> bool:

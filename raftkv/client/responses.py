@@ -162,8 +162,8 @@ class Problem:
     settled: bool = False
 
     def __post_init__(self) -> None:
-        # The client's own problems name endpoints, and end up in logs. A node's may quote a key.
-        if self.status == NO_STATUS:
+        # These problems name endpoints, and end up in logs. Others may quote a key, which must stay exact.
+        if self.code in ("unreachable", "connection_lost", "not_raftkv"):
             object.__setattr__(self, "detail", without_credentials(self.detail))
 
 

@@ -13,12 +13,13 @@ import tarfile
 import threading
 import traceback
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.access.redaction import redacted
+from raftkv.access.redaction import Redacting
 from raftkv.backup.buckets.rados import Location
 from raftkv.client import ClientError, SyncClient
 from raftkv.embedded import Node
@@ -26,6 +27,7 @@ from raftkv.errors import without_credentials
 from raftkv.net.addresses import port_of
 
 SECRET = "hunter2"
+KEY = "repos/https://git@example.test"
 CREDENTIALS = f"ci:{SECRET} '\"@{SECRET}"
 
 
@@ -112,6 +114,9 @@ def test_stored_urls_are_printed_as_they_are(proxy) -> None:
         "status --endpoints http://ci:{secret}@{address}/path",
         "status --endpoints ci:{secret},{secret}@{address}",
         "status http://ci:{secret}@{address}",
+        "kv put a b http://ci:{secret}@{address}",
+        "kv import http://ci:{secret}@{address}/a.json --endpoints {address}",
+        "kv get a --context=http://ci:{secret}@{address}",
         "kv get a --timeout 0.1s --endpoints http://ci:{secret}@{address}",
         "doctor --snapshots rados://ci:AQ{secret}/{secret}/AAAAAAAAAAAAAAAAAAAA==@pool?conf=/missing",
         "doctor --snapshots rados://pool?key={secret}",
@@ -138,7 +143,8 @@ def test_the_client_raises_and_logs_no_credentials(silent, caplog) -> None:
 )
 def test_credentials_are_removed_from_every_url_of_a_log_line(credentials) -> None:
     line = 'url=http://{0}a:1,http://b:2,https://{0}[::1]:3/x@y who="me@example.com"'
-    assert redacted(line.format(f"{credentials}@")) == line.format("")
+    record = logging.makeLogRecord({"msg": line.format(f"{credentials}@")})
+    assert Redacting(logging.Formatter()).format(record) == line.format("")
 
 
 @pytest.mark.parametrize(
@@ -165,3 +171,19 @@ def test_a_pool_may_have_any_name(pool) -> None:
 def test_a_ceph_key_in_a_url_is_hidden_and_stops_no_node(end) -> None:
     location = Location.parse(f"rados://ci:AQ{'A' * 33}{end}@pool/prod", {})
     assert location == Location("ci:REDACTED@pool", "prod")
+
+
+@pytest.mark.parametrize("line", ["kv mv {0} b", "kv edit {0}/binary", "kv delete --prefix {0}"])
+def test_errors_and_prompts_name_the_exact_key(proxy, monkeypatch, line) -> None:
+    with SyncClient(f"{CREDENTIALS}@{proxy}") as client:
+        client.put(f"{KEY}/binary", b"\xff")
+    terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr("cluster.commands.confirmation.sys", terminal)
+
+    result = run(line.format(KEY), proxy, "n\n")
+    assert (result.exit_code != 0, KEY in result.stderr) == (True, True)
+
+
+def test_an_audit_event_names_the_exact_key() -> None:
+    record = logging.makeLogRecord({"msg": KEY, "audit_fields": {"target": KEY}})
+    assert Redacting(logging.Formatter()).format(record) == KEY

@@ -62,6 +62,7 @@ from raftkv.client import (
 )
 from raftkv.client.durations import seconds_text
 from raftkv.client.encoding import fields_of_key, key_text, to_json
+from raftkv.errors import without_credentials
 from raftkv.levels import WITH_EXPORTED_EXPIRY
 from raftkv.system.phrases import counted, phrase
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
@@ -433,7 +434,7 @@ def delete(
             hint("KEY must match exactly. To delete multiple keys, use --prefix PREFIX, without a *")
         return
     scope = "every key" if everything else f"every key that begins with {prefix!r}"
-    confirm(f"Delete {scope} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
+    confirm(f"Delete {scope} of the cluster at {without_credentials(', '.join(client.endpoints))}?", yes=yes)
     # Imported here, so that the other commands start faster.
     from cluster.commands.keys.selection import Keys
     from cluster.commands.keys.undo_command import suggesting_undo

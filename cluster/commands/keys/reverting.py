@@ -25,7 +25,7 @@ from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import Progress
 from raftkv.client import Client, ClientError, SyncClient
 from raftkv.client.encoding import key_text
-from raftkv.errors import ValueLost
+from raftkv.errors import ValueLost, without_credentials
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
 
@@ -101,7 +101,9 @@ class Revert:
         if self.dry_run or not plan.writes:
             return False
         values.prepare(plan)
-        confirm(f"Write this to the cluster at {', '.join(self.endpoints)}?", yes=self.yes)
+        confirm(
+            f"Write this to the cluster at {without_credentials(', '.join(self.endpoints))}?", yes=self.yes
+        )
         return True
 
 
