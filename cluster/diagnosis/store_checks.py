@@ -18,7 +18,7 @@ from urllib.parse import unquote, urlsplit
 from cluster.diagnosis.check import Check
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout.store import BackupStore
-from raftkv.errors import RaftkvError, StoreUnavailable
+from raftkv.errors import RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.phrases import counted, phrase
 
 PROBE_OBJECTS = 4
@@ -32,7 +32,7 @@ def check_store(open_bucket: Callable[[], Bucket]) -> Iterator[Check]:
     except RaftkvError as error:
         yield Check("store: setup", "fail", str(error))
         return
-    yield Check("store: setup", "ok", bucket.url)
+    yield Check("store: setup", "ok", without_credentials(bucket.url))
     with closing(bucket):
         reach = _attempt("store: reach", partial(_connect, bucket))
         yield reach

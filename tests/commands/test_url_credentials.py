@@ -119,6 +119,7 @@ def test_stored_urls_are_printed_as_they_are(proxy) -> None:
         "kv get a --context=http://ci:{secret}@{address}",
         "kv get a --timeout 0.1s --endpoints http://ci:{secret}@{address}",
         "doctor --snapshots rados://ci:AQ{secret}/{secret}/AAAAAAAAAAAAAAAAAAAA==@pool?conf=/missing",
+        "doctor --snapshots rados://ci:{secret}@pool?conf=/missing",
         "doctor --snapshots rados://pool?key={secret}",
         "backup list --from https://id:{secret}/{secret}@{address}",
         "serve --otlp-endpoint grpc://ci:{secret}@{address}",
@@ -187,3 +188,8 @@ def test_errors_and_prompts_name_the_exact_key(proxy, monkeypatch, line) -> None
 def test_an_audit_event_names_the_exact_key() -> None:
     record = logging.makeLogRecord({"msg": KEY, "audit_fields": {"target": KEY}})
     assert Redacting(logging.Formatter()).format(record) == KEY
+
+
+def test_a_node_does_not_quote_the_password_of_a_rejected_member(proxy, silent) -> None:
+    result = run(f"member add n2 --peer {silent} --client-url http://ci:{SECRET}@{silent}", proxy)
+    assert "more than scheme, host and port" in result.stderr

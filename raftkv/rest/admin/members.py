@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from raftkv.api.request import Request, no_body, path_parameter, read_body
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, without_credentials
 from raftkv.model import Member
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
 from raftkv.raft.membership import Add, Change, Demote, Promote, Remove, Substitute
@@ -98,4 +98,5 @@ def _parsed(field: str, parse: Callable[[str], str], text: str, allowed: str) ->
     try:
         return parse(text)
     except ValueError as error:
-        raise BadRequest(f"body.{field}: {quoted(text)}: {error}; expected {allowed}") from None
+        shown, reason = quoted(without_credentials(text)), without_credentials(str(error))
+        raise BadRequest(f"body.{field}: {shown}: {reason}; expected {allowed}") from None
