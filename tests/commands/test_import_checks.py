@@ -57,7 +57,7 @@ def test_incomplete_input_is_rejected_if_it_would_delete_a_key(client, format, s
     assert_rejected(client, "--force", "--prune", "--dry-run")
     for options in ((), ("--prune", "--strict", "--force"), ("--prune",)):
         done = load(*options)
-        assert (done.returncode, done.stderr.count(cause) > 0) == (0, True)
+        assert (done.returncode, cause in done.stderr) == (0, True)
     assert values(client) == SETTINGS
     assert_rejected(client, cause, "--strict")
     assert_rejected(client, cause, "--strict", "--prune")
@@ -165,3 +165,13 @@ def test_replacing_every_key_needs_the_exact_number_of_deletions(client) -> None
     Path("in").write_text("other: x")
     assert_rejected(client, "--max-deletes to exactly 3", "--prune", "--strict", "--max-deletes=10")
     assert (load("--prune", "--strict", "--max-deletes=3").returncode, values(client)) == (0, {"other": "x"})
+
+
+@pytest.mark.parametrize("count", [9, 10, 11])
+def test_the_recipe_rejects_an_error_page_for_a_prefix_of_any_size(client, count) -> None:
+    page = (Path(__file__).parents[2] / "docs/guide/sync-from-git.md").read_text()
+    options = re.search(r"kv import app.yaml (.*) > /dev/null &&\n +raftkv lock", page)[1].split()
+    client.delete_prefix("app/")
+    client.batch([{"key": f"app/{number}", "value": ""} for number in range(count)], lambda _: None)
+    Path("in").write_text("404: Not Found")
+    assert_rejected(client, "keeps none", *options)
