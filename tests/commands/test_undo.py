@@ -386,6 +386,15 @@ def test_a_plain_revert_discards_a_moved_value_and_prints_its_own_undo(client, s
     assert (run_text(*suggestion(done.stderr)).returncode, client.get("live").value) == (0, b"new")
 
 
+def test_a_plain_undo_warns_if_it_does_not_restore_a_deleted_key(client) -> None:
+    fill(client, 1)
+    words = ("kv", "revert", "--dry-run", f"--undo={client.move('a/0', 'b/0').revision}", "b/0")
+    assert "such as a/0" in run_text(*words).stderr
+    assert "warning" not in run_text(*words, "a/0").stderr
+    client.put("a/0", "theirs")
+    assert "source of a move" in run_text(*words, "a/0").stderr
+
+
 def test_only_an_undo_can_name_a_move(client) -> None:
     done = run_text("kv", "revert", "--all", "--to-revision=1", "--moved", "a", "b")
     assert (done.returncode, "--moved needs --undo" in done.stderr) == (2, True)

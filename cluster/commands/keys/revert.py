@@ -12,6 +12,7 @@ import sys
 import tempfile
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import BinaryIO
@@ -24,14 +25,14 @@ from cluster.commands.confirmation import yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.revert_advice import advice
+from cluster.commands.keys.revert_advice import advice, rest_of_revision
 from cluster.commands.keys.reverting import Revert, revert_options
-from cluster.commands.keys.selection import Keys, readable_parts
+from cluster.commands.keys.selection import Keys, readable_parts, selection_arguments
 from cluster.commands.keys.undo import plan_undo
 from cluster.commands.keys.undo_command import Moves, Revisions, backup_advice, revert_command
-from cluster.commands.output import output_option
+from cluster.commands.output import output_option, shell_command
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
-from raftkv.client import Compacted, SyncClient
+from raftkv.client import ClientError, Compacted, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
 from raftkv.model import Item, Reference
@@ -126,12 +127,27 @@ def _undo(request: Revert, revisions: Revisions, moves: Moves, history: _History
             only_missing=only_missing,
             force=force,
         )
+        plan = asyncio.run(planning)
+        if not (moves or force) and any(write.revision for write in plan.writes):
+            with suppress(ClientError), request.client() as client:  # A warning must not prevent the undo.
+                asyncio.run(_warn_if_partial(request, readable_parts(client, Keys()), revisions.first))
         moves_back = [(destination, source) for source, destination in moves]
-        request.run_plan(asyncio.run(planning), history, moves_back)
+        request.run_plan(plan, history, moves_back)
     except Compacted:
         before = revisions.first - 1
         _exit_compacted(
             before, backup_advice(selections, before, only_missing=only_missing and not request.dry_run)
+        )
+
+
+async def _warn_if_partial(request: Revert, readable: list[Keys], revision: int) -> None:
+    async with request.connect() as client:
+        others = await rest_of_revision(client, request.selections, readable, revision)
+    if others:
+        advice = f"also select its other keys, such as {shell_command(selection_arguments(others))}"
+        click.echo(
+            f"raftkv: warning: this undoes a part of revision {revision}. If it was a move, {advice}",
+            err=True,
         )
 
 

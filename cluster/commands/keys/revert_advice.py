@@ -50,7 +50,7 @@ async def advice(
             )
         if is_incomplete:
             return "\n".join(lines)
-        others = await _rest_of_rename(client, [keys], readable, revision)
+        others = await rest_of_revision(client, [keys], readable, revision)
     if others:
         lines.append(f"Revision {revision} may be a rename, so this command includes its other keys.")
     command = revert_command("kv", ["--undo", str(revision), *options], [keys, *others])
@@ -93,7 +93,7 @@ def _interval(earlier: Json, later: Json) -> timedelta:
     return datetime.fromisoformat(later["time"]) - datetime.fromisoformat(earlier["time"])
 
 
-async def _rest_of_rename(
+async def rest_of_revision(
     client: Client, selections: Sequence[Keys], readable: Sequence[Keys], revision: int
 ) -> list[Keys]:
     """If the revision has both puts and deletions, returns selections for its keys outside of `selections`.

@@ -38,6 +38,7 @@ class _WrittenKey:
 
     before: Item | None
     current: Item | None = None
+    was_deleted: bool = False  # The last of the revisions deleted the key.
     later_revision: int = 0  # The latest write that is not being undone, if any.
 
     @property
@@ -69,6 +70,13 @@ async def plan_undo(
         await _link_moves(client, plan, written, moves, force=force)
     if not written:
         click.echo("raftkv: none of the selected keys was written in these revisions", err=True)
+    skips_deletion = any(written[key_text(key)].was_deleted for key, _ in plan.skipped)
+    if skips_deletion and not (moves or force) and any(write.revision for write in plan.writes):
+        click.echo(
+            "raftkv: warning: a deleted key is left alone. If it was the source of a move, this discards the "
+            "moved value",
+            err=True,
+        )
     return plan
 
 
@@ -146,7 +154,9 @@ async def _written_keys(
                 progress.show(len(written))
             if each := written.get(change.key):
                 each.current = None if change.item is None else with_digest(from_client_item(change.item))
-                if not is_undone:
+                if is_undone:
+                    each.was_deleted = change.item is None
+                else:
                     each.later_revision = change.revision
     return written
 
