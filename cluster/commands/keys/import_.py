@@ -15,7 +15,8 @@ import click
 
 from cluster.commands.arguments import Number
 from cluster.commands.connection import client_settings, connection_options
-from cluster.commands.keys.import_file import FileImport, ImportOptions
+from cluster.commands.keys.import_checks import ImportOptions
+from cluster.commands.keys.import_file import FileImport
 from cluster.commands.keys.import_prune import import_and_prune
 from cluster.commands.keys.reverting import Revert
 from cluster.commands.keys.selection import Keys

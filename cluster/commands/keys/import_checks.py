@@ -11,6 +11,7 @@ it could not be checked                             a warning; --strict rejects 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import accumulate, chain
 from typing import TYPE_CHECKING
 
@@ -29,11 +30,30 @@ from cluster.formats.records import (
     Unchecked,
     Unverified,
 )
+from raftkv.client.compat import Compat
 
 if TYPE_CHECKING:
-    from cluster.commands.keys.import_file import ImportOptions
+    from cluster.formats.source import Source
 
 MESSAGES_MAX = 20  # the limit on warnings shown, and on rejected records shown
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportOptions:
+    prefix: str  # prepended to each key
+    partial: bool | None  # None if the user gave neither --partial nor --no-partial
+    strict: bool  # A warning that the file is ambiguous or damaged fails the import.
+    force: bool  # Input that looks damaged is accepted.
+    as_json: bool
+    reports_drift: bool  # A dry run that finds differences has its own exit code.
+    deletes_max: int | None = None  # A sync that would delete more keys is rejected.
+
+    def is_partial(self, source: Source) -> bool:
+        if self.partial is not None:
+            return self.partial
+        # Lines of NDJSON are independent writes, whereas half of a configuration file is of no use.
+        # `RAFTKV_COMPAT` can bring back the behaviour of release 0.2, in which every import was partial.
+        return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
 
 
 class InputChecks:

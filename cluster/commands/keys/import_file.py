@@ -26,7 +26,7 @@ import click
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_UNKNOWN, EXIT_USAGE
 from cluster.commands.failures import describe, exit_code_of, report_retries
 from cluster.commands.keys.import_capacity import CapacityCheck, size_after
-from cluster.commands.keys.import_checks import MESSAGES_MAX, InputChecks
+from cluster.commands.keys.import_checks import MESSAGES_MAX, ImportOptions, InputChecks
 from cluster.commands.keys.import_dry_run import DryRun
 from cluster.commands.keys.interrupts import check_interrupt, deferring_interrupt
 from cluster.commands.keys.undo_command import UndoReport
@@ -45,7 +45,6 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.claims import is_claim
-from raftkv.client.compat import Compat
 from raftkv.client.headroom import Headroom, Size, is_out_of_space
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.errors import ValueLost
@@ -64,24 +63,6 @@ TRANSACTION_KEYS_MAX = 1024
 TRANSACTION_BYTES_MAX = LIMIT_BY_NAME["body_bytes_max"].maximum
 
 _BatchLine = dict[str, Any]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImportOptions:
-    prefix: str  # prepended to each key
-    partial: bool | None  # None if the user gave neither --partial nor --no-partial
-    strict: bool  # A warning that the file is ambiguous or damaged fails the import.
-    force: bool  # Input that looks damaged is accepted.
-    as_json: bool
-    reports_drift: bool  # A dry run that finds differences has its own exit code.
-    deletes_max: int | None = None  # A sync that would delete more keys is rejected.
-
-    def is_partial(self, source: Source) -> bool:
-        if self.partial is not None:
-            return self.partial
-        # Lines of NDJSON are independent writes, whereas half of a configuration file is of no use.
-        # `RAFTKV_COMPAT` can bring back the behaviour of release 0.2, in which every import was partial.
-        return source.is_ndjson or Compat.PARTIAL_IMPORT.enabled()
 
 
 class FileImport:

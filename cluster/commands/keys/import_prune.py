@@ -25,9 +25,8 @@ import click
 from cluster.backups.comparison import Difference, RevertPlan, differences, from_client_item
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_USAGE
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.import_checks import InputChecks
+from cluster.commands.keys.import_checks import ImportOptions, InputChecks
 from cluster.commands.keys.import_dry_run import Change, DryRun, content_of
-from cluster.commands.keys.import_file import ImportOptions
 from cluster.commands.keys.reverting import Revert, current_items, print_skipped
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport
