@@ -329,6 +329,7 @@ def test_the_reader_of_a_data_pipe_is_not_spared_as_a_logger(holder: Holder) -> 
         ("lock", "exec > >(sh publish); exec sleep 600", signal.SIGHUP),
         ("elect", "{ echo header; sleep 600; } > >(sh publish)", None),
         (WORK, "sleep 600 2>&1 | sh publish", signal.SIGTERM),
+        (WORK, "mkfifo pipe; sleep 600 5> pipe & sh publish < pipe; true", None),
     ],
 )
 def test_a_stopped_pipeline_publishes_nothing(holder: Holder, command, script, number) -> None:
@@ -342,6 +343,22 @@ def test_a_stopped_pipeline_publishes_nothing(holder: Holder, command, script, n
         holder.signal(number)
     holder.process.wait(HANG_S)
     assert (holder.child_runs(), (holder.directory / "published").exists()) == (False, False)
+
+
+def test_a_shell_with_job_control_sees_its_step_end_and_not_pause(holder: Holder) -> None:
+    # Like `sudo`, this shell is out of raftkv's reach.
+    setup = """
+import os, pathlib, time
+def kill(target, number, kill=os.kill):
+    if number == 0 or abs(target) != int(pathlib.Path("shell").read_text()):
+        kill(target, number)
+        time.sleep(0.02)
+os.kill = kill
+"""
+    script = "echo $$ > shell; set -m; sh -c 'echo $$ > child; exec sleep 600'; echo $? > code"
+    holder.start("lock", script, shell="bash", setup=setup)
+    holder.revoke()
+    assert (holder.process.wait(HANG_S), int(holder.read("code"))) == (6, 128 + signal.SIGTERM)
 
 
 def test_a_reload_spares_both_a_logger_and_a_pipeline(holder: Holder) -> None:

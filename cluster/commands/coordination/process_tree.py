@@ -20,8 +20,8 @@ import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from itertools import chain
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain, product
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -29,6 +29,7 @@ _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
 _IS_LINUX = sys.platform == "linux"
 _PID_MAX = 1 << 22  # the highest value of kernel.pid_max
 _PROBED_PIDS = 1 << 15  # A search for hidden children tries at least this many PIDs.
+_HELD_DESCRIPTORS = range(64)  # Shells use these. Trying all of a busy server's would delay its signal.
 
 
 class Process(NamedTuple):
@@ -147,6 +148,22 @@ def with_readers(writers: list[Process], processes: list[Process]) -> list[Proce
         if output := pipe_of(writer.pid, 1):
             found += [reader for reader in processes if inputs[reader] == output and reader not in found]
     return found
+
+
+@contextmanager
+def holding_outputs(processes: list[Process]) -> Iterator[None]:
+    """Keeps the pipes that the processes write open, so that no reader sees the end of its input before it
+    has been signaled too. Pausing the processes instead would make `su` suspend itself."""
+    held = set()
+    with ExitStack() as stack:
+        for process, descriptor in product(processes, _HELD_DESCRIPTORS):
+            if (pipe := pipe_of(process.pid, descriptor)) and pipe not in held:
+                link = Path(f"/proc/{process.pid}/fd/{descriptor}")
+                with suppress(OSError):  # The pipe has been closed, or belongs to another user.
+                    if link.lstat().st_mode & stat.S_IWUSR:  # The link's mode tells which end this is.
+                        stack.callback(os.close, os.open(link, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY))
+                        held.add(pipe)
+        yield
 
 
 def pipe_of(pid: int, descriptor: int) -> tuple[int, int] | None:

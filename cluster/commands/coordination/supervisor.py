@@ -43,7 +43,7 @@ from typing import Literal
 
 import click
 
-from cluster.commands.coordination.process_tree import Process, ProcessTree, pipe_of, with_readers
+from cluster.commands.coordination.process_tree import Process, ProcessTree, holding_outputs, pipe_of, with_readers
 from cluster.commands.coordination.user_command import (
     exit_code_for_signal,
     handling_signals,
@@ -250,7 +250,7 @@ class _Child:
         if _probe(command.pid) == "foreign":
             _warn(f"cannot signal the command, which belongs to another user ({_pids([command])})")
         if may_reload and command.handles(number) and (on_terminal or any(map(self._reads_pipe, processes))):
-            _signal_together(number, [command.pid])
+            _signal(command.pid, number)
         else:
             group = [process for process in processes if process.group == command.group]
             self._send(number, with_readers(group, processes))
@@ -287,19 +287,16 @@ class _Child:
     def _send(self, number: int, processes: list[Process]) -> None:
         if number == signal.SIGTERM:
             self._terminated.update(processes)
-        _signal_together(number, list(dict.fromkeys(process.target for process in processes)))
+        with holding_outputs(processes):
+            for target in dict.fromkeys(process.target for process in processes):
+                _signal(target, number)
 
 
-def _signal_together(number: int, targets: list[int]) -> None:
-    """Pauses several targets first, so that none can act on the death of another before its own signal."""
-    pauses = len(targets) > 1
-    calls: list[tuple[int, int]] = [(target, signal.SIGSTOP) for target in targets if pauses]
-    calls += [(target, number) for target in targets]
-    if pauses or number in (*STOP_SIGNALS, signal.SIGHUP):  # A stopped process would not handle the signal.
-        calls += [(target, signal.SIGCONT) for target in reversed(targets)]  # No shell sees a paused child.
-    for call in calls:
-        with suppress(OSError):  # The target has exited, or belongs to another user.
-            os.kill(*call)
+def _signal(target: int, number: int) -> None:
+    with suppress(OSError):  # The target has exited, or belongs to another user.
+        os.kill(target, number)
+        if number in (*STOP_SIGNALS, signal.SIGHUP):
+            os.kill(target, signal.SIGCONT)  # A stopped process would not handle the signal.
 
 
 def _probe(target: int) -> Literal["ours", "foreign", "gone"]:
