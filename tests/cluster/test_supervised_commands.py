@@ -327,6 +327,7 @@ def test_the_reader_of_a_data_pipe_is_not_spared_as_a_logger(holder: Holder) -> 
         ("lock", "sleep 600 2>&1 | sh publish", signal.SIGTERM),
         ("lock", "trap : TERM; sleep 600 | timeout 600 sh publish", signal.SIGTERM),
         ("lock", "exec > >(sh publish); exec sleep 600", signal.SIGHUP),
+        ("lock", "trap : HUP; sleep 600 2>&1 | sh publish", signal.SIGHUP),
         ("elect", "{ echo header; sleep 600; } > >(sh publish)", None),
         (WORK, "sleep 600 2>&1 | sh publish", signal.SIGTERM),
         (WORK, "mkfifo pipe; sleep 600 5> pipe & sh publish < pipe; true", None),
@@ -361,12 +362,40 @@ os.kill = kill
     assert (holder.process.wait(HANG_S), int(holder.read("code"))) == (6, 128 + signal.SIGTERM)
 
 
-def test_a_reload_spares_both_a_logger_and_a_pipeline(holder: Holder) -> None:
-    dump = "{ echo $$ > child; until [ -e reloaded ]; do sleep 0.05; done; echo complete; }"
-    script = f"{LOGGER}; trap 'touch reloaded' HUP; {dump} 2>&1 | cat & wait $! || wait $!"
-    holder.start("lock", script, shell="bash")
+def test_a_signal_that_only_runs_an_exit_trap_is_no_reload(holder: Holder) -> None:
+    publish = "while read line; do :; done; : > published"
+    script = f"trap : EXIT; exec > >({publish}); sh child.sh; true"
+    holder.start("lock", script, shell="bash", setup=f"supervisor.EXIT_TAKES_S = {HANG_S}", grace_s=0)
     holder.signal(signal.SIGHUP)
-    assert (holder.process.wait(HANG_S), holder.read("log")) == (0, "complete\n")
+    assert holder.process.wait(HANG_S) == 128 + signal.SIGHUP
+    assert not (holder.directory / "published").exists()
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        f"{LOGGER}; sh server",
+        f"{LOGGER}; sh child.sh; echo reloaded",
+        "sh server 2>&1 | cat | { echo > logging; cat > log; }",
+        "sleep 600 | { echo > logging; sh server > log; }",
+    ],
+    ids=["logged server", "logged step", "piped server", "fed server"],
+)
+def test_a_reload_reaches_everything_but_the_logger(holder: Holder, script: str) -> None:
+    (holder.directory / "server").write_text("trap 'echo reloaded; exit' HUP; . ./child.sh")
+    holder.start("lock", f"trap : HUP; {script}; true", shell="bash")
+    holder.read("logging")
+    holder.signal(signal.SIGHUP)
+    assert holder.process.wait(HANG_S) == 0
+    wait_until(lambda: holder.read("log").endswith("reloaded\n"), "the reload")
+
+
+def test_a_server_that_uses_sigwait_keeps_its_logger(holder: Holder) -> None:
+    server = "import os, signal as s; s.pthread_sigmask(s.SIG_BLOCK, [1])"
+    server += '; print(os.getpid(), file=open("child", "w"), flush=True); print(s.sigwait([1]).name)'
+    holder.start("lock", f"{LOGGER}; exec {sys.executable} -c '{server}'", shell="bash")
+    holder.signal(signal.SIGHUP)
+    assert (holder.process.wait(HANG_S), holder.read("log")) == (0, "SIGHUP\n")
 
 
 def test_a_reload_reaches_the_server_behind_a_wrapper(holder: Holder) -> None:

@@ -51,6 +51,9 @@ class Process(NamedTuple):
         return self.pid if self.group == os.getpgrp() else -self.group
 
     def handles(self, number: int) -> bool:
+        with suppress(OSError):  # `sigwait` unblocks the signals that it waits for.
+            if "sigtimedwait" in Path(f"/proc/{self.pid}/wchan").read_text():
+                return True
         return bool(self.handled_signals & (1 << (number - 1)))
 
 
@@ -147,6 +150,18 @@ def with_readers(writers: list[Process], processes: list[Process]) -> list[Proce
     for writer in found:
         if output := pipe_of(writer.pid, 1):
             found += [reader for reader in processes if inputs[reader] == output and reader not in found]
+    return found
+
+
+def log_readers(command: Process, number: int, processes: list[Process]) -> list[Process]:
+    """Returns the readers of the command's stdout or of the stderr of a process that handles the signal, with
+    their descendants and later stages."""
+    logs = {pipe_of(process.pid, 2) for process in processes if process.handles(number)}
+    logs = (logs | {pipe_of(command.pid, 1)}) - {None}
+    others = [process for process in processes if process != command]
+    found = with_readers([process for process in others if pipe_of(process.pid, 0) in logs], others)
+    for parent in found:
+        found += [child for child in others if child.parent == parent.pid and child not in found]
     return found
 
 

@@ -7,8 +7,9 @@ In turn, the claim must outlive the command, so a signal to this process is forw
    Ctrl-C is not forwarded if the terminal has delivered it.
 2. Whoever reads the output of a signaled process is signaled with it. Otherwise `dump | publish` would
    publish partial data. Nothing distinguishes a logger from such a reader.
-3. A *reload* is a signal outside STOP_SIGNALS that the command handles. If the command has pipes or the
-   terminal, only the command gets it, because it would kill a script's logger or its current step.
+3. The exception is a *reload*: a signal outside STOP_SIGNALS that the command handles and survives. It spares
+   the readers of the command's stdout, and of the stderr of any process that handles it. On a terminal, only
+   the command gets it, because it would kill a script's current step.
 4. The command decides how long its shutdown takes, except under `queue work` (`is_worker`). There it stays in
    our process group, no signal is a reload, and it is stopped KILL_AFTER_S after any signal.
 5. How the command ends decides which of its remaining processes are stopped:
@@ -43,7 +44,14 @@ from typing import Literal
 
 import click
 
-from cluster.commands.coordination.process_tree import Process, ProcessTree, holding_outputs, pipe_of, with_readers
+from cluster.commands.coordination.process_tree import (
+    Process,
+    ProcessTree,
+    holding_outputs,
+    log_readers,
+    pipe_of,
+    with_readers,
+)
 from cluster.commands.coordination.user_command import (
     exit_code_for_signal,
     handling_signals,
@@ -58,6 +66,7 @@ POLL_INTERVAL_S = 0.1  # A lost claim or a signal is noticed within this time.
 KILL_AFTER_S = 5.0  # This is the grace period between SIGTERM and SIGKILL.
 KILL_TAKES_S = 1.0  # This allows for noticing a loss, and for SIGKILL to take effect.
 FINISH_S = 5.0
+EXIT_TAKES_S = 0.3  # The claim is not polled meanwhile, so this is well below KILL_TAKES_S.
 KEY_DELETED = "its key was deleted, or its lease was revoked"
 KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 STOP_SIGNALS = frozenset({signal.SIGTERM, *KEYBOARD_SIGNALS})
@@ -147,7 +156,8 @@ class CommandSupervisor:
     def _wait(self, child: _Child, is_held: Callable[[], bool]) -> int | None:
         forwarded, stop_at = 0, math.inf
         while (code := child.wait(POLL_INTERVAL_S)) is None and is_held():
-            for number in self.signals[forwarded:]:
+            while forwarded < len(self.signals) and is_held():
+                number = self.signals[forwarded]
                 child.forward(number, may_reload=not self._is_worker and number not in STOP_SIGNALS)
                 forwarded += 1
                 if self._is_worker:
@@ -239,7 +249,8 @@ class _Child:
 
     def are_readers(self, processes: list[Process]) -> bool:
         pids = {process.pid for process in processes}
-        return all(self._reads_pipe(process) for process in processes if process.parent not in pids)
+        inputs = {pipe_of(process.pid, 0) for process in processes if process.parent not in pids}
+        return inputs.isdisjoint({None, self._input})
 
     def forward(self, number: int, *, may_reload: bool) -> None:
         processes = self.processes(include_daemons=True)
@@ -249,11 +260,20 @@ class _Child:
             return
         if _probe(command.pid) == "foreign":
             _warn(f"cannot signal the command, which belongs to another user ({_pids([command])})")
-        if may_reload and command.handles(number) and (on_terminal or any(map(self._reads_pipe, processes))):
+        group = with_readers([process for process in processes if process.group == command.group], processes)
+        is_reload = may_reload and command.handles(number)
+        if is_reload and on_terminal:
             _signal(command.pid, number)
+        elif is_reload and (spared := log_readers(command, number, group)):
+            _signal(command.pid, number)
+            # A shell with an EXIT trap handles the signal only to die of it. Everything is then stopped.
+            if self.wait(EXIT_TAKES_S) not in (-number, exit_code_for_signal(number)):
+                with holding_outputs(group):
+                    for process in group:
+                        if process != command and process not in spared:
+                            _signal(process.pid, number)
         else:
-            group = [process for process in processes if process.group == command.group]
-            self._send(number, with_readers(group, processes))
+            self._send(number, group)
 
     def stop(self, is_told_to_stop: Callable[[], bool], *, include_daemons: bool) -> bool:
         """Returns whether all processes are gone."""
@@ -280,9 +300,6 @@ class _Child:
         if self._had_terminal:
             _reclaim_terminal()
         return not left
-
-    def _reads_pipe(self, process: Process) -> bool:
-        return pipe_of(process.pid, 0) not in (None, self._input)
 
     def _send(self, number: int, processes: list[Process]) -> None:
         if number == signal.SIGTERM:
