@@ -316,7 +316,8 @@ def test_a_logger_that_ignores_sigterm_records_the_stop(holder: Holder, command:
 
 
 def test_the_reader_of_a_data_pipe_is_not_spared_as_a_logger(holder: Holder) -> None:
-    holder.start("lock", f"{LOGGER}; touch finish; sleep 600 | sh child.sh", shell="bash")
+    # sh reports the death of its `sleep` on stderr, and would die of SIGPIPE if that were the stopped logger.
+    holder.start("lock", f"{LOGGER}; touch finish; sleep 600 | sh child.sh 2> errors", shell="bash")
     holder.revoke()
     assert (holder.process.wait(HANG_S), holder.read("terminated")) == (6, "\n")
 
