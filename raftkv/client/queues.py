@@ -88,6 +88,7 @@ POLL_S_MIN: Final = 3.0
 POLL_S_PER_WAITER: Final = 0.5
 # The longest one is overdue after 9.5 s. It also ends before proxies cut it off, which Envoy does after 15 s.
 POLL_S_MAX: Final = 7.0
+THROTTLED_S: Final = (0.5, 1.5)  # the range of delays after a rate limit, which refills within a second
 
 TRANSACTION_VALUE_BYTES: Final = 1536 << 10  # the default size limit for a value in a transaction
 SINGLE_READS: Final = 100  # After a listing has met a lost value, this many keys are read one by one.
@@ -422,21 +423,29 @@ class Queue:
 
     async def _wait_for_job(self, lease: _JobLease, until: float) -> tuple[Claim, _Protocol] | None:
         clock = asyncio.get_running_loop().time
+        admitted_at = clock()
         while True:
             longest_s = min(POLL_S_MIN + POLL_S_PER_WAITER * self._protocol.waiters, POLL_S_MAX)
             poll_s = self._requests.random.uniform(max(POLL_S_MIN, 0.8 * longest_s), longest_s)
             wait_s = max(0.0, min(poll_s, until - clock()))
             try:
                 claim, protocol = await self._try_claim(lease, wait_s)
-            except (OutcomeUnknown, Unavailable):
+            except (OutcomeUnknown, Unavailable) as error:
                 if not wait_s:
                     raise
+                if error.problem.code == "rate_limited":
+                    if clock() >= admitted_at + self._requests.timeout_s:
+                        raise
+                    # Only a claim that waits is refunded, so immediate ones would keep the rate used up.
+                    await asyncio.sleep(min(self._requests.random.uniform(*THROTTLED_S), until - clock()))
+                    continue
                 # A request that does not wait is retried on all nodes, so it detects an outage.
                 await asyncio.sleep(RETRY_S)
                 claim, protocol = await self._try_claim(lease, 0)
             if isinstance(claim, Claim) and await lease.accept(claim):
                 return claim, protocol
             lease.pause()
+            admitted_at = clock()
             if claim is None and clock() >= until:
                 return None
 

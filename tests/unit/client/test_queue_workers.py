@@ -283,3 +283,25 @@ def test_an_old_node_proves_that_a_lost_request_has_added_no_job(path: str, is_f
     attempts = Attempts(write=True, keyed=True, random=Random())
     attempts.lost("reset")
     assert isinstance(attempts.responded(response), Fail) == is_final
+
+
+def rejections(code: str, count: int) -> list[Exception]:
+    return [Unavailable(Problem(429, code, "", "not_applied", retryable=True))] * count
+
+
+@pytest.mark.parametrize(("code", "waits"), [("rate_limited", True), ("overloaded", False)])
+@in_virtual_time
+async def test_a_rate_limited_worker_sends_no_immediate_claim(code: str, waits: bool) -> None:
+    cluster = Cluster(ready_at=100)
+    asyncio.get_running_loop().call_at(50, cluster.errors.update, {"claim": rejections(code, 1)})
+    async with cluster.queue("q").take():
+        assert all(claim["wait"] for claim in cluster.claims) == waits
+
+
+@pytest.mark.parametrize(("timeout_s", "earliest", "latest"), [(None, 15, 16.5), (0.2, 0.2, 0.2), (0, 0, 0)])
+@in_virtual_time
+async def test_a_lasting_rate_limit_is_raised_in_time(timeout_s, earliest: float, latest: float) -> None:
+    with pytest.raises(Unavailable, match="rate_limited"):
+        async with Cluster(claim=rejections("rate_limited", 40)).queue("q").take(timeout_s=timeout_s):
+            pass
+    assert earliest <= now_s() <= latest
