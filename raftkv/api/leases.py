@@ -77,11 +77,14 @@ async def acquire_lock(request: Request, lock: View, wanted: LockRequest) -> Acq
         recheck_token=lock.recheck,
         waited=request.exclude_from_latency,
     )
+    claim_before = lock.machine.lookup(wanted.key)
     try:
         with request.pipeline.accounting.waiting(request.client):
             return await acquire(request.service, wanted, client)
     except LockHeld as error:
-        request.refund_if_waited()
+        # Joining or leaving the lock's queue changes a key, which counts like any other write.
+        if claim_before is not None and claim_before == lock.machine.lookup(wanted.key):
+            request.refund_if_waited()
         if not request.caller.may_all("read", wanted.prefix):
             error.holder = ""  # It is the value of a key that the caller may not read.
         raise

@@ -24,21 +24,24 @@ THRESHOLD = "raftkv.api.request.FREE_WAIT_S_MIN"
 
 @pytest.fixture
 async def limited(node: Node, admin: Http, monkeypatch) -> Http:
-    """Its token has one operation, which time does not replenish. Another client holds the lock."""
+    """Its token has one operation, which time does not replenish. It is queued for a held lock."""
     take = TokenBucket.take
     monkeypatch.setattr(TokenBucket, "take", lambda bucket, now: take(bucket, 0))
     monkeypatch.setattr(THRESHOLD, 1e-9)
     await admin("POST", "/v1/locks/lock", b'{"ttl": "1h"}')
-    token = install_token(make_token(("read", b""), ("write", b""), rate=1), node)
-    return replace(node.http, headers=tuple(token.headers.items()))
+    token = install_token(make_token(("read", b""), ("write", b""), rate=2), node)
+    http = replace(node.http, headers=tuple(token.headers.items()))
+    assert await poll(node, http, "locks", 0) == 409
+    return http
 
 
-async def poll(node: Node, http: Http, kind: str, wait: str | int) -> int:
+async def poll(node: Node, http: Http, kind: str, wait: str | int, lease: str | None = "57") -> int:
     if kind in ("key", "prefix"):
         query = f"{kind}=q/last&after={node.service.machine.revision}&timeout={wait}&consistency=stale"
         return (await http("GET", f"/v1/kv?{query}")).status
     path = "/v1/queues/claim?queue=q" if kind == "queue" else f"/v1/{kind}/lock"
-    return (await http("POST", path, json.dumps({"wait": wait, "ttl": "1h"}).encode())).status
+    body = {"wait": wait, "ttl": "1h"} | ({"lease": lease} if lease and kind != "queue" else {})
+    return (await http("POST", path, json.dumps(body).encode())).status
 
 
 async def is_used_up(http: Http) -> bool:
@@ -73,4 +76,10 @@ async def test_a_poll_with_a_result_counts(node: Node, admin: Http, limited: Htt
     await admin("POST", "/v1/queues/add?queue=q", b"job")
     await admin("DELETE", f"/v1/leases/{holder}")
     assert await waiter == 200
+    assert await is_used_up(limited)
+
+
+@pytest.mark.parametrize("lease", [None, "58"])
+async def test_a_poll_that_joins_the_queue_of_a_lock_counts(node: Node, limited: Http, lease) -> None:
+    assert await poll(node, limited, "locks", "20ms", lease) == 409
     assert await is_used_up(limited)
