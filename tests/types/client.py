@@ -46,6 +46,7 @@ def synchronous(client: SyncClient) -> None:
     client.incr("k", idempotency_key=uuid4())
     with client.queue("mail").take() as job:
         assert_type(job, Job)
+        print(job.id + 1, [status.id + 1 for status in client.queue("mail").jobs()])
     result = client.txn([Compare("k", "exists", "==", True)], [Increment("k"), Get("k")])
     assert_type(result, TransactionResult)
     client.put("k", 1)  # type: ignore[arg-type]
