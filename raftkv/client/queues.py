@@ -379,8 +379,12 @@ class Queue:
         for keys in self._keys_for(id):
             job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
             fences = {"delete": fields_of_key(keys.fence_prefix, "prefix")}
-            result = await self._client.txn(success=[*map(Delete, job_keys), fences])
-            job, dead, *_ = result.responses
+            # A name may be only the folder of other jobs, whose fences have the same prefix.
+            is_name = keys.number == str(id)
+            result = await self._client.txn(success=[*map(Delete, job_keys), *([] if is_name else [fences])])
+            job, dead, claim, *_ = result.responses
+            if is_name and claim["deleted"]:
+                await self._client.txn(success=[fences])
             if job["deleted"] or dead["deleted"]:
                 return
         raise self._not_found(f"job {id}")

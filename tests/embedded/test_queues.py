@@ -430,3 +430,18 @@ async def test_a_queue_accepts_only_jobs_that_can_be_claimed(client: Client, raf
         assert job.value == b"job"
     with pytest.raises(BadRequest, match="key_too_large"):
         await client.queue(longest + "x").put("job")
+
+
+async def test_deleting_a_named_job_ends_only_its_own_claim(client: Client) -> None:
+    queue = client.queue("mail", ttl_s=HOUR_S)
+    await client.put("mail/jobs/2024/a", "")
+    block = queue.take()
+    job = await block.__aenter__()
+    for folder in (2024, "2024"):
+        with pytest.raises(NotFound):
+            await queue.delete(folder)
+    await client.delete("mail/fenced", lock=job)
+    await queue.delete(job.id)
+    assert await keys(client) == []
+    with pytest.raises(LockLost):
+        await block.__aexit__(None, None, None)
