@@ -81,6 +81,12 @@ def id_of(name: str) -> int | str:
     return int(name) if name.isdecimal() else name
 
 
+def exact_id_of(name: str) -> int | str:
+    """Like `id_of`, but keeps a name such as `007`, whose number would not lead back to it."""
+    id = id_of(name)
+    return id if name in (str(id), JobKeys("", id).number) else name
+
+
 def is_job(name: str) -> bool:
     """Whether `QUEUE/jobs/NAME` is a job. The keys of a queue such as `shop/jobs` are not jobs of `shop`."""
     return not _NESTED_KEY.search(name)

@@ -43,7 +43,7 @@ from raftkv.client.queue_protocol import (
     QueueRequests,
     RetryPolicy,
     count_of,
-    id_of,
+    exact_id_of,
     is_absent,
     is_job,
     is_too_large,
@@ -308,7 +308,7 @@ class Queue:
                         if loss := losses.pop(item.key, ""):
                             error = f"{error}; {loss}" if error else loss
                         tried = attempts.get(number, 0)
-                        yield JobStatus(id_of(number), job_state, tried, error, item.value or b"")
+                        yield JobStatus(exact_id_of(number), job_state, tried, error, item.value or b"")
 
             for folder, listing in folders.items():
                 async for first in listing:

@@ -44,3 +44,15 @@ def test_queue_commands_accept_jobs_with_names(raftkv_node, tmp_path) -> None:
     assert json.loads(run("queue list mail --state ready -o json"))["id"] == "film.mp4"
     run("queue delete mail film.mp4")
     assert run("queue retry mail --all") == "retried 1\n"
+
+
+def test_a_name_with_leading_zeros_is_not_taken_for_another_job(raftkv_node) -> None:
+    def ready() -> list[int | str]:
+        return [job.id for job in raftkv_node.client.queue("mail").jobs("ready")]
+
+    for key in ("dead/0", "dead/007", "jobs/000000000007", "jobs/000000000008"):
+        raftkv_node.client.put(f"mail/{key}", "")
+    run("queue retry mail --all")
+    assert ready() == [0, 7, 8, "007"]
+    run("queue delete mail 0 007 08")
+    assert ready() == [7]

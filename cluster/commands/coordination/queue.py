@@ -29,7 +29,14 @@ from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import BadRequest, ClientError, Job, LockLost, NotFound, OverQuota, SyncClient
 from raftkv.client.encoding import fields_of_key, fields_of_value
 from raftkv.client.headroom import Headroom
-from raftkv.client.queue_protocol import BACKOFF_S, BACKOFF_S_MAX, is_too_large, is_unreadable
+from raftkv.client.queue_protocol import (
+    BACKOFF_S,
+    BACKOFF_S_MAX,
+    JobKeys,
+    exact_id_of,
+    is_too_large,
+    is_unreadable,
+)
 from raftkv.client.queues import (
     ATTEMPTS_MAX,
     JobNotStarted,
@@ -44,10 +51,10 @@ class _JobId(Number):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         text = str(value).strip()
-        return value if text and not text.isdecimal() else super().convert(value, param, ctx)
+        return value if text and isinstance(exact_id_of(text), str) else super().convert(value, param, ctx)
 
 
-_ID = _JobId(1)
+_ID = _JobId(0)
 
 
 class CommandFailed(Exception):
@@ -227,7 +234,7 @@ def retry(name: str, ids: tuple[int | str, ...], everything: bool, output: str, 
     if bool(ids) == everything:
         raise click.UsageError("specify either IDs or --all")
     jobs = client.queue(name)
-    chosen = ids or [job.id for job in jobs.jobs("dead")]
+    chosen = _resolved(client, name, ids) or [job.id for job in jobs.jobs("dead")]
     if len(chosen) > 1:
         _check_capacity(client, name, set(chosen))
     retried, failure = 0, None
@@ -273,9 +280,18 @@ def _check_capacity(client: SyncClient, name: str, ids: set[int | str]) -> None:
 def delete(name: str, ids: tuple[int | str, ...], yes: bool, output: str, client: SyncClient) -> None:
     """Delete jobs or dead letters. Prompts for confirmation on a terminal."""
     confirm(f"Delete {len(ids)} of the jobs in {name}?", yes=yes)
-    for job_id in ids:
+    for job_id in _resolved(client, name, ids):
         client.queue(name).delete(job_id)
     _print_count("deleted", len(ids), output)
+
+
+def _resolved(client: SyncClient, name: str, ids: tuple[int | str, ...]) -> list[int | str]:
+    """An argument such as `007` means the job with that name if there is one, and otherwise job 7."""
+
+    def is_number(text: str) -> bool:
+        return text.isdecimal() and client.txn(JobKeys(name, text).are_unused()).succeeded
+
+    return [int(each) if isinstance(each, str) and is_number(each) else each for each in ids]
 
 
 def _printable(job_id: int | str) -> int | str:
