@@ -192,7 +192,7 @@ class _Restore:
         new = self.new
         if new.is_copy or new.loss is None or not (new.loss.is_strict or len(source.clusters()) > 1):
             return
-        check = SourceCheck(source, self.url, self.target, self.bar.report)
+        check = SourceCheck(source, self.url, self.target, self.bar.report, is_drill=new.is_drill)
         if new.loss.is_strict:
             check.find_possible_losses(new.store.url, new.loss, partial(open_store, keys=new.keys.keys))
         else:

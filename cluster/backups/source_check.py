@@ -31,8 +31,10 @@ class LossPolicy:
 class SourceCheck:
     """Collects the writes that a restore of `target` from the store at `url` would discard."""
 
-    def __init__(self, source: BackupStore, url: str, target: Target, report: Callable[[str], None]) -> None:
-        self._source, self._url, self._report = source, url, report
+    def __init__(
+        self, source: BackupStore, url: str, target: Target, report: Callable[[str], None], *, is_drill: bool
+    ) -> None:
+        self._source, self._url, self._report, self._is_drill = source, url, report, is_drill
         self._own = Timeline(source, choose_cluster(source, target.cluster, only_reads=True))
         self._ancestors = Lineages(source).of(self._own.cluster) - {self._own.cluster}
         self._wants_newest = target == Target(cluster=target.cluster)
@@ -118,7 +120,10 @@ class SourceCheck:
             own = OwnLog(log_end_of(source), source.last_index, source.last_revision)
             for later in in_backup(own, other, url, warn):
                 text = f"it ends at revision {own.revision}, but {store.url} {later.advice}"
-                self._losses[text] = later.revision
+                if self._is_drill:  # Every download and mirror of a cluster that accepts writes is behind.
+                    warn(f"a strict restore of this backup needs --accept-loss, because {text}")
+                else:
+                    self._losses[text] = later.revision
         except RaftkvError as error:  # That damage may be why another source was chosen.
             warn(f"{store.url} may have later writes than this backup, but could not be compared: {error}")
 

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backups import restore, source_check
+from cluster.local import NodeFailed
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.model import StoreIdentity
 from raftkv.raft.membership import encode_membership
@@ -53,7 +54,6 @@ def test_later_writes_in_the_clusters_store_need_consent(site, source):
     site.restore(source, "--strict")
     revision = site.write(9)
     assert f"--from {site.source.store.url} " in site.restore(source, "--strict", code=2)
-    assert run("backup", "drill", "--strict", f"--from={source}").exit_code == 2
     site.restore(source, f"--accept-loss={revision - 1}", code=2)
     site.restore(source, f"--accept-loss={revision}")
 
@@ -103,3 +103,14 @@ def test_a_recorded_pool_is_tried_but_not_a_bucket_of_an_unknown_provider(tmp_pa
     )
     assert url in site.restore("download", "--strict", code=code)
     site.restore("download", "--strict", f"--snapshots={url}", code=2)
+
+
+def test_a_strict_drill_only_warns_that_a_download_is_behind(site, monkeypatch):
+    def start_nodes(*_, **__):
+        raise NodeFailed("the restore has finished")
+
+    monkeypatch.setattr("cluster.backups.drill.LocalCluster", start_nodes)
+    revision = site.write(9)
+    stderr = run("backup", "drill", "--strict", "--nodes=1", "--from=download").stderr
+    assert f"has revision {revision}" in stderr
+    assert "the restore has finished" in stderr
