@@ -84,7 +84,7 @@ class SourceCheck:
         for location in sorted(missed.keys() - optional):
             policy.warn(
                 f"{location} may have later writes than this backup, but could not be compared. Unless it is "
-                "lost, mount it or set RAFTKV_SNAPSHOTS to its full URL, and run this command again"
+                "lost, check it with `raftkv backup status --from URL` before you start a restored cluster"
             )
 
     def require_consent(self, accepted_revision: int | None) -> None:

@@ -68,7 +68,9 @@ def test_a_restore_that_gets_what_it_asks_for_is_not_stopped(site):
 def test_a_missing_store_is_reported_and_can_be_named(site, monkeypatch):
     site.write(9)
     shutil.move("store", "elsewhere")
-    assert "could not be compared" in site.restore("download", "--strict")
+    warning = site.restore("download", "--strict")
+    assert "could not be compared" in warning
+    assert "raftkv backup status" in warning
     assert site.restore("elsewhere", "--strict") == ""
     site.restore("download", "--strict", "--snapshots=elsewhere", code=2)
     monkeypatch.setenv("RAFTKV_SNAPSHOTS", "elsewhere")
