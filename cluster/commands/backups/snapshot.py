@@ -197,7 +197,7 @@ def verify(name: str, strict: bool, output: str, snapshots: Snapshots) -> None:
     is_backup = snapshots.is_backup(name)
     if is_backup is False:
         warn(_NO_BACKUP)
-    document = _verify_latest(snapshots) if name == LATEST else snapshots.verify(name)
+    document = _verify_latest(snapshots, strict=strict) if name == LATEST else snapshots.verify(name)
     seconds = time.monotonic() - started_at
     _report_findings(document, is_named=ctx.get_parameter_source("name") is not ParameterSource.DEFAULT)
     verdict = "partly verified" if document.get("partial") else "sound"
@@ -248,7 +248,9 @@ def _print_verified(document: Mapping[str, Any], verdict: str, seconds: float, o
         click.echo(f"raftkv: that includes the log up to revision {document['revision']}", err=True)
 
 
-def _verify_latest(snapshots: Snapshots) -> Mapping[str, Any]:
+def _verify_latest(snapshots: Snapshots, *, strict: bool) -> Mapping[str, Any]:
+    """If the log can't be replayed here, its checksums are verified. A `strict` check is then partial."""
+    skips_log = False
     with exit_on_raftkv_error():
         try:
             with snapshots.replayable() as found:
@@ -258,10 +260,11 @@ def _verify_latest(snapshots: Snapshots) -> Mapping[str, Any]:
                         return verify_latest(check, timeline)
         except CannotReplay as reason:
             warn(f"the latest state is not rebuilt, because {reason}")
+            skips_log = True
         document = snapshots.verify(LATEST)
         if damage := document.get("log_damage"):
             raise SnapshotDamaged(f"{document['id']} is intact, but the latest state is not: {damage}")
-        return document
+        return {**document, "partial": True} if strict and skips_log else document
 
 
 @snapshot.command(

@@ -418,3 +418,15 @@ def test_a_strict_verify_fails_if_it_is_partial(source: Source, monkeypatch, mem
     command = ("backup", "verify", "--from", source.store.url)
     assert run(*command).exit_code == 0
     assert run(*command, "--strict").exit_code == run(*command, "--strict", "-o", "json").exit_code == code
+
+
+@pytest.mark.parametrize(("index", "code", "verdict"), [(8, 1, "partly verified"), (12, 0, "sound")])
+def test_a_strict_verify_must_replay_the_log_after_the_snapshot(
+    source: Source, monkeypatch, index, code, verdict
+) -> None:
+    limit_memory(monkeypatch, available_mib=0, mib_per_step=0)
+    source.publish(index)
+    command = ("backup", "verify", "--from", source.store.url)
+    result = run(*command, "--strict")
+    assert (result.exit_code, result.stdout.split(": ")[1]) == (code, verdict)
+    assert not document_of(*command)["partial"]
