@@ -166,7 +166,11 @@ class _NodeSnapshots:
         """A working log archive is always a moment behind a busy cluster, which doesn't make it stale."""
         node = self._status or {}
         log = node.get("log_archive")
-        return 0 if log and log["state"] not in ("lagging", "failing") else int(node.get("revision", 0))
+        # A follower knows of the archive only from the leader's alarms.
+        alarms = {alarm["name"] for member in node.get("members", ()) for alarm in member.get("alarms", ())}
+        has_alarm = not alarms.isdisjoint(("log_archive_failing", "log_archive_gap"))
+        is_working = log and log["state"] not in ("lagging", "failing") and not has_alarm
+        return 0 if is_working else int(node.get("revision", 0))
 
     def note_damage(self, name: str) -> None:
         """Does nothing, because the node has already recorded the damage."""

@@ -358,18 +358,21 @@ def test_a_log_that_outgrows_the_memory_is_still_read(source: Source, tmp_path: 
 
 @pytest.mark.parametrize("later_writes", [0, 1])
 @pytest.mark.parametrize(
-    ("store", "log_state", "omits"),
+    ("store", "log_state", "alarm", "omits"),
     [
-        (None, None, True),
-        ("unmounted", "current", True),
-        ("store", None, True),
-        ("store", "failing", True),
-        ("store", "current", False),
-        ("store", "standby", False),
+        (None, None, None, True),
+        ("unmounted", "current", None, True),
+        ("store", None, None, True),
+        ("store", "failing", None, True),
+        ("store", "current", None, False),
+        ("store", "standby", None, False),
+        ("store", "standby", "mirror_failing", False),
+        ("store", "standby", "log_archive_failing", True),
+        ("store", "standby", "log_archive_gap", True),
     ],
 )
 def test_a_download_through_a_node_says_if_it_omits_writes(
-    source: Source, tmp_path: Path, store, log_state, omits: bool, later_writes: int
+    source: Source, tmp_path: Path, store, log_state, alarm, omits: bool, later_writes: int
 ) -> None:
     snapshot = source.publish(12)
     listing = Reply(200, json.dumps({"snapshots": [describe_snapshot(snapshot)]}).encode())
@@ -378,6 +381,7 @@ def test_a_download_through_a_node_says_if_it_omits_writes(
         lambda request: listing if request.target == "/v1/snapshots" else files(request),
         archive=store and {"store": (tmp_path / store).as_uri()},
         log_archive=log_state and {"state": log_state},
+        members=[{"alarms": [{"name": alarm}] if alarm else []}],
         revision=snapshot.revision + later_writes,
         ready=True,
     )
