@@ -6,6 +6,7 @@ be in the same cluster's backup store (`later_writes.py`).
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
@@ -70,9 +71,8 @@ class SourceCheck:
         membership = own.last_membership()
         stores = None if membership is None else membership.stores
         urls = [url for url in (self._url, new_url, *policy.other_stores) if url]
-        # This machine's Ceph settings complete a recorded URL. One of S3 may belong to any provider.
         primary = "" if stores is None else stores.primary.url
-        if primary.startswith("rados:") and primary not in map(location_of, urls):
+        if _can_locate(primary) and primary not in map(location_of, urls):
             urls.append(primary)
         missed = search_stores(own.cluster, stores, urls, open_store, compare)
         if stores is None or not self._wants_newest:
@@ -138,3 +138,10 @@ class SourceCheck:
 
     def _add_unchecked(self, problem: str) -> None:
         self._losses[problem] = self._own.last_revision
+
+
+def _can_locate(recorded_url: str) -> bool:
+    """Whether this machine's settings complete the URL. A bucket's name alone may belong to any provider."""
+    if recorded_url.startswith("s3:"):
+        return bool(os.environ.get("AWS_ENDPOINT_URL"))
+    return recorded_url.startswith("rados:")

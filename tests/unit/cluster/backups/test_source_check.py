@@ -95,8 +95,18 @@ def test_damage_in_the_clusters_store_does_not_prevent_a_restore_from_elsewhere(
     assert "could not be compared" in site.restore("download", "--strict", "--snapshots=store")
 
 
-@pytest.mark.parametrize(("url", "code"), [("rados://raftkv/prod", 2), ("s3://raftkv/prod", 0)])
-def test_a_recorded_pool_is_tried_but_not_a_bucket_of_an_unknown_provider(tmp_path, monkeypatch, url, code):
+@pytest.mark.parametrize(
+    ("url", "endpoint", "code"),
+    [
+        ("rados://raftkv/prod", "", 2),
+        ("s3://raftkv/prod", "", 0),
+        ("s3://raftkv/prod", "http://127.0.0.1:1", 2),
+    ],
+)
+def test_a_recorded_pool_is_tried_but_not_a_bucket_of_an_unknown_provider(
+    tmp_path, monkeypatch, url, endpoint, code
+):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
     monkeypatch.chdir(tmp_path)
     site = Site(tmp_path, url)
     site.write(9)
