@@ -24,10 +24,11 @@ Every connection shares the event loop with Raft's heartbeats, so what a client 
 that, but httpx and Java 17 fail every request whose response the application has not yet received. A
 connection that has carried other requests than gRPC therefore leaves in steps:
 
-1. It ignores new streams from now on. Otherwise a busy connection would always owe a response.
-2. It sends the short responses that it owes. An ignored stream waits for those no longer than the default
-   timeout of a request.
-3. It gives the client `DELIVERY_S` to pass them on to the application.
+1. It waits until it owes no short response. It still serves new streams, so that a write that awaits a quorum
+   delays neither a stale read nor the error that sends a lease renewal to another node.
+2. A busy connection may always owe one. So if it is asked to leave again, or the node is stopping, it ignores
+   new streams. An ignored stream waits no longer than the default timeout of a request.
+3. It ignores new streams for `DELIVERY_S`, while the client passes the responses on to the application.
 4. It sends GOAWAY, which tells the client that the ignored streams are safe to retry.
 """
 
@@ -261,9 +262,9 @@ class Http2Connection(StreamConnection):
 
         # The steps of leaving.
         self._is_grpc_only = True
-        self._last_accepted = frames.STREAM_MAX  # Step 1 lowers it. Streams with higher numbers are ignored.
+        self._last_accepted = frames.STREAM_MAX  # Streams with higher numbers are ignored.
         self._ignored_since: float | None = None  # when the first of those arrived
-        self._awaits_responses = False  # during step 2
+        self._awaits_responses = False  # during steps 1 and 2
         self._goaway_timer: Any = None  # during step 3; uvloop has its own type of timer
         self._wakeups_left = 0  # see `_wake_reader`
         self._goaway_sent = False
@@ -902,15 +903,17 @@ class Http2Connection(StreamConnection):
         if self._is_grpc_only:
             self._send_goaway()
         elif self._last_accepted > self._newest:
-            self._last_accepted = self._newest
+            if self._awaits_responses or self._server.phase is RETIRED:
+                self._last_accepted = self._newest
             self._awaits_responses = True
             self._schedule_goaway()
 
     def _schedule_goaway(self) -> None:
-        """Goes from step 2 to step 3, unless a short response is still owed."""
+        """Goes to step 3, unless a short response is still owed."""
         for stream in self._streams.values():
             if isinstance(stream, RequestStream) and stream.owes_short_response:
                 return
+        self._last_accepted = min(self._last_accepted, self._newest)
         self._awaits_responses = False
         silent_s = 0.0 if self._out else monotonic() - self.active_at
         delay_s = max(0.0, DELIVERY_S - silent_s)
@@ -935,7 +938,7 @@ class Http2Connection(StreamConnection):
             self.send(frames.goaway(self._last_accepted, NO_ERROR, ""))
 
     def _skip_to_goaway(self) -> None:
-        """Accepts no more streams, and ends the waits of steps 2 and 3."""
+        """Accepts no more streams, and ends the waits of steps 1 to 3."""
         self._last_accepted = min(self._last_accepted, self._newest)
         self._awaits_responses = False
         self._wakeups_left = 0

@@ -69,9 +69,9 @@ async def assert_undisturbed(client: Client) -> None:
     assert not any(isinstance(each, ConnectionTerminated | StreamReset) for each in client.events)
 
 
-def shed(node: Node) -> None:
+def shed(node: Node, times: int = 1) -> None:
     node.consensus.ready = False
-    for _ in range(app.SHED_CHECKS):
+    for _ in range(times * app.SHED_CHECKS):
         node.api.check_timeouts()
     node.consensus.ready = True
 
@@ -92,9 +92,22 @@ async def test_a_pending_write_gets_its_response_before_goaway(node: Node, clien
     assert (await client.event(ConnectionTerminated)).last_stream_id == write
 
 
+async def test_a_write_that_awaits_a_quorum_delays_no_other_request(node: Node, client: Client) -> None:
+    first = await start_write(node, client)
+    shed(node)
+    assert (await client.request(request_headers("GET", "/v1/kv?consistency=stale"))).status == 200
+    second = await send(client, *WRITES["put"])
+    (connection,) = node.api.connections
+    connection.check_timeouts(monotonic() + node.api.limits.timeout_seconds + 1)
+    await assert_undisturbed(client)
+    node.consensus.release()
+    assert [(await client.response(each)).status for each in (first, second)] == [201, 200]
+    assert (await client.event(ConnectionTerminated)).last_stream_id == second
+
+
 async def test_later_requests_are_not_applied_and_are_safe_to_retry(node: Node, client: Client) -> None:
     write = await start_write(node, client)
-    shed(node)
+    shed(node, times=2)
     later = [client.open(WRITES["put"][0]) for _ in range(http2.ENDED_MAX + 1)]
     await client.send(later[0], b"v")
     client.h2.send_headers(later[0], [("a", "trailer")], end_stream=True)
@@ -104,10 +117,22 @@ async def test_later_requests_are_not_applied_and_are_safe_to_retry(node: Node, 
     assert len(node.consensus.proposed) == 1
 
 
+async def test_ignored_bodies_leave_room_for_an_accepted_one(node: Node, client: Client) -> None:
+    accepted, trailers = client.open(WRITES["put"][0]), [("x-indexed", "by an ignored stream")]
+    await assert_undisturbed(client)
+    shed(node, times=2)
+    for _ in range(http2.CONNECTION_WINDOW_BYTES // http2.STREAM_WINDOW_BYTES + 1):
+        await send(client, [*WRITES["put"][0], *trailers], bytes(http2.STREAM_WINDOW_BYTES))
+    await client.send(accepted, b"v")
+    client.h2.send_headers(accepted, trailers, end_stream=True)
+    client.flush()
+    assert (await client.response(accepted)).status == 201
+
+
 @pytest.mark.parametrize("aborts", [False, True])
 async def test_a_slow_write_is_given_up_only_if_it_delays_another(node: Node, client: Client, aborts) -> None:
     write = await start_write(node, client)
-    shed(node)
+    shed(node, times=2)
     (connection,) = node.api.connections
     overdue_s = node.api.limits.timeout_seconds + 1
     connection.check_timeouts(monotonic() + overdue_s)
@@ -164,7 +189,7 @@ async def test_httpx_gets_a_response_that_is_queued_behind_ignored_requests(node
         node.consensus.hold()
         accepted = put("a")
         await until(lambda: node.consensus.proposed)
-        shed(node)
+        shed(node, times=2)
         ignored = [put(key) for key in "bcd"]
         lock = web._transport._pool.connections[0]._connection._read_lock._anyio_lock
         await until(lambda: lock.statistics().tasks_waiting == len(ignored) and connection._newest == 9)
