@@ -597,6 +597,8 @@ class RaftNode:
         engine = self.engine
         if engine is None:
             return False
+        if engine.health.all_certificates_expired:
+            return True
         core = engine.core
         is_stalled = engine.syncs.why_stalled() or engine.catch_up.why_stalled()
         # Hearing from the leader is not enough, because a firewall may block only the other direction.

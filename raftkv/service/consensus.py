@@ -160,7 +160,8 @@ class Consensus(Protocol):
         can store what that sends.
 
         This is not readiness, which says where new connections should go. A node that is draining, or whose
-        certificate has expired, is not ready but still serves the clients that it has."""
+        certificate has expired, is not ready but still serves the clients that it has. Once all certificates
+        have expired, this stays true during an outage, because a client that left could never come back."""
         ...
 
     @property

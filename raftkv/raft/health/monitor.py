@@ -354,6 +354,14 @@ class HealthMonitor:
         valid_s = REPORT_INTERVALS * max(self._core.timing.election_timeout_s_max, ASSESS_S)
         return None if report is None or self._clock() - report.received_at > valid_s else report.reasons
 
+    @property
+    def all_certificates_expired(self) -> bool:
+        """Whether this node's API certificate has expired, and each peer last reported an expired one too."""
+        return bool(self._condition.expired_api_certificates) and all(
+            peer in self._reports and "certificate_expired" in self._reports[peer].reasons
+            for peer in self._core.members.peers
+        )
+
     def current_reports(self) -> dict[str, HealthReport]:
         """Returns the latest report of each peer, unless that has expired."""
         return {

@@ -85,6 +85,17 @@ def fetching_snapshot(*, fits: bool) -> Cause:
 
 EXPIRED = Condition(expired_api_certificates=["api.pem"])
 
+
+def expired_and_partitioned(*, alone: bool) -> Cause:
+    def cause(bench: Bench) -> RaftNode:
+        for member in [bench.second] if alone else bench.nodes.values():
+            afflict(member, EXPIRED)
+        bench.wait(0.5)
+        return partitioned(leads=False)(bench)
+
+    return cause
+
+
 # The cause, the reason in the `not_ready` metric, and whether the node sheds its clients.
 TABLE: dict[str, tuple[Cause, str | None, bool]] = {
     "draining": (afflicted(Condition(stopping=True)), "stopping", False),
@@ -96,6 +107,8 @@ TABLE: dict[str, tuple[Cause, str | None, bool]] = {
     "unformed": (unformed, "other_members", True),
     "partitioned follower": (partitioned(leads=False), "leader", True),
     "partitioned leader": (partitioned(leads=True), "leader", True),
+    "partitioned, and it alone has expired": (expired_and_partitioned(alone=True), "certificate", True),
+    "partitioned, and all have expired": (expired_and_partitioned(alone=False), "certificate", False),
     "hung disk": (hung_disk, "disk", True),
     "full disk": (full_disk, "disk", True),
     "no space for a snapshot": (fetching_snapshot(fits=False), "disk", True),
