@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import socket
+import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
@@ -17,6 +18,7 @@ import aiohttp
 import pytest
 from h2.events import PingReceived, ResponseReceived
 
+from cluster.certificate_authority import LOCAL_HOSTS, make_all
 from raftkv.client import BadRequest, Client, ClientError, Compacted, NotARaftkv, reads, watching
 from raftkv.client.responses import Problem
 from raftkv.client.transport import requests, sessions
@@ -119,6 +121,26 @@ async def test_a_retry_gets_a_new_connection_if_the_node_cannot_serve(status, co
     async with (
         FakeNode(problem(status, "any", retryable=True), written()) as node,
         Client(node.url) as client,
+    ):
+        await client.put("k", "v")
+    assert [each.connection for each in node.requests][:2] == connections
+
+
+@pytest.mark.parametrize(("years_later", "connections"), [(0, [1, 2]), (100, [1, 1])])
+async def test_a_retry_keeps_a_connection_whose_certificate_has_expired(
+    tmp_path, monkeypatch, years_later, connections
+) -> None:
+    make_all(tmp_path, [("n1", LOCAL_HOSTS)])
+    serving = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    serving.load_cert_chain(tmp_path / "n1.pem", tmp_path / "n1.key")
+    trusting = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    monkeypatch.setattr(asyncio, "start_server", partial(asyncio.start_server, ssl=serving))
+    monkeypatch.setattr(sessions, "time", lambda: time.time() + years_later * 365 * 86_400)
+    monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 60)
+    monkeypatch.setattr("raftkv.client.transport.connections.CONNECT_SECONDS", 60)
+    async with (
+        FakeNode(problem(503, "no_leader", retryable=True), written()) as node,
+        Client(node.url.replace("http", "https"), tls=trusting, timeout_s=100) as client,
     ):
         await client.put("k", "v")
     assert [each.connection for each in node.requests][:2] == connections
