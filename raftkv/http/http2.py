@@ -900,6 +900,8 @@ class Http2Connection(StreamConnection):
 
     def leave(self) -> None:
         """Asks the client to reconnect, in the steps that the module describes. Open streams continue."""
+        if not self._newest and self._server.phase is not RETIRED:
+            return  # The client has only just connected, and httpx does not retry its first request.
         if self._is_grpc_only:
             self._send_goaway()
         elif self._last_accepted > self._newest:

@@ -105,6 +105,14 @@ async def test_a_write_that_awaits_a_quorum_delays_no_other_request(node: Node, 
     assert (await client.event(ConnectionTerminated)).last_stream_id == second
 
 
+async def test_a_new_connection_is_shed_only_after_its_first_request(node: Node, client: Client) -> None:
+    await assert_undisturbed(client)
+    shed(node)
+    assert (await client.request(*WRITES["put"])).status == 201
+    shed(node)
+    assert (await client.event(ConnectionTerminated)).last_stream_id == 1
+
+
 async def test_later_requests_are_not_applied_and_are_safe_to_retry(node: Node, client: Client) -> None:
     write = await start_write(node, client)
     shed(node, times=2)
