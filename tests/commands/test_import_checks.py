@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -161,17 +162,27 @@ def test_an_export_in_a_subfolder_keeps_its_names_and_types(client, omitted) -> 
     assert_rejected(client, "delete 'app/sites/eu/db'", "--prune")
 
 
-def test_replacing_every_key_needs_the_exact_number_of_deletions(client) -> None:
+@pytest.mark.parametrize("limit", [3, 10])
+def test_a_strict_sync_replaces_every_key_only_within_a_limit(client, limit) -> None:
     Path("in").write_text("other: x")
-    assert_rejected(client, "--max-deletes to exactly 3", "--prune", "--strict", "--max-deletes=10")
-    assert (load("--prune", "--strict", "--max-deletes=3").returncode, values(client)) == (0, {"other": "x"})
+    assert_rejected(client, "needs --max-deletes", "--prune", "--strict")
+    assert_rejected(client, "--max-deletes is 2", "--prune", "--strict", "--max-deletes=2")
+    done = load("--prune", "--strict", f"--max-deletes={limit}")
+    assert (done.returncode, "keeps none" in done.stderr, values(client)) == (0, True, {"other": "x"})
 
 
-@pytest.mark.parametrize("count", [9, 10, 11])
-def test_the_recipe_rejects_an_error_page_for_a_prefix_of_any_size(client, count) -> None:
+def test_a_limit_does_not_allow_deleting_a_queue(client) -> None:
+    client.queue("app/mail").put("letter")
+    Path("in").write_text("other: x")
+    assert_rejected(client, "a queue", "--prune", "--strict", "--max-deletes=10")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--dry-run", "--yes"])
+def test_the_recipe_rejects_an_error_page_for_a_small_prefix(client, monkeypatch, option) -> None:
     page = (Path(__file__).parents[2] / "docs/guide/sync-from-git.md").read_text()
-    options = re.search(r"kv import app.yaml (.*) > /dev/null &&\n +raftkv lock", page)[1].split()
-    client.delete_prefix("app/")
-    client.batch([{"key": f"app/{number}", "value": ""} for number in range(count)], lambda _: None)
-    Path("in").write_text("404: Not Found")
-    assert_rejected(client, "keeps none", *options)
+    Path("sync.sh").write_text(re.search(r"(?s)<<'EOF'\n(.*?)EOF", page)[1])
+    Path("app.yaml").write_text("404: Not Found")
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    done = subprocess.run(["sh", "sync.sh", option], input="", capture_output=True, text=True, check=False)
+    assert (done.returncode, "keeps none" in done.stderr, values(client)) == (2, True, SETTINGS)

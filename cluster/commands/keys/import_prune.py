@@ -227,27 +227,25 @@ class _Prune:
             raise FormatError(
                 phrase("it would delete ", counted(count, "key"), f", but --max-deletes is {limit}. {advice}")
             )
-        for suspicion in self._suspicions(plan, changes) if count else ():
-            if self._options.strict:
+        for suspicion, is_allowed in self._suspicions(plan, changes) if count else ():
+            if self._options.strict and not is_allowed:
                 raise FormatError(
                     f"{suspicion}. Check the input and --prefix, or omit --strict if this is intended"
                 )
             click.echo(escaped(f"raftkv: warning: {suspicion}. Check the input and --prefix"), err=True)
 
-    def _suspicions(self, plan: RevertPlan, changes: list[Difference]) -> Iterator[str]:
-        """Yields the signs that deletions are a mistake. A correct sync can show them too."""
+    def _suspicions(self, plan: RevertPlan, changes: list[Difference]) -> Iterator[tuple[str, bool]]:
+        """Yields each sign that deletions are a mistake, and whether an option allows it even with --strict.
+        A correct sync can show these signs too."""
         not_kept = {*plan.leased_keys, *(each.key for each in changes if each.old is None)}
-        keeps_none = all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records)
-        # A generous limit is no consent: a CI job has one, and an error page would replace a small prefix.
-        if keeps_none and (count := plan.counts["deleted"]) != self._options.deletes_max:
-            yield (
-                f"this sync keeps none of the existing keys under {self._prefix!r} (to confirm that, set "
-                f"--max-deletes to exactly {count})"
-            )
+        if all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records):
+            has_limit = self._options.deletes_max is not None
+            hint = ", which needs --max-deletes" if self._options.strict and not has_limit else ""
+            yield f"this sync keeps none of the existing keys under {self._prefix!r}{hint}", has_limit
         owners = {_owner(old): key_text(old.key) for old, new in reversed(changes) if old and new is None}
         for owner, key in owners.items():
             if owner:
-                yield f"this sync deletes keys of {owner}, such as {key!r}"
+                yield f"this sync deletes keys of {owner}, such as {key!r}", False
 
     def _check_names(self, changes: list[Difference]) -> None:
         """Rejects input that would delete a key and recreate it under a mistaken name, such as app/app/x for
