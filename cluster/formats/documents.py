@@ -74,12 +74,21 @@ def read_document(
     for record in records:
         if record.key != record.key.strip():
             warn(f"the key {record.key!r} begins or ends with whitespace")
-    if checkout.conflicts(text.encode()):  # Within a multiline value, a conflict is valid syntax.
-        for record in records:
-            if "<<<<<<<" in record.key or b"<<<<<<<" in bytes_of(record.operation.get("value", "")):
-                warn(SuspectValue(f"{record.location} {checkout.CONFLICT}", record.key))
+    if conflicts := checkout.conflicts(text.encode()):
+        _warn_of_conflicts(conflicts, records, warn)
     description = _describe(format, text, records, choices)
     return Document(records, description if encoding == "UTF-8" else f"{description}, encoded in {encoding}")
+
+
+def _warn_of_conflicts(conflicts: set[bytes], records: list[Record], warn: Warn) -> None:
+    """A conflict can be valid syntax. Unless it lies within one value, any record may be part of it."""
+    values = {record.key: bytes_of(record.operation.get("value", "")) for record in records}
+    marked = [record for record in records if "<<<<<<<" in record.key or b"<<<<<<<" in values[record.key]]
+    for record in marked:
+        warn(SuspectValue(f"{record.location} {checkout.CONFLICT}", record.key))
+    if marked and conflicts.difference(*map(checkout.conflicts, values.values())):
+        for key in values:
+            warn(SuspectValue(f"{marked[0].location} {checkout.CONFLICT}", key))
 
 
 def _describe(format: str, text: str, records: list[Record], choices: Choices) -> str:

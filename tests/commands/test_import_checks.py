@@ -84,6 +84,26 @@ def test_a_suspect_value_is_rejected_if_it_would_overwrite_another(client, conte
     assert (load("--force", *mode).returncode, values(client)["new"]) == (0, content)
 
 
+@pytest.mark.parametrize(
+    ("format", "text"),
+    [
+        ("properties", "<<<<<<< ours\nnew=1\n=======\nmode=slow\n>>>>>>> theirs\n"),
+        ("env", 'new="\n<<<<<<< ours\n"\nmode="slow\n=======\n>>>>>>> theirs\n"\n'),
+    ],
+)
+def test_a_conflict_across_several_keys_overwrites_none(client, format, text) -> None:
+    Path("in").write_text(text)
+    assert_rejected(client, "overwrite 'app/mode'", "--format", format)
+    assert load("--format", format, "--force").returncode == 0
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_a_template_casts_no_doubt_on_other_keys(client, newline) -> None:
+    text = f'mode = "slow"\nruler = "<<<<<<<"\nprompt = """\n{TEMPLATE}"""\n'
+    Path("in").write_text(text, newline=newline)
+    assert (load("--format=toml").returncode, values(client)["mode"]) == (0, "slow")
+
+
 def test_a_stored_template_can_be_edited_but_not_conflicted(client) -> None:
     (file := Path("in")).write_text(f'prompt = """\n{TEMPLATE}"""\n')
     assert load("--format=toml").returncode == 0
