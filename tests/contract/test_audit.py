@@ -124,6 +124,25 @@ async def test_only_writes_that_cannot_succeed_are_marked_as_dry_runs(tmp_path: 
     assert [mark in line for line in file.path.read_text().splitlines()] == [True, True, False, True, False]
 
 
+async def test_a_validated_deletion_is_marked_as_a_dry_run(tmp_path: Path) -> None:
+    file = audit_to_file(tmp_path / "audit.log", "text", "n1")
+    limits = Limits(transaction_operations_max=8)  # A sync validates its writes only if it is not atomic.
+    node = await start_node(limits, security=TOKENS_ON, audit=Audit(file=file, recorded="writes"))
+    headers = admin(node).headers
+    env = {
+        "RAFTKV_ENDPOINTS": f"http://127.0.0.1:{node.api.port}",
+        "RAFTKV_TOKEN": headers["Authorization"].split()[1],
+    }
+    await node.http("PUT", "/v1/kv/p/old", b"", headers)
+    sync, text = ("kv", "import", "-", "--prefix=p/", "--prune"), json.dumps(dict.fromkeys("abcd", ""))
+    done = await asyncio.to_thread(run_bytes, *sync, stdin=text.encode(), env=env)
+    await node.http("DELETE", "/v1/kv/p/old", b"", headers)
+    await node.api.close()
+    file.stop()
+    marks = ["dry_run=true" in line for line in file.path.read_text().splitlines() if "p/old" in line]
+    assert (done.returncode, marks) == (0, [False, True, False, False])
+
+
 async def test_a_replayed_batch_records_each_line_again(node: Node) -> None:
     """Their outcomes are known, so they are replayed one by one."""
     headers = {**admin(node).headers, "Idempotency-Key": "again"}
