@@ -99,8 +99,6 @@ _DEFAULT: Final[Any] = ...  # stands for `default_attempts_max()`, since None me
 
 _Protocol = QueueRequests | QueueTransactions
 JobState = Literal["ready", "running", "delayed", "dead"]
-# A number, or rarely a name. With `int | str`, type checkers would reject every use as a number.
-JobId = int | Any
 
 
 class _WithLease:
@@ -129,7 +127,7 @@ class Job(_WithLease):
         return self._keys.fence_prefix.removesuffix("/")
 
     @property
-    def id(self) -> JobId:
+    def id(self) -> int | Any:  # With `int | str`, type checkers would reject every use as a number.
         """The number that `put` returned. A job that was written directly to a key such as
         `QUEUE/jobs/film.mp4` has its name as its ID."""
         return self._keys.id
@@ -159,7 +157,7 @@ class JobStatus:
     failed. `value` is empty for a large value, and for one that the backup store can't deliver. In
     the latter case, `error` says so."""
 
-    id: JobId
+    id: int | Any
     state: JobState
     attempts: int
     error: str
