@@ -87,10 +87,24 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
         if dialect_is_guessed and _UNQUOTED_WITH_COMMENT.match(written):
             commented.append(line)
         entries.append(put(f"line {line}", binding.key, _value(binding.value, written)))
-    yield from _with_original_keys(entries, warn)
+    records = list(_with_original_keys(entries, warn))
+    if text.count(HEADER) == 1:  # Concatenated exports may have both `db/host` and a key named `DB_HOST`.
+        _check_reassignments(records, {entry for entry in entries if isinstance(entry, str)})
+    yield from records
     if commented:
         others = f" and {len(commented) - 1} more" if len(commented) > 1 else ""
         warn(f'line {commented[0]}{others}: " #" begins a comment; quote the value if it is part of it')
+
+
+def _check_reassignments(records: list[Record], commented_keys: set[str]) -> None:
+    """An override that was appended to an export has no comment, so its value would miss the key."""
+    by_key = {record.key: record for record in records}
+    for record in records:
+        other = by_key.get(_variable_name(record.key), record)
+        if record.key in commented_keys and other.content != record.content:
+            raise FormatError(
+                f"{other.key} has two different values ({record.location} and {other.location}); remove one"
+            )
 
 
 def _comments_out(comment: str, key: Record | str | None) -> bool:

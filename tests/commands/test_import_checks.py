@@ -169,6 +169,16 @@ def test_a_variable_can_be_removed_from_an_env_export(client, pattern, replaceme
     assert values(client) == {key: value for key, value in SETTINGS.items() if key != removed}
 
 
+def test_an_override_appended_to_an_env_export_is_rejected(client) -> None:
+    text = (file := export("env")).read_text()
+    file.write_text(f"{text}DB_HOST=other\n")
+    assert_rejected(client, "DB_HOST has two different values")
+    second_export = f"{text.splitlines()[0]}\nDB_HOST=other\n"
+    for addition in (second_export, '# raftkv key: "db-host"\nDB_HOST=other\n', "a.b=1\nA_B=2\n"):
+        file.write_text(text + addition)
+        assert (load("--strict").returncode, values(client)["db/host"]) == (0, "db")
+
+
 @pytest.mark.needs("git")
 @pytest.mark.parametrize("omitted", ["db~1", ".raftkv-export.json"])
 def test_an_export_in_a_subfolder_keeps_its_names_and_types(client, omitted) -> None:
