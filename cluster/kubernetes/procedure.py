@@ -30,6 +30,7 @@ from cluster.kubernetes.plan import (
     RecoveryError,
     RecoveryPlan,
     Rejected,
+    Remains,
     Situation,
     Stores,
     Volume,
@@ -257,6 +258,9 @@ class Procedure:
             log_end = final.log_end_of(plan.cluster) if plan.request.point else (0, 0)
             self._record.update(stage="stopped", created="", log_end=log_end)
             self._report(f"writing the new cluster on the volume of {plan.seed}")
+            # While the cluster was serving, whichever store was read last may have seemed the most recent.
+            if backup := Remains.of(plan.cluster, final).backup:
+                plan = replace(plan, store=backup.url)
             reply = self._change(plan.seed, "build", plan=plan.accepting(final.revision_of))
             cluster, findings = msgspec.json.decode(reply, type=tuple[str, str])
             for line in findings.splitlines():

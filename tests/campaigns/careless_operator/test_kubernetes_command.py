@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from cluster.commands.members import kubernetes as command
 from cluster.kubernetes import agent, plan
@@ -584,3 +585,20 @@ def test_the_options_reach_the_drill_and_the_restore(monkeypatch, tmp_path, oper
     result = CliRunner().invoke(command.recover, [NAME, "--yes", *options], catch_exceptions=False)
     assert "far enough" in result.output
     assert [each for each in raftkv.call_args.args if each.startswith(("--to-", "--skip-"))] == options
+
+
+def test_a_restore_uses_the_store_that_is_most_recent_after_the_members_have_stopped(monkeypatch):
+    world, request = strike("mistake none")
+
+    def with_mirror(call):
+        primary, *others = Simulation._backups(world, call).backups
+        term, index = primary.log_end
+        mirror = replace(
+            primary, url="file:///mirror", log_end=(term, index + (1 if world.serving() else -1))
+        )
+        return plan.Stores((primary, mirror, *others))
+
+    monkeypatch.setattr(world, "_backups", with_mirror)
+    monkeypatch.setattr(world, "_build", build := Mock(wraps=world._build))
+    recover(world, request)
+    assert build.call_args.args[0].plan.store == STORE
