@@ -117,7 +117,7 @@ class Procedure:
         volumes = tuple(known[pod] or self._examine_in_helper(pod) for pod in names)
         return Situation(volumes[: len(workload.pods)], volumes[len(workload.pods) :], stores)
 
-    def rehearse(self, plan: RecoveryPlan) -> str:
+    def rehearse(self, plan: RecoveryPlan, situation: Situation) -> str:
         """Tests what it can without a change. Returns the output of the drill, if there is one."""
         for pod in plan.new_claims:
             try:
@@ -131,7 +131,10 @@ class Procedure:
         if plan.action != "restore":
             return ""
         self._report("testing the restore")
-        plan = plan.accepting(lambda _: sys.maxsize)  # A discarded cluster takes writes until it is stopped.
+        # A discarded cluster on these volumes can take writes until it is stopped.
+        plan = plan.accepting(
+            lambda other: sys.maxsize if other in situation.on_volumes else situation.revision_of(other)
+        )
         findings = msgspec.json.decode(self._call(DRILL, "drill", plan=plan), type=str)
         self._helpers.delete([DRILL])
         return findings

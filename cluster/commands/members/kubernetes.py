@@ -170,7 +170,7 @@ def run(procedure: Procedure, request: Request, *, dry_run: bool, yes: bool) -> 
     retained = {pod: procedure.volume_of(pod) for pod in plan.new_claims}
     _print("Plan", _describe_plan(plan, retained))
     _print("Writes that would be lost", plan.losses or ["none"])
-    if drill := procedure.rehearse(plan):
+    if drill := procedure.rehearse(plan, situation):
         _print("The test restore succeeded", drill.splitlines())
     if dry_run:
         click.echo("This was a dry run. Nothing was changed.")

@@ -602,3 +602,10 @@ def test_a_restore_uses_the_store_that_is_most_recent_after_the_members_have_sto
     monkeypatch.setattr(world, "_build", build := Mock(wraps=world._build))
     recover(world, request)
     assert build.call_args.args[0].plan.store == STORE
+
+
+def test_a_leftover_cluster_id_does_not_weaken_the_drill(monkeypatch):
+    world, request = strike("mistake none")
+    monkeypatch.setattr(world, "_drill", drill := Mock(wraps=world._drill))
+    recover(world, replace(request, discarded=("ab" * 16,)), dry_run=True)
+    assert not drill.call_args.args[0].plan.request.accepts(1)
