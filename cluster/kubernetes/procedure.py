@@ -174,7 +174,9 @@ class Procedure:
                 "every pod to be a ready member", partial(self._check_ready, plan), NODE_SECONDS_MAX
             )
             self._deployment.wait(
-                "the cluster to accept writes", partial(self._check_verdicts, plan), VERDICT_SECONDS_MAX
+                "the cluster to accept writes",
+                partial(self._check_verdicts, plan, situation),
+                VERDICT_SECONDS_MAX,
             )
         except NotYet as error:
             raise RecoveryError(f"{error}. {self._space_advice}") from error
@@ -382,7 +384,7 @@ class Procedure:
         if pending := msgspec.json.decode(self._call(NO_VOLUME, "pending", plan=plan), type=list[str]):
             raise NotYet(f"{', '.join(pending)} can't vote yet")
 
-    def _check_verdicts(self, plan: RecoveryPlan) -> None:
+    def _check_verdicts(self, plan: RecoveryPlan, before: Situation) -> None:
         """Ready pods prove too little: a node stays ready with a full disk, or with suspended backups."""
         try:
             volumes = list(filter(None, map(self._ask, self.workload.pods)))
@@ -391,8 +393,9 @@ class Procedure:
         leaders = [volume.verdict for volume in volumes if volume.verdict and volume.verdict.is_leader]
         if not leaders and not any(volume.lacks_verdict for volume in volumes):
             raise NotYet("it has no leader")
+        backup = Remains.of(plan.cluster, before).backup
         for leader in leaders:
-            if leader.has_diverged and plan.request.accept_loss is None:
+            if leader.has_diverged and not (backup and plan.request.gives_up(backup)):
                 raise RecoveryError("the cluster is serving, but is missing writes that its backup has")
             if "disk" in leader.shortages:
                 raise NotYet("it serves its data, but rejects writes for lack of disk space")

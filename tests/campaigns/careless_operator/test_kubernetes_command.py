@@ -609,3 +609,13 @@ def test_a_leftover_cluster_id_does_not_weaken_the_drill(monkeypatch):
     monkeypatch.setattr(world, "_drill", drill := Mock(wraps=world._drill))
     recover(world, replace(request, discarded=("ab" * 16,)), dry_run=True)
     assert not drill.call_args.args[0].plan.request.accepts(1)
+
+
+def test_only_the_backups_own_revision_accepts_a_rollback_that_shows_late():
+    world = rolled_back(takes_writes=True)
+    world.running.clear()
+    for pod in world.pods:
+        world.disk(pod).is_held = True
+    with pytest.raises(RecoveryError, match="serving, but is missing writes"):
+        recover(world, Request(accept_loss=1))
+    recover(world, Request(accept_loss=world.served[0].backup[-1]))
