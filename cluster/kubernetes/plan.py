@@ -275,7 +275,7 @@ def make_plan(situation: Situation, request: Request, progress: Progress, record
 
     cluster = _choose_cluster(situation, request, preferred, progress.confirmed)
     displaced = set() if cluster == progress.confirmed else _displaced_by(cluster, situation, request)
-    if not request.cluster and not displaced.issubset(request.discarded):
+    if not request.cluster and not all(_is_discarded(other, request, situation) for other in displaced):
         raise Rejected(_choices_between(cluster, displaced, situation))
     if not request.point:
         _check_none_serves_instead(situation, cluster)
@@ -398,6 +398,13 @@ def _displaced_by(cluster: str, situation: Situation, request: Request) -> set[s
         related, revision = situation.backed_up - unrelated - ancestors, situation.revision_of(cluster)
         displaced |= {each for each in related & situation.written if situation.revision_of(each) > revision}
     return situation.latest_of(displaced)
+
+
+def _is_discarded(cluster: str, request: Request, situation: Situation) -> bool:
+    """A revision counts only with a restore point, so that a leftover one can't hide a new disaster."""
+    return cluster in request.discarded or (
+        bool(request.point) and request.accepts(situation.revision_of(cluster))
+    )
 
 
 def _choices_between(cluster: str, displaced: set[str], situation: Situation) -> str:

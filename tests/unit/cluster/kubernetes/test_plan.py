@@ -225,3 +225,12 @@ def test_volumes_from_before_a_recovery_need_a_decision(predecessors):
     assert make_plan(situation, DEFAULT, Progress(confirmed="B")).is_empty
     current = situation_of([serving("C", 900, *predecessors)] * 3, *backups)
     assert make_plan(current, DEFAULT, Progress()).is_empty
+
+
+def test_a_revision_is_consent_to_restore_a_cluster_that_was_started_afresh():
+    situation, point = situation_of([serving("E", 5)] * 3, A8, copy_of("E", 5)), ("--to-revision=3",)
+    plan = make_plan(situation, Request(point=point, accept_loss=8), Progress())
+    assert (plan.action, plan.cluster) == ("restore", "E")
+    for options in (Request(point=point, accept_loss=7), Request(accept_loss=8)):
+        with pytest.raises(Rejected, match="Choose one"):
+            make_plan(situation, options, Progress())
