@@ -276,7 +276,7 @@ def make_plan(situation: Situation, request: Request, progress: Progress, record
     cluster = _choose_cluster(situation, request, preferred, progress.confirmed)
     displaced = set() if cluster == progress.confirmed else _displaced_by(cluster, situation, request)
     if not request.cluster and not all(_is_discarded(other, request, situation) for other in displaced):
-        raise Rejected(_choices_between(cluster, displaced, situation))
+        raise Rejected("\n".join((_choices_between(cluster, displaced, situation), *notes)))
     if not request.point:
         _check_none_serves_instead(situation, cluster)
     plan = _choose_action(situation, request, Remains.of(cluster, situation))

@@ -234,3 +234,10 @@ def test_a_revision_is_consent_to_restore_a_cluster_that_was_started_afresh():
     for options in (Request(point=point, accept_loss=7), Request(accept_loss=8)):
         with pytest.raises(Rejected, match="Choose one"):
             make_plan(situation, options, Progress())
+
+
+def test_a_choice_that_repeats_a_finished_request_says_why_it_has_no_effect():
+    situation = situation_of([serving("A", 9)] * 3, A8, copy_of("B", 50, "A"))
+    with pytest.raises(Rejected, match="delete the ConfigMap record"):
+        make_plan(situation, Request("A"), Progress("1", "finished", Request("A"), "A", "B"), "record")
+    assert make_plan(situation, Request("A"), Progress()).is_empty
