@@ -4,6 +4,7 @@ import json
 import subprocess
 import time
 
+import helm_python
 import pytest
 
 from cluster.kubernetes.plan import Progress
@@ -190,3 +191,19 @@ def test_the_sidecars_of_a_helper_fit_on_the_members_machine(resources, expected
     for each in (spec["containers"][1], spec["initContainers"][0]):
         assert each["resources"].get("requests") == expected
         assert each["resources"].get("limits") == resources.get("limits")
+
+
+def test_a_request_that_the_hook_has_rejected_is_not_decided_again():
+    live, values = objects(), {"recover": REQUEST}
+    requested = objects(values, existing=live)
+    failed = one(requested, "Job") | {"status": {"failed": 1}}
+    rolled_back = [failed, *live]  # The rollback's own job has replaced any of the same name.
+    with pytest.raises(helm_python.HelmError, match=r"change recover\.attempt"):
+        objects(values, existing=rolled_back)
+    assert pod_of(objects({"recover": REQUEST | {"attempt": 1}}, existing=rolled_back))
+    for unaffected in (
+        objects(existing=rolled_back),
+        objects(values),
+        objects(values, existing=[*requested, failed]),
+    ):
+        assert one(unaffected, "Job")["metadata"]["name"] == "kv-raftkv-membership"

@@ -8,6 +8,18 @@ Argo CD runs it before every sync. That includes the first sync, so the job depe
 {{- $hooks := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded"
   "helm.sh/hook-output-log-policy" "hook-failed" }}
 {{- $name := printf "%s-membership" (include "raftkv.fullname" .) }}
+{{- /* The job rejects a request to recover a cluster that has a leader, and a retry must not decide that again during a
+later outage. The failed job is the record. It is named after the request, or else a rollback's job would replace it. */}}
+{{- if (.Values.recover).cluster }}
+{{- $request := include "raftkv.recoveryRequest" . }}
+{{- $live := include "raftkv.existing" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" (include "raftkv.fullname" .)) | fromJson }}
+{{- if and $live (ne $request (dig "spec" "template" "metadata" "annotations" "raftkv/recovery-request" "" $live)) }}
+{{- $name = printf "%s-%s" (include "raftkv.fullname" .) (trunc 10 $request) }}
+{{- if include "raftkv.existing" (dict "root" . "version" "batch/v1" "kind" "Job" "name" $name) | fromJson | dig "status" "failed" 0 }}
+{{- fail (printf "this request for a recovery has already failed: see `kubectl logs job/%s`. Clear recover.cluster, or change recover.attempt to make a new request" $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata: {{- include "raftkv.metadata" (dict "root" . "name" $name "annotations" $hooks) | nindent 2 }}
