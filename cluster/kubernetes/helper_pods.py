@@ -223,7 +223,9 @@ class HelperPods:
                 " If the quota is for memory or CPU, and the data still fits, you can instead shrink the "
                 "members until the recovery has finished. This restarts them all:\n"
                 f"  {kubectl} set resources statefulset/{workload.name} --containers=raftkv {options}\n"
-                f"  {kubectl} delete pod {' '.join(workload.pods)}"
+                f"  {kubectl} delete pod {' '.join(workload.pods)}\n"
+                f"After the recovery, restore their size with "
+                f"`{kubectl} rollout undo statefulset/{workload.name}`."
             )
         return message
 

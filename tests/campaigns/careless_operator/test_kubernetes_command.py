@@ -508,7 +508,7 @@ def test_the_pods_that_use_up_a_quota_are_named(capsys):
 def test_room_for_one_pod_is_enough(disaster, helpers_max):
     world, request = strike(disaster, seeds(1)[0] + helpers_max)
     world.helpers_max = 0
-    rejected(world, "set resources .* --limits=memory=", request, RecoveryError)
+    rejected(world, "(?s)set resources .* --limits=memory=.*rollout undo", request, RecoveryError)
     world.helpers_max = helpers_max
     recover(world, request)
     check_recovered(world, request)
