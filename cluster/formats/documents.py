@@ -86,7 +86,9 @@ def _warn_of_conflicts(conflicts: set[bytes], records: list[Record], warn: Warn)
     marked = [record for record in records if "<<<<<<<" in record.key or b"<<<<<<<" in values[record.key]]
     for record in marked:
         warn(SuspectValue(f"{record.location} {checkout.CONFLICT}", record.key))
-    if marked and conflicts.difference(*map(checkout.conflicts, values.values())):
+    # Code blocks count too. In the file, a fence that begins a value follows its key, and is not recognized.
+    contained = (checkout.conflicts(value.replace(b"```", b"")) for value in values.values())
+    if marked and conflicts.difference(*contained):
         for key in values:
             warn(SuspectValue(f"{marked[0].location} {checkout.CONFLICT}", key))
 
