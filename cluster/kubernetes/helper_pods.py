@@ -225,7 +225,8 @@ class HelperPods:
                 f"  {kubectl} set resources statefulset/{workload.name} --containers=raftkv {options}\n"
                 f"  {kubectl} delete pod {' '.join(workload.pods)}\n"
                 f"After the recovery, restore their size with "
-                f"`{kubectl} rollout undo statefulset/{workload.name}`."
+                f"`{kubectl} rollout undo statefulset/{workload.name}`. "
+                "Helm 4 then needs --force-conflicts the next time that you change their resources."
             )
         return message
 
