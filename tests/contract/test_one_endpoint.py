@@ -126,24 +126,26 @@ async def test_a_retry_gets_a_new_connection_if_the_node_cannot_serve(status, co
     assert [each.connection for each in node.requests][:2] == connections
 
 
-@pytest.mark.parametrize(("years_later", "connections"), [(0, [1, 2]), (100, [1, 1])])
-async def test_a_retry_keeps_a_connection_whose_certificate_has_expired(
-    tmp_path, monkeypatch, years_later, connections
+@pytest.mark.parametrize(("issuer", "connections"), [("trusted", [1, 1, 2]), ("other", [1, 1, 1])])
+async def test_a_retry_keeps_its_connection_only_if_the_current_certificate_is_invalid(
+    tmp_path, monkeypatch, issuer, connections
 ) -> None:
-    make_all(tmp_path, [("n1", LOCAL_HOSTS)])
+    for name in ("trusted", "other"):
+        make_all(tmp_path / name, [("n1", LOCAL_HOSTS)])
     serving = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    serving.load_cert_chain(tmp_path / "n1.pem", tmp_path / "n1.key")
-    trusting = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    serving.load_cert_chain(tmp_path / "trusted/n1.pem", tmp_path / "trusted/n1.key")
+    trusting = ssl.create_default_context(cafile=tmp_path / "trusted/ca.pem")
     monkeypatch.setattr(asyncio, "start_server", partial(asyncio.start_server, ssl=serving))
-    monkeypatch.setattr(sessions, "time", lambda: time.time() + years_later * 365 * 86_400)
     monkeypatch.setattr(requests, "ATTEMPT_SECONDS_FIRST", 60)
     monkeypatch.setattr("raftkv.client.transport.connections.CONNECT_SECONDS", 60)
     async with (
-        FakeNode(problem(503, "no_leader", retryable=True), written()) as node,
+        FakeNode(written(), problem(503, "no_leader", retryable=True), written()) as node,
         Client(node.url.replace("http", "https"), tls=trusting, timeout_s=100) as client,
     ):
         await client.put("k", "v")
-    assert [each.connection for each in node.requests][:2] == connections
+        serving.load_cert_chain(tmp_path / issuer / "n1.pem", tmp_path / issuer / "n1.key")
+        await client.put("k", "v")
+    assert [each.connection for each in node.requests][:3] == connections
 
 
 async def test_a_slow_node_keeps_the_connection_on_which_it_has_responded(monkeypatch) -> None:

@@ -28,7 +28,7 @@ from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
-from time import monotonic, time
+from time import monotonic
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -245,13 +245,6 @@ def _open_socket(purpose: Purpose, address: tuple[Any, ...]) -> socket.socket:
     return created
 
 
-def _has_expired_certificate(transport: asyncio.Transport | None) -> bool:
-    certificate = None if transport is None else transport.get_extra_info("peercert")
-    if not certificate:  # The connection has no TLS, or does not verify the server.
-        return False
-    return ssl.cert_time_to_seconds(certificate["notAfter"]) <= time()
-
-
 class _Connector(aiohttp.TCPConnector):
     """Keeps track of every connection until it is closed.
 
@@ -292,11 +285,21 @@ class _Connector(aiohttp.TCPConnector):
 
     async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*arguments, **options)
-        while (peer := self._peer_of_protocol.get(connection.protocol)) is not None and peer.is_retired:
-            if _has_expired_certificate(connection.transport):
-                break  # It could not be replaced. If other nodes can take its clients, the node closes it.
-            connection.close()
-            connection = await super().connect(*arguments, **options)
+        retired = []  # These are closed only after the handshake, which shows whether they can be replaced.
+        try:
+            while (peer := self._peer_of_protocol.get(connection.protocol)) is not None and peer.is_retired:
+                retired.append((connection, peer.address))
+                connection = await super().connect(*arguments, **options)
+        except aiohttp.ClientConnectorCertificateError:
+            # Once the certificate has expired, only open connections work. The retry will find them.
+            while retired:
+                kept, address = retired.pop()
+                self.assign_peer(kept.protocol, address)
+                kept.release()
+            raise
+        finally:
+            for replaced, _ in retired:
+                replaced.close()
         link, is_reused = current_link.get(), peer is not None
         if peer is None and connection.transport is not None:
             peer = self._adopt(connection.protocol, connection.transport)
