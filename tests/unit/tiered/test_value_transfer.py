@@ -27,7 +27,6 @@ def test_a_restore_copies_only_what_is_missing_or_damaged_and_reports_progress(
     leader: Leader, monkeypatch
 ) -> None:
     monkeypatch.setattr(copying, "PARTS_PER_THREAD", 1)
-    monkeypatch.setattr(copying, "THREADS", 2)
     large, small = leader.upload(b"large", TWO_PARTS), leader.upload(b"small", b"12345")
     leader.upload(b"retired")
     leader.delete(b"retired")
@@ -40,7 +39,7 @@ def test_a_restore_copies_only_what_is_missing_or_damaged_and_reports_progress(
         lambda *part, write=target.replace_part: (written.append(part[:2]), write(*part)),
     )
 
-    assert copy_values(leader.machine, source, target, lambda *step: steps.append(step)) == {}
+    assert copy_values(leader.machine, source, target, lambda *step: steps.append(step), threads=2) == {}
 
     total = len(TWO_PARTS) + 5
     assert steps == [("copying the values", total - 5, total), ("copying the values", total, total)]
