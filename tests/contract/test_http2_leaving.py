@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from time import monotonic
 
-import httpx
 import pytest
 from h2.events import ConnectionTerminated, PingAckReceived, StreamReset
 
@@ -184,7 +183,10 @@ async def test_a_failed_probe_leaves_its_connection_open_during_the_drain(node: 
     await assert_undisturbed(client)
 
 
+@pytest.mark.slow
 async def test_httpx_gets_a_response_that_is_queued_behind_ignored_requests(node: Node, monkeypatch) -> None:
+    import httpx  # The fast tests run without it.
+
     monkeypatch.setattr(http2, "DELIVERY_S", HANG_S)
     options = {"base_url": f"http://127.0.0.1:{node.api.port}", "timeout": HANG_S, "trust_env": False}
     async with httpx.AsyncClient(http1=False, http2=True, **options) as web:

@@ -29,6 +29,7 @@ SLOW_PATHS = (
     "console",
     "releases",
     "sim",
+    "etcd/test_kubernetes.py",
     "etcd/test_patroni.py",
 )
 FIRST_GROUP_FILES = (
