@@ -598,6 +598,7 @@ def test_the_chart_looks_up_only_what_the_administrator_of_a_namespace_may_read(
     assert len(kinds) == templates.count('include "raftkv.existing"') > 0
     assert {kind.strip('"') for kind in kinds} <= {
         "ConfigMap",
+        "Job",
         "PersistentVolumeClaim",
         "Secret",
         "StatefulSet",
