@@ -263,6 +263,7 @@ def _metrics(root: Path) -> dict[str, Any]:
         if served.keys() >= set(os.environ["EXPECTED_METRICS"].split()):
             break
         time.sleep(1)
+    served.pop("raftkv_client_busy_seconds", None)  # It appears only if a request happens to take long.
     manual = "".join(page.read_text() for page in (root / "docs").rglob("*.md"))
     documented = re.findall(r"(?<=`)raftkv_[a-z_]+[a-z](?=[`{])", manual)
     names = {*served, *(name.removesuffix("_total") for name in documented)}
