@@ -20,6 +20,8 @@ async def test_abandoned_waits_do_not_leak_memory() -> None:
     for _ in range(5_000):
         with pytest.raises(TimeoutError):
             await waiting.for_revision(10**18, deadline=deadline_in(0))
-    assert sum(isinstance(tracked, asyncio.Future) for tracked in gc.get_objects()) < 2_000
+    gc.collect()
+    futures = [each for each in gc.get_objects() if type(each) is asyncio.Future]
+    assert 0 < sum(future.get_loop() is waiter.get_loop() for future in futures) < 2_000
     waiting.reached(1)
     await waiter
