@@ -376,7 +376,7 @@ def run(campaign: Campaign, minutes: float, rng: random.Random, logs: Path) -> N
         modes_left = campaign.modes - campaign.rounds % campaign.modes
         command = campaign.command(rng, campaign.rounds, left_s / 60 / modes_left)
         log = logs / f"{campaign.name}-{campaign.rounds}.log"
-        failure = _round(command, log, left_s + campaign.overrun_s)
+        failure = run_round(command, log, left_s + campaign.overrun_s)
         campaign.rounds += 1
         campaign.last_line = _last_line(log)
         print(f"{campaign.name} {campaign.rounds}: {campaign.last_line}", flush=True)
@@ -386,7 +386,7 @@ def run(campaign: Campaign, minutes: float, rng: random.Random, logs: Path) -> N
     campaign.seconds = time.monotonic() - started
 
 
-def _round(command: list[str], log: Path, timeout_s: float) -> str:
+def run_round(command: list[str], log: Path, timeout_s: float) -> str:
     """Runs one round, stops its processes, and returns the failure, if any."""
     with log.open("wb") as output:
         process = subprocess.Popen(

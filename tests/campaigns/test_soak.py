@@ -84,7 +84,7 @@ def test_the_simulation_divides_any_time_between_all_its_modes(minutes, monkeypa
         seeds[tuple(command[2:at])] += int(command[at + 1])
 
     monkeypatch.setattr(soak, "time", clock)
-    monkeypatch.setattr(soak, "_round", run_round)
+    monkeypatch.setattr(soak, "run_round", run_round)
     soak.run(replace(CAMPAIGNS["simulation"]), minutes, random.Random(0), tmp_path)
     assert seeds.keys() == set(soak.INTERPRETED_SIMULATIONS)
     assert max(seeds.values()) <= 2 * min(seeds.values())
