@@ -30,6 +30,7 @@ from typing import Literal, TypeVar, assert_never
 import click
 
 from cluster.local import LocalCluster, NodeFailed, find_base_port
+from cluster.local.nodes import NO_RESPONSE
 from tests.campaigns import network
 from tests.campaigns.network import Link, Network, both_ways
 from tests.campaigns.traffic import Traffic
@@ -170,6 +171,7 @@ class Report:
     write_gap: tuple[float, float] = (0.0, 0.0)  # (duration, start), in seconds into the run
     write_gap_with_majority: tuple[float, float] = (0.0, 0.0)
     elections_s: list[float] = field(default_factory=list)  # after kills of the leader with a majority left
+    starts_s: list[float] = field(default_factory=list)  # from spawning a node to its first response
     check_s: float = 0.0
     saved: str = ""
 
@@ -187,17 +189,26 @@ class Report:
             + self.gap_condition
             + " {:.2f} s at {:.2f} s".format(*self.write_gap_with_majority)
         )
-        if self.elections_s:
-            median, longest = statistics.median(self.elections_s), max(self.elections_s)
-            yield (
-                f"writes resumed after kill -9 of the leader: median {median:.2f} s, "
-                f"longest {longest:.2f} s, of {len(self.elections_s)}"
-            )
+        for label, times in (
+            ("start-up time of a node", self.starts_s),
+            ("writes resumed after kill -9 of the leader", self.elections_s),
+        ):
+            if times:
+                median, longest = statistics.median(times), max(times)
+                yield f"{label}: median {median:.2f} s, longest {longest:.2f} s, of {len(times)}"
         yield f"violations {len(self.violations)}"
         for violation in self.violations[:20]:
             yield f"  {violation.kind}: {str(violation)[:2000]}"
         if self.saved:
             yield f"history and logs are in {self.saved}"
+
+
+@dataclass(slots=True)
+class Start:
+    """A process that has not responded yet, and so does not count toward a majority."""
+
+    spawned: float
+    is_disturbed: bool = False  # Another fault has hit it, so its duration is not reported.
 
 
 CampaignT = TypeVar("CampaignT", bound="Campaign")
@@ -224,6 +235,7 @@ class Campaign:
         self._members = list(cluster.founders)
         self._log_bytes: dict[str, int] = {}  # before each node's latest start
         self._state = dict.fromkeys(self._members, "running")  # or paused, stopping, expired, down
+        self._starts: dict[str, Start] = {}
         self._cuts: dict[Fault, frozenset[Link]] = {}
         self._began = time.monotonic()
         self._availability: list[
@@ -415,12 +427,30 @@ class Campaign:
 
     def _start(self, name: str) -> None:
         self._log_bytes[name] = self._cluster.log_path(name).stat().st_size
+        self._starts[name] = Start(time.monotonic())
         self._cluster.start(name)
         self._set(name, "running")
         self._log(f"start {name}")
 
+    async def _probe_start(self, name: str) -> None:
+        """Uses liveness. Readiness needs a leader, so it would report a slow election as start-up time."""
+        if (start := self._starts.get(name)) is None:
+            return
+        reply = await asyncio.to_thread(self._cluster.get, name, "/livez")
+        if reply.status != NO_RESPONSE and self._starts.get(name) is start:
+            self._end_start(name)
+
+    def _end_start(self, name: str) -> None:
+        start = self._starts.pop(name)
+        self._record_availability()
+        if not start.is_disturbed:
+            self.report.starts_s.append(time.monotonic() - start.spawned)
+        self._log(f"{name} responds")
+
     def _set(self, name: str, state: str) -> None:
         self._state[name] = state
+        if state != "running" and name in self._starts:
+            self._starts[name].is_disturbed = True
         self._record_availability()
 
     def _cut(self) -> frozenset[Link]:
@@ -430,7 +460,7 @@ class Campaign:
         return frozenset().union(*(links for fault, links in self._cuts.items() if fault.kind == "lossy"))
 
     def _record_availability(self) -> None:
-        working = [name for name, state in self._state.items() if state == "running"]
+        working = {name for name, state in self._state.items() if state == "running"} - self._starts.keys()
         self._availability.append((time.monotonic(), self._is_available(working)))
 
     def _is_available(self, working: Collection[str]) -> bool:
@@ -453,7 +483,8 @@ class Campaign:
     @asynccontextmanager
     async def _under_load(self) -> AsyncIterator[None]:
         """A violation that a client notices ends the block early."""
-        watch = asyncio.create_task(self._watch())
+        watches = [asyncio.create_task(self._watch_starts(name)) for name in self._cluster.names]
+        watches.append(asyncio.create_task(self._watch()))
         try:
             async with self._as_team() as token, self._traffic.running(token):
                 self._began = time.monotonic()
@@ -463,7 +494,8 @@ class Campaign:
         except* Violation as group:
             self._violate("client", repr(group.exceptions))
         finally:
-            watch.cancel()
+            for watch in watches:
+                watch.cancel()
 
     @asynccontextmanager
     async def _as_team(self) -> AsyncIterator[str | None]:
@@ -495,11 +527,20 @@ class Campaign:
                         return
                     self._start(name)
 
+    async def _watch_starts(self, name: str) -> None:
+        while True:
+            await asyncio.sleep(0.05)
+            if self._state.get(name) == "running":
+                await self._probe_start(name)
+
     async def _ready(self) -> None:
         try:
             await asyncio.to_thread(self._cluster.wait_ready, self._members, READY_SECONDS_MAX)
         except NodeFailed as error:
             self._violate("ready", str(error))
+        else:
+            for name in list(self._starts):  # The next fault may come before the next probe.
+                self._end_start(name)
 
     async def _resumed(self, moment: float) -> None:
         """Waits until a write sent after `moment` is acknowledged."""

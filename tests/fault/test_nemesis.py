@@ -52,6 +52,7 @@ def test_writes_resume_soon_after_each_kill_of_the_leader(tmp_path: Path) -> Non
     print("\n".join(report.lines()))
     assert report.violations == []
     assert len(report.elections_s) == 3
+    assert len(report.starts_s) == 3
     assert max(report.elections_s) < WRITE_GAP_S_MAX
 
 

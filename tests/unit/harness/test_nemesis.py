@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 
+from cluster.local import LocalCluster
+from cluster.local.nodes import NO_RESPONSE, Reply
 from tests.campaigns.nemesis import (
     BETWEEN_SECONDS,
     PROCESS_FAULTS,
     WEIGHTS,
+    Campaign,
     Fault,
     Kind,
     has_quorum,
@@ -95,3 +99,24 @@ def test_intervals_with_a_working_majority() -> None:
     changes = [(0.0, True), (2.0, True), (3.0, False), (4.0, False), (6.0, True)]
     assert quorum_intervals(changes, 9.0) == [(0.0, 3.0), (6.0, 9.0)]
     assert quorum_intervals([(0.0, False)], 9.0) == []
+
+
+@pytest.mark.parametrize("paused", [False, True])
+async def test_a_spawned_node_counts_toward_a_majority_once_it_responds(
+    paused: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    statuses = iter([NO_RESPONSE, 200])
+    with LocalCluster(tmp_path) as cluster:
+        monkeypatch.setattr(cluster, "start", lambda _: None)
+        monkeypatch.setattr(cluster, "log_path", lambda _: tmp_path)
+        monkeypatch.setattr(cluster, "get", lambda *_: Reply(next(statuses), b""))
+        campaign = Campaign(cluster, None, seed=0)
+        campaign._set("n1", "down")
+        campaign._start("n2")
+        if paused:
+            campaign._set("n2", "paused")
+            campaign._set("n2", "running")
+        for is_available in (False, True):
+            await campaign._probe_start("n2")
+            assert campaign._availability[-1][1] == is_available
+    assert len(campaign.report.starts_s) == (0 if paused else 1)
