@@ -50,6 +50,8 @@ output of every round is saved in build/soak/, and a failed round is printed wit
 it. Exits 1 if any round failed.
 
 Many campaigns need the programs that `scripts/test --all` installs.
+
+For the checks that a release must pass, see `scripts/soak --release --help`.
 """
 
 from __future__ import annotations
