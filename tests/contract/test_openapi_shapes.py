@@ -129,3 +129,18 @@ def test_a_value_that_was_stored_as_json_matches_the_schema_of_a_get(path: str) 
     for value in ({"version": "1.2"}, [1, 2], True, None):
         validator(responses["200"]["content"][JSON]["schema"]).validate(value)
     assert JSON not in responses["206"]["content"]
+
+
+def test_generated_clients_keep_the_return_types_of_their_reads() -> None:
+    """Generators take a method's type from the first media type, and the release gate ignores their order."""
+
+    def first_schema(path: str, status: str) -> dict[str, Any]:
+        first, *_ = DOCUMENT["paths"][path]["get"]["responses"][status]["content"].values()
+        return first["schema"]
+
+    for status in ("200", "206"):
+        assert first_schema("/v1/kv/{key}", status) == {"type": "string", "format": "binary"}
+    assert first_schema("/v1/kv", "200")["anyOf"][:2] == [
+        {"$ref": "#/components/schemas/KeyPage"},
+        {"$ref": "#/components/schemas/Item"},
+    ]
