@@ -296,7 +296,10 @@ def test_a_hidden_process_is_terminated_once_and_awaited(holder: Holder, command
     assert (holder.child_runs(), holder.read("terminated")) == (False, "\n")
 
 
-@pytest.mark.parametrize(("command", "code"), [("lock", 3), ("lock", 0), ("lock --stop-children", 3)])
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [("lock", 3), ("lock", 0), ("lock --stop-children", 3), (f"{WORK} --stop-children", 0)],
+)
 def test_a_logger_outlasts_its_script(holder: Holder, command: str, code: int, capfd) -> None:
     holder.start(command, f"{LOGGER}; echo last; exit {code}", shell="bash")
     assert (holder.process.wait(HANG_S), holder.read("log")) == (code, "last\n")
@@ -424,6 +427,12 @@ def test_the_process_of_another_user_is_awaited_until_a_signal(holder: Holder, c
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (code, True)
     errors = holder.read("errors")
     assert (errors.count(waiting), "still running" in errors, "stopped" in errors) == (1, True, False)
+
+
+def test_stop_children_waits_for_an_upload_but_not_for_a_logged_server(holder: Holder) -> None:
+    script = f"touch finish; sh child.sh | cat & {AWAIT_CHILD}; {LOGGER}; echo whole"
+    holder.start(f"{WORK} --stop-children", script, shell="bash", grace_s=10 * HANG_S)
+    assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
 
 
 def test_a_loss_ends_the_time_to_finish(holder: Holder) -> None:

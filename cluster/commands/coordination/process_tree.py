@@ -171,14 +171,22 @@ def holding_outputs(processes: list[Process]) -> Iterator[None]:
     has been signaled too. Pausing the processes instead would make `su` suspend itself."""
     held = set()
     with ExitStack() as stack:
-        for process, descriptor in product(processes, _HELD_DESCRIPTORS):
-            if (pipe := pipe_of(process.pid, descriptor)) and pipe not in held:
-                link = Path(f"/proc/{process.pid}/fd/{descriptor}")
+        for pipe, link in written_pipes(processes):
+            if pipe not in held:
                 with suppress(OSError):  # The pipe has been closed, or belongs to another user.
-                    if link.lstat().st_mode & stat.S_IWUSR:  # The link's mode tells which end this is.
-                        stack.callback(os.close, os.open(link, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY))
-                        held.add(pipe)
+                    stack.callback(os.close, os.open(link, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY))
+                    held.add(pipe)
         yield
+
+
+def written_pipes(processes: list[Process]) -> Iterator[tuple[tuple[int, int], Path]]:
+    """Yields each pipe that a process has open for writing, with its link in /proc."""
+    for process, descriptor in product(processes, _HELD_DESCRIPTORS):
+        if pipe := pipe_of(process.pid, descriptor):
+            link = Path(f"/proc/{process.pid}/fd/{descriptor}")
+            with suppress(OSError):  # The pipe has been closed.
+                if link.lstat().st_mode & stat.S_IWUSR:  # The link's mode tells which end this is.
+                    yield pipe, link
 
 
 def pipe_of(pid: int, descriptor: int) -> tuple[int, int] | None:

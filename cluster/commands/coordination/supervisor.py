@@ -19,7 +19,8 @@ In turn, the claim must outlive the command, so a signal to this process is forw
        success                    none, or all except daemons with `stop_children`
 
    A daemon has its own session. A successful script may leave a server on purpose, so that only causes a
-   warning. Readers of its pipes cause none, because they end with their input.
+   warning. Readers of its pipes cause none, because they end with their input. Once it has ended,
+   `stop_children` gives them FINISH_S, or `dump > >(upload)` would succeed without its upload.
 6. Stopping is one SIGTERM for every process, since many skip their cleanup on a second one, and SIGKILL after
    KILL_AFTER_S. The lease outlasts the claim by more than that, so nothing is left when it expires.
 7. Another user's process can't be signaled, so it is reported and awaited. While stopping, a signal that is
@@ -51,6 +52,7 @@ from cluster.commands.coordination.process_tree import (
     log_readers,
     pipe_of,
     with_readers,
+    written_pipes,
 )
 from cluster.commands.coordination.user_command import (
     exit_code_for_signal,
@@ -179,9 +181,10 @@ class CommandSupervisor:
             child.stop(is_told_to_stop, include_daemons=True)
             return
         # Even after a success, a process that is about to exit gets one poll interval to do so.
-        deadline = time.monotonic() + (POLL_INTERVAL_S if code == 0 else FINISH_S)
-        while (left := child.processes()) and time.monotonic() < deadline:
-            if is_told_to_stop() or not is_held():
+        exited_at = time.monotonic()
+        while (left := child.processes()) and is_held() and not is_told_to_stop():
+            may_finish = code != 0 or (self._stop_children and child.has_finishing_reader(left))
+            if time.monotonic() >= exited_at + (FINISH_S if may_finish else POLL_INTERVAL_S):
                 break
             time.sleep(POLL_INTERVAL_S)
         if code != 0 or self._stop_children:
@@ -251,6 +254,11 @@ class _Child:
         pids = {process.pid for process in processes}
         inputs = {pipe_of(process.pid, 0) for process in processes if process.parent not in pids}
         return inputs.isdisjoint({None, self._input})
+
+    def has_finishing_reader(self, processes: list[Process]) -> bool:
+        """Whether one of them reads a pipe that none of them writes any longer."""
+        inputs = {pipe_of(process.pid, 0) for process in processes} - {None, self._input}
+        return bool(inputs.difference(pipe for pipe, _ in written_pipes(processes)))
 
     def forward(self, number: int, *, may_reload: bool) -> None:
         processes = self.processes(include_daemons=True)
