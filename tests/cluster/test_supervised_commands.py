@@ -435,6 +435,17 @@ def test_stop_children_waits_for_an_upload_but_not_for_a_logged_server(holder: H
     assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
 
 
+@pytest.mark.parametrize("trap", ["trap 'exit 1' HUP", "set -e; trap : HUP"])
+def test_a_signal_that_makes_a_script_fail_is_no_reload(holder: Holder, trap: str) -> None:
+    publish = "echo > reading; while read line; do :; done; : > published"
+    script = f"{trap}; exec > >({publish}); sh child.sh; true"
+    holder.start("lock", script, shell="bash", setup=f"supervisor.EXIT_TAKES_S = {HANG_S}")
+    holder.read("reading")
+    holder.signal(signal.SIGHUP)
+    assert holder.process.wait(HANG_S) != 0
+    assert not (holder.directory / "published").exists()
+
+
 def test_a_loss_ends_the_time_to_finish(holder: Holder) -> None:
     holder.start("lock", f"touch finish; sh child.sh & {AWAIT_CHILD}; exit 3", grace_s=10 * HANG_S)
     holder.revoke()

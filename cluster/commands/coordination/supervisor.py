@@ -273,13 +273,14 @@ class _Child:
         if is_reload and on_terminal:
             _signal(command.pid, number)
         elif is_reload and (spared := log_readers(command, number, group)):
-            _signal(command.pid, number)
-            # A shell with an EXIT trap handles the signal only to die of it. Everything is then stopped.
-            if self.wait(EXIT_TAKES_S) not in (-number, exit_code_for_signal(number)):
-                with holding_outputs(group):
-                    for process in group:
-                        if process != command and process not in spared:
-                            _signal(process.pid, number)
+            with holding_outputs(group):
+                for process in group:
+                    if process not in spared:
+                        _signal(process.pid, number)
+                # A script may handle the signal only to clean up and fail. Its output is then incomplete.
+                if self.wait(EXIT_TAKES_S):
+                    time.sleep(POLL_INTERVAL_S)  # A logger can still copy the last lines.
+                    self._send(signal.SIGTERM, spared)
         else:
             self._send(number, group)
 
