@@ -332,6 +332,7 @@ def test_the_reader_of_a_data_pipe_is_not_spared_as_a_logger(holder: Holder) -> 
         ("lock", "trap : TERM; sleep 600 | timeout 600 sh publish", signal.SIGTERM),
         ("lock", "exec > >(sh publish); exec sleep 600", signal.SIGHUP),
         ("lock", "trap : HUP; sleep 600 2>&1 | sh publish", signal.SIGHUP),
+        ("lock", "trap : HUP; { echo; exec sleep 600; } | { read; exec setsid sh publish; }", signal.SIGHUP),
         ("elect", "{ echo header; sleep 600; } > >(sh publish)", None),
         (WORK, "sleep 600 2>&1 | sh publish", signal.SIGTERM),
         (WORK, "mkfifo pipe; sleep 600 5> pipe & sh publish < pipe; true", None),
@@ -382,8 +383,9 @@ def test_a_signal_that_only_runs_an_exit_trap_is_no_reload(holder: Holder) -> No
         f"{LOGGER}; sh child.sh; echo reloaded",
         "sh server 2>&1 | cat | { echo > logging; cat > log; }",
         "sleep 600 | { echo > logging; sh server > log; }",
+        "sh server | setsid sh -c 'echo > logging; cat > log'",
     ],
-    ids=["logged server", "logged step", "piped server", "fed server"],
+    ids=["logged server", "logged step", "piped server", "fed server", "detached logger"],
 )
 def test_a_reload_reaches_everything_but_the_logger(holder: Holder, script: str) -> None:
     (holder.directory / "server").write_text("trap 'echo reloaded; exit' HUP; . ./child.sh")

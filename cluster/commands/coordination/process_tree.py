@@ -155,8 +155,12 @@ def with_readers(writers: list[Process], processes: list[Process]) -> list[Proce
 
 def log_readers(command: Process, number: int, processes: list[Process]) -> list[Process]:
     """Returns the readers of the command's stdout or of the stderr of a process that handles the signal, with
-    their descendants and later stages."""
-    logs = {pipe_of(process.pid, 2) for process in processes if process.handles(number)}
+    their descendants and later stages. Outside the command's group, reading such a process's stdout is
+    enough, because a signal is extended there only for fear that the writer dies."""
+    handlers = [process for process in processes if process.handles(number)]
+    outside = {pipe_of(process.pid, 0) for process in processes if process.group != command.group}
+    logs = {pipe_of(process.pid, 2) for process in handlers}
+    logs |= outside & {pipe_of(process.pid, 1) for process in handlers if process.group == command.group}
     logs = (logs | {pipe_of(command.pid, 1)}) - {None}
     others = [process for process in processes if process != command]
     found = with_readers([process for process in others if pipe_of(process.pid, 0) in logs], others)

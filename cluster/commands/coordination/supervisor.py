@@ -8,8 +8,8 @@ In turn, the claim must outlive the command, so a signal to this process is forw
 2. Whoever reads the output of a signaled process is signaled with it. Otherwise `dump | publish` would
    publish partial data. Nothing distinguishes a logger from such a reader.
 3. The exception is a *reload*: a signal outside STOP_SIGNALS that the command handles and survives. It spares
-   the readers of the command's stdout, and of the stderr of any process that handles it. On a terminal, only
-   the command gets it, because it would kill a script's current step.
+   the readers of the command's stdout, and of the stderr of any process that handles it (`log_readers`). On a
+   terminal, only the command gets it, because it would kill a script's current step.
 4. The command decides how long its shutdown takes, except under `queue work` (`is_worker`). There it stays in
    our process group, no signal is a reload, and it is stopped KILL_AFTER_S after any signal.
 5. How the command ends decides which of its remaining processes are stopped:
