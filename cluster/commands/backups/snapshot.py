@@ -194,10 +194,12 @@ def verify(name: str, strict: bool, output: str, snapshots: Snapshots) -> None:
     lost.
     """
     ctx, started_at = click.get_current_context(), time.monotonic()
+    # This comes first, because `is_backup` asks the node that has responded. The first endpoint may be down.
+    named = None if name == LATEST else snapshots.verify(name)
     is_backup = snapshots.is_backup(name)
     if is_backup is False:
         warn(_NO_BACKUP)
-    document = _verify_latest(snapshots, strict=strict) if name == LATEST else snapshots.verify(name)
+    document = named or _verify_latest(snapshots, strict=strict)
     seconds = time.monotonic() - started_at
     _report_findings(document, is_named=ctx.get_parameter_source("name") is not ParameterSource.DEFAULT)
     verdict = "partly verified" if document.get("partial") else "sound"

@@ -434,3 +434,15 @@ def test_a_strict_verify_must_replay_the_log_after_the_snapshot(
     result = run(*command, "--strict")
     assert (result.exit_code, result.stdout.split(": ")[1]) == (code, verdict)
     assert not document_of(*command)["partial"]
+
+
+def test_a_snapshot_is_verified_while_the_first_endpoint_is_down(source: Source) -> None:
+    entry = describe_snapshot(source.publish(8))
+    reply = Reply(200, json.dumps({"state": "done", "result": entry}).encode())
+
+    with node(member(lambda _: reply, archive={"store": source.store.url})) as fake:
+        result = run(
+            "backup", "verify", entry["id"], "--strict", f"--endpoints=http://127.0.0.1:1,{fake.url}"
+        )
+
+    assert (result.exit_code, result.stderr) == (0, "")
