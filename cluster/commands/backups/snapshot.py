@@ -298,8 +298,9 @@ def copy_snapshot(
     """Downloads a snapshot with its offloaded values. `staleness` says why the snapshot may be missing recent
     writes. If it is None, `snapshots` is asked for the reason."""
     target = directory.absolute().as_uri()
-    for leftover in directory.glob(".raftkv-download-*"):  # from a stopped download of 0.9.0
-        shutil.rmtree(leftover, ignore_errors=True)
+    with suppress(OSError):  # The store reports a directory that can't be used.
+        for leftover in directory.glob(".raftkv-download-*"):  # from a stopped download of 0.9.0
+            shutil.rmtree(leftover, ignore_errors=True)
     with opened_store(target) as store, ExitStack() as stack:
         latest = _Latest()
         try:

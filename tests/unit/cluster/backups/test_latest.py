@@ -446,3 +446,9 @@ def test_a_snapshot_is_verified_while_the_first_endpoint_is_down(source: Source)
         )
 
     assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_an_unusable_download_directory_is_an_unavailable_store(source: Source, tmp_path: Path) -> None:
+    unusable = tmp_path / ("x" * 300)  # Unlike a missing permission, this fails for root too.
+    result = run("backup", "download", "latest", str(unusable), "--from", source.store.url)
+    assert result.exit_code == store_options.EXIT_UNAVAILABLE, result.output
