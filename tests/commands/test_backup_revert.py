@@ -57,3 +57,23 @@ def test_other_keys_are_reverted_while_large_values_are_unavailable(client, tmp_
 
     assert (result.returncode, "0 changed, 1 deleted" in result.stderr) == (0, True)
     assert "could not check for lost large values" in result.stderr
+
+
+def test_keys_that_are_written_while_large_values_are_read_are_reverted(
+    client, tmp_path, monkeypatch
+) -> None:
+    client.put("large", VALUE[:5000])
+    client.put("busy", "good")
+    revert = save(client, tmp_path / "saved")
+    client.put("busy", "bad")
+
+    async def is_lost(reader: Client, _key: bytes) -> bool:
+        for key in ("busy", "large"):
+            await reader.put(key, "worse")
+        return True
+
+    monkeypatch.setattr("cluster.commands.backups.revert._is_lost", is_lost)
+    result = run_text(*revert)
+
+    assert (result.returncode, "2 changed" in result.stderr) == (0, True), result.stderr
+    assert (client.get("busy").value, client.get("large").value) == (b"good", VALUE[:5000])

@@ -78,27 +78,32 @@ def revert(request: Revert, url: str, target: Target) -> None:
         if request.dry_run:
             check(yes=True)  # A preview only warns.
         backup = Backup(recovered.machine, objects, partial(check, yes=request.yes))
+        # This slow step comes first, because a key that is written after the comparison is not reverted.
+        lost = [] if request.only_missing else asyncio.run(_find_lost_values(request, backup))
         plan = request.compare(backup)
-        if not request.only_missing:
-            asyncio.run(_add_lost_values(request, backup, plan))
+        differing = {*plan.leased_keys, *(write.key for write in plan.writes)}
+        for difference in lost:
+            if difference.key not in differing:
+                plan.consider(difference)
         request.run_plan(plan, backup)
 
 
-async def _add_lost_values(request: Revert, backup: Backup, plan: RevertPlan) -> None:
+async def _find_lost_values(request: Revert, backup: Backup) -> list[Difference]:
     """A comparison sees only the checksum of a large value, which still matches after the value is lost."""
-    differing = {write.key for write in plan.writes}
+    lost = []
     large = filter(is_large, backup.items(request.keys.start, request.keys.end))
     async with request.connect() as client:
         with Progress("read", "large values") as progress:
-            for count, item in enumerate(each for each in large if each.key not in differing):
+            for count, item in enumerate(large):
                 progress.show(count)
                 try:
                     async for current in current_items(client, Keys(key_text(item.key))):
                         if same_content(current, item) and await _is_lost(client, item.key):
-                            plan.consider(Difference(current, item))
+                            lost.append(Difference(current, item))
                 except ClientError as error:  # The other keys can be reverted while the store is down.
                     progress.report(f"raftkv: warning: could not check for lost large values: {error}")
-                    return
+                    break
+    return lost
 
 
 async def _is_lost(client: Client, key: Key) -> bool:
