@@ -107,8 +107,12 @@ class SourceCheck:
         )
 
     def _compare(self, store: BackupStore, url: str, warn: Callable[[str], None]) -> None:
-        for branch, text in self._branches(store, url, self._add_unchecked):
-            self._losses[text] = branch.backup.last_revision
+        only_warns = self._is_drill and store is not self._source  # A drill tests only its source.
+        for branch, text in self._branches(store, url, warn if only_warns else self._add_unchecked):
+            if only_warns:
+                warn(f"a strict restore of this backup needs --accept-loss, because {text}")
+            else:
+                self._losses[text] = branch.backup.last_revision
         # Whoever names a restore point has chosen to discard this cluster's writes after it.
         cluster = self._own.cluster
         if store is self._source or not self._wants_newest or cluster not in store.clusters():

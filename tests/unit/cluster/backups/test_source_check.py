@@ -2,6 +2,7 @@
 
 import itertools
 import shutil
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.model import StoreIdentity
 from raftkv.raft.membership import encode_membership
 from tests.unit.backup_samples import TERM, Source
+from tests.unit.cluster.backups.test_branches import Backups
 from tests.unit.cluster.commands.test_cli import run
 from tests.unit.snapshot_samples import MEMBERSHIP
 
@@ -126,3 +128,13 @@ def test_a_strict_drill_only_warns_that_a_download_is_behind(site, monkeypatch):
     stderr = run("backup", "drill", "--strict", "--nodes=1", "--from=download").stderr
     assert f"has revision {revision}" in stderr
     assert "the restore has finished" in stderr
+
+
+def test_a_branch_in_another_store_stops_a_restore_but_not_a_drill(site, monkeypatch, tmp_path):
+    monkeypatch.setattr("cluster.backups.drill.LocalCluster", Mock(side_effect=NodeFailed("it was restored")))
+    Backups(tmp_path).add("9" * 32, MEMBERSHIP.cluster)
+    site.restore("download", "--strict", code=2)
+    for source, is_restored in (("download", True), ("store", False)):
+        where = (f"--from={source}", f"--cluster={MEMBERSHIP.cluster}")
+        stderr = run("backup", "drill", "--strict", "--nodes=1", *where).stderr
+        assert ("is a successor" in stderr, "it was restored" in stderr) == (True, is_restored)
