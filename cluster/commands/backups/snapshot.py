@@ -207,17 +207,25 @@ def verify(name: str, strict: bool, output: str, snapshots: Snapshots) -> None:
     if is_backup is False and name == LATEST and ctx.parent is not None and ctx.parent.info_name == "backup":
         verdict, document = "not a backup", {**document, "partial": True}
     _print_verified(document, verdict, seconds, output)
-    if strict and (shortfall := _shortfall(document, is_backup=is_backup)):
+    if not strict:
+        return
+    expected = snapshots.expected_revision() if name == LATEST and snapshots.is_archive_behind() else 0
+    if shortfall := _shortfall(document, expected, is_backup=is_backup):
         click.echo(f"raftkv: {shortfall}", err=True)
         sys.exit(EXIT_OTHER)
 
 
-def _shortfall(document: Mapping[str, Any], *, is_backup: bool | None) -> str:
+def _shortfall(document: Mapping[str, Any], expected_revision: int, *, is_backup: bool | None) -> str:
     """Says why a check that found no damage doesn't prove that there is a backup, or returns ""."""
     if is_backup is None:
         return "the node did not report whether it has a backup store. Try again, or use --from"
     if not is_backup:
         return "no backup was verified"
+    if document["revision"] < expected_revision:
+        return (
+            f"log archiving is behind: revision {document['revision']} was verified, but the cluster had "
+            f"reached {expected_revision}. Run `raftkv doctor`"
+        )
     return "the backup is only partly verified" if document.get("partial") else ""
 
 

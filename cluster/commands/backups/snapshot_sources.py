@@ -79,6 +79,9 @@ class Snapshots(Protocol):
     def expected_revision(self) -> int:
         """Returns the revision that a complete backup must have, or 0 if that is whatever the store has."""
 
+    def is_archive_behind(self) -> bool:
+        """Whether the cluster reports that its log does not reach the backup store in time."""
+
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         """Opens the snapshot for copying."""
 
@@ -165,12 +168,15 @@ class _NodeSnapshots:
     def expected_revision(self) -> int:
         """A working log archive is always a moment behind a busy cluster, which doesn't make it stale."""
         node = self._status or {}
-        log = node.get("log_archive")
+        is_working = node.get("log_archive") and not self.is_archive_behind()
+        return 0 if is_working else int(node.get("revision", 0))
+
+    def is_archive_behind(self) -> bool:
+        node = self._status or {}
         # A follower knows of the archive only from the leader's alarms.
         alarms = {alarm["name"] for member in node.get("members", ()) for alarm in member.get("alarms", ())}
         has_alarm = not alarms.isdisjoint(("log_archive_failing", "log_archive_gap"))
-        is_working = log and log["state"] not in ("lagging", "failing") and not has_alarm
-        return 0 if is_working else int(node.get("revision", 0))
+        return has_alarm or (node.get("log_archive") or {}).get("state") in ("lagging", "failing")
 
     def note_damage(self, name: str) -> None:
         """Does nothing, because the node has already recorded the damage."""
@@ -312,6 +318,9 @@ class _StoreSnapshots:
 
     def expected_revision(self) -> int:
         return 0
+
+    def is_archive_behind(self) -> bool:
+        return False
 
     def store(self) -> AbstractContextManager[BackupStore]:
         return nullcontext(self._store)

@@ -452,3 +452,27 @@ def test_an_unusable_download_directory_is_an_unavailable_store(source: Source, 
     unusable = tmp_path / ("x" * 300)  # Unlike a missing permission, this fails for root too.
     result = run("backup", "download", "latest", str(unusable), "--from", source.store.url)
     assert result.exit_code == store_options.EXIT_UNAVAILABLE, result.output
+
+
+@pytest.mark.parametrize(
+    ("log_state", "later_writes", "code"),
+    [("failing", 1, 1), ("failing", 0, 0), ("current", 1, 0), (None, 1, 0)],
+)
+def test_a_strict_verify_fails_if_writes_could_not_be_archived(source, log_state, later_writes, code) -> None:
+    entry = describe_snapshot(source.publish(12))
+    reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
+    respond = member(
+        lambda _: reply,
+        archive={"store": source.store.url},
+        log_archive=log_state and {"state": log_state},
+        revision=entry["revision"] + later_writes,
+    )
+
+    with node(respond) as fake:
+        strict, default, named = (
+            run("backup", "verify", *words, "--endpoints", fake.url)
+            for words in (["--strict"], [], ["--strict", entry["id"]])
+        )
+
+    assert (strict.exit_code, "archiving is behind" in strict.stderr) == (code, bool(code))
+    assert (default.exit_code, default.stderr, named.exit_code) == (0, "", 0)
