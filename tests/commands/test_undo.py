@@ -478,3 +478,21 @@ def test_a_terminated_command_prints_an_undo_of_any_length(client) -> None:
     )
     subprocess.run(["bash", "-c", script, sys.executable], timeout=TEST_HANG_S, check=True)
     assert state(client) == before
+
+
+@pytest.mark.slow
+def test_one_rejected_key_does_not_keep_the_others_deleted(tmp_path, monkeypatch) -> None:
+    admin = f"rkv_{secrets.token_hex(8)}_{secrets.token_hex(32)}"
+    with (
+        Node(data_dir=tmp_path, auth="tokens", bootstrap_token=admin) as node,
+        SyncClient(node.url, token=admin) as client,
+    ):
+        lease = client.grant_lease(3600)
+        client.put("platform/agent", "up", lease=lease)
+        expected = fill(client, 2)
+        client.put("a/agent", "up", lease=lease)  # The team may delete this key, but not use its lease.
+        client.set_role("team", [("read", "a/"), ("write", "a/")])
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", node.url)
+        monkeypatch.setenv("RAFTKV_TOKEN", client.create_token("team", ["team"])["token"])
+        done = run_text(*undo_of("del", "--prefix=a/", "--yes"))
+        assert (done.returncode, "a/agent: " in done.stderr, state(client)) == (2, True, expected)

@@ -141,7 +141,8 @@ async def write_plan(
             if fits and await _write_transaction(client, plan, values, outcome):
                 return
             phases = await _choose_phases(client, plan, values)
-            if plan.validates or fits:  # A transaction is not split to get around a rejected key.
+            # A transaction is not split to get around a rejected key, unless it only restores missing keys.
+            if plan.validates or (fits and plan.counts["changed"]):
                 await _validate(client, plan.writes, values, outcome)
                 if outcome.rejected:
                     outcome.progress.report("nothing was written")
