@@ -167,8 +167,11 @@ def _hiding_credentials(ctx: click.Context) -> Iterator[None]:
         yield
     except click.ClickException as error:
         urls = re.findall(r"(?m)^(?:--[\w-]+=|@)?(\w+://\w*)", "\n".join(ctx.meta[_ARGUMENTS]))
-        if ctx.invoked_subcommand != "kv" or any(url in error.message for url in urls):
-            error.message = without_credentials(error.message)  # type: ignore[misc]  # keeps its class
+        message = error.message
+        for url in urls:  # An option that takes a path has merged the two slashes.
+            message = re.sub(url.replace("://", ":/(?!/)"), url, message)
+        if ctx.invoked_subcommand != "kv" or any(url in message for url in urls):
+            error.message = without_credentials(message)  # type: ignore[misc]  # keeps its class
         raise
 
 

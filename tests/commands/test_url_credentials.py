@@ -193,3 +193,9 @@ def test_an_audit_event_names_the_exact_key() -> None:
 def test_a_node_does_not_quote_the_password_of_a_rejected_member(proxy, silent) -> None:
     result = run(f"member add n2 --peer {silent} --client-url http://ci:{SECRET}@{silent}", proxy)
     assert "more than scheme, host and port" in result.stderr
+
+
+@pytest.mark.parametrize("line", ["kv export --file ", "kv get a --token-file=", "status --ca-file "])
+def test_a_url_in_place_of_a_file_is_quoted_without_credentials(proxy, line) -> None:
+    result = run(f"{line}https://ci:{SECRET}@{proxy}/file", proxy)
+    assert (result.exit_code != 0, f"https://{proxy}/file" in result.stderr) == (True, True)
