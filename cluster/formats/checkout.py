@@ -54,7 +54,7 @@ def conflicts(data: bytes | mmap) -> set[bytes]:
         if not marker:
             is_example = not is_example
         elif marker.startswith(b"<") and not is_example:
-            openings.append(line[0].rstrip())
+            openings.append(line[0].translate(None, b"\\\"'").rstrip())  # A file may escape its label.
             expected = [b"=" * len(marker), b">" * len(marker)]
         elif expected == [marker]:
             found.update(openings)

@@ -113,6 +113,15 @@ def test_a_template_in_a_code_block_casts_no_doubt_on_other_keys(client, format)
     assert values(client)["mode"] == SETTINGS["mode"]
 
 
+@pytest.mark.parametrize("format", ["csv", "env"])
+def test_a_template_with_an_escaped_label_casts_no_doubt_on_other_keys(client, format) -> None:
+    client.put("app/prompt", "Don't explain.\n" + TEMPLATE.replace("SEARCH", 'SEARCH "$file"'))
+    export(format)
+    client.put("app/mode", "drifted")
+    assert load(f"--format={format}", "--strict").returncode == 0
+    assert values(client)["mode"] == SETTINGS["mode"]
+
+
 def test_a_stored_template_can_be_edited_but_not_conflicted(client) -> None:
     (file := Path("in")).write_text(f'prompt = """\n{TEMPLATE}"""\n')
     assert load("--format=toml").returncode == 0
