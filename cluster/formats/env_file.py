@@ -76,7 +76,7 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
         if binding.key is None or binding.value is None:  # a comment
             if (key := _original_key(source, line)) is not None:
                 entries.append(key)
-            elif entries and _comments_out(source, entries[-1]):
+            elif entries and (source.startswith(HEADER) or _comments_out(source, entries[-1])):
                 entries.append(None)
             continue
         written = source.partition("=")[2].lstrip()
@@ -112,7 +112,7 @@ def _comments_out(comment: str, key: Record | str | None) -> bool:
 
 
 def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Iterator[Record]:
-    """Each entry is a variable, the key in an export's comment, or None if its variable is commented out.
+    """Each entry is a variable, the key in an export's comment, or None if no variable follows that.
 
     Lines get deleted, inserted and sorted, so a comment belongs to the variable that its key converts to,
     wherever that is. Concatenated exports can repeat a name, so the closest comment above it is preferred.

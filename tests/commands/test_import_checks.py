@@ -187,6 +187,12 @@ def test_a_variable_can_be_removed_from_an_env_export(client, pattern, replaceme
     assert values(client) == {key: value for key, value in SETTINGS.items() if key != removed}
 
 
+def test_a_leftover_comment_does_not_reach_into_the_next_env_export(client) -> None:
+    text = (file := export("env")).read_text()
+    file.write_text(f'{text}# raftkv key: "z/removed"\n{text.splitlines()[0]}\nSIZE=7\n')
+    assert (load("--strict").returncode, values(client)) == (0, SETTINGS | {"SIZE": "7"})
+
+
 def test_an_override_appended_to_an_env_export_is_rejected(client) -> None:
     text = (file := export("env")).read_text()
     file.write_text(f"{text}DB_HOST=other\n")
