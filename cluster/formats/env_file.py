@@ -101,7 +101,7 @@ def _check_reassignments(records: list[Record], commented_keys: set[str]) -> Non
     by_key = {record.key: record for record in records}
     for record in records:
         other = by_key.get(_variable_name(record.key), record)
-        if record.key in commented_keys and other.content != record.content:
+        if record.key in commented_keys and other.operation["value"] != record.operation["value"]:
             raise FormatError(
                 f"{other.key} has two different values ({record.location} and {other.location}); remove one"
             )

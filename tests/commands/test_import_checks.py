@@ -203,6 +203,12 @@ def test_an_override_appended_to_an_env_export_is_rejected(client) -> None:
         assert (load("--strict").returncode, values(client)["db/host"]) == (0, "db")
 
 
+def test_an_env_export_may_repeat_a_variable_with_the_same_value(client) -> None:
+    edit(export("env"), r"\Z", "DB_HOST=db\n")
+    client.put("app/db/host", "drifted")
+    assert (load().returncode, values(client)["db/host"]) == (0, "db")
+
+
 @pytest.mark.needs("git")
 @pytest.mark.parametrize("omitted", ["db~1", ".raftkv-export.json"])
 def test_an_export_in_a_subfolder_keeps_its_names_and_types(client, omitted) -> None:
