@@ -124,7 +124,11 @@ async def test_only_writes_that_cannot_succeed_are_marked_as_dry_runs(tmp_path: 
     assert [mark in line for line in file.path.read_text().splitlines()] == [True, True, False, True, False]
 
 
-async def test_a_validated_deletion_is_marked_as_a_dry_run(tmp_path: Path) -> None:
+@pytest.mark.parametrize("knows_grants", [False, True])
+async def test_a_validated_deletion_is_marked_as_a_dry_run(tmp_path: Path, monkeypatch, knows_grants) -> None:
+    """A deletion that the token's grants permit is not validated."""
+    if not knows_grants:
+        monkeypatch.setattr("raftkv.client.Client.own_token", lambda _: asyncio.sleep(0, {"grants": []}))
     file = audit_to_file(tmp_path / "audit.log", "text", "n1")
     limits = Limits(transaction_operations_max=8)  # A sync validates its writes only if it is not atomic.
     node = await start_node(limits, security=TOKENS_ON, audit=Audit(file=file, recorded="writes"))
@@ -140,7 +144,7 @@ async def test_a_validated_deletion_is_marked_as_a_dry_run(tmp_path: Path) -> No
     await node.api.close()
     file.stop()
     marks = ["dry_run=true" in line for line in file.path.read_text().splitlines() if "p/old" in line]
-    assert (done.returncode, marks) == (0, [False, True, False, False])
+    assert (done.returncode, marks) == (0, [False] * 3 if knows_grants else [False, True, False, False])
 
 
 async def test_a_replayed_batch_records_each_line_again(node: Node) -> None:

@@ -31,7 +31,7 @@ from cluster.commands.progress import Progress, upload_progress
 from cluster.commands.wording import report
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
 from raftkv.client.copy_steps import has_revision
-from raftkv.client.encoding import key_text
+from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.headroom import Headroom, is_out_of_space
 from raftkv.client.responses import NO_STATUS, Problem, error_of
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
@@ -41,6 +41,8 @@ from raftkv.model import UNREACHABLE_REVISION, Item
 from raftkv.system.phrases import counted, phrase
 
 REPORTED_KEYS_MAX: Final = 10
+
+_WRITING_ROLES: Final = ("write", "admin")
 
 _Error = ClientError | ValueLost
 
@@ -143,7 +145,7 @@ async def write_plan(
             phases = await _choose_phases(client, plan, values)
             # A transaction is not split to get around a rejected key, unless it only restores missing keys.
             if plan.validates or (fits and plan.counts["changed"]):
-                await _validate(client, plan.writes, values, outcome)
+                await _validate(client, await _needing_validation(client, plan.writes), values, outcome)
                 if outcome.rejected:
                     outcome.progress.report("nothing was written")
                     return
@@ -284,6 +286,16 @@ def _requests(phases: Phases, limits: Mapping[str, int], values: Values) -> Iter
     for group in phases.linked:
         yield from [group] if _fits(limits, group, values) else ([write] for write in group)
     yield from ([write] for write in chain(phases.growing, phases.last))
+
+
+async def _needing_validation(client: Client, writes: Sequence[Write]) -> list[Write]:
+    """Omits the deletions that the token is known to permit. Validating one costs as much as applying it."""
+    writable: tuple[Key, ...] = ()
+    if any(write.is_deletion for write in writes):
+        with suppress(ClientError):
+            grants = [each for each in (await client.own_token()).get("grants", ()) if "prefix" in each]
+            writable = tuple(key_bytes(each["prefix"]) for each in grants if each["role"] in _WRITING_ROLES)
+    return [write for write in writes if not (write.is_deletion and write.key.startswith(writable))]
 
 
 async def _validate(
