@@ -57,7 +57,8 @@ Examples:
 @click.option(
     "--with-end",
     is_flag=True,
-    help="Append a checksum line to NDJSON output. An import then rejects a damaged or truncated copy.",
+    help="Append a checksum line to NDJSON output. An import with --strict then rejects a damaged or "
+    "truncated copy.",
 )
 @with_client
 def export(
