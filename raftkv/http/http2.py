@@ -27,7 +27,8 @@ connection that has carried other requests than gRPC therefore leaves in steps:
 1. It waits until it owes no short response. It still serves new streams, so that a write that awaits a quorum
    delays neither a stale read nor the error that sends a lease renewal to another node.
 2. A busy connection may always owe one. So if it is asked to leave again, or the node is stopping, it ignores
-   new streams. An ignored stream waits no longer than the default timeout of a request.
+   new streams. An ignored stream waits no longer than the default timeout of a request, and does not wait for
+   a long upload.
 3. It ignores new streams for `DELIVERY_S`, while the client passes the responses on to the application.
 4. It sends GOAWAY, which tells the client that the ignored streams are safe to retry.
 """
@@ -107,6 +108,7 @@ RAPID_RESET_S: Final = 0.1
 KEEPALIVE_S: Final = 20.0
 PING_DELAY_S: Final = 0.01  # how long the acknowledgement of a PING may wait for a response to join
 DELIVERY_S = 0.25  # between the last response and GOAWAY; ignored streams are delayed by this much
+UPLOAD_S = 1.0  # A body that is still arriving after this time may take any time.
 
 CONNECTION_WINDOW_BYTES: Final = 8 * STREAM_WINDOW_BYTES  # the receive window of the connection
 DEFAULT_WINDOW_BYTES: Final = 65_535  # the protocol's default window
@@ -844,6 +846,8 @@ class Http2Connection(StreamConnection):
             self._check_silence(now)
         if self._server.phase is RETIRED:
             self.leave()  # Don't wait for the last response, since some streams never end.
+        if self._awaits_responses:
+            self._schedule_goaway()  # A request may now have taken too long.
         ignored_s = 0.0 if self._ignored_since is None else now - self._ignored_since
         if ignored_s > self._server.limits.timeout_seconds + DELIVERY_S:
             self._send_goaway()
@@ -913,7 +917,11 @@ class Http2Connection(StreamConnection):
     def _schedule_goaway(self) -> None:
         """Goes to step 3, unless a short response is still owed."""
         for stream in self._streams.values():
-            if isinstance(stream, RequestStream) and stream.owes_short_response:
+            if (
+                isinstance(stream, RequestStream)
+                and stream.owes_short_response
+                and not self._takes_too_long(stream)
+            ):
                 return
         self._last_accepted = min(self._last_accepted, self._newest)
         self._awaits_responses = False
@@ -922,6 +930,11 @@ class Http2Connection(StreamConnection):
         self._goaway_timer = asyncio.get_running_loop().call_later(delay_s, self._send_goaway)
         self._wakeups_left = min(self._newest - self._last_accepted, FREE_CALLS_MAX)  # two per ignored stream
         self._wake_reader()
+
+    def _takes_too_long(self, stream: RequestStream) -> bool:
+        """Whether a request has turned out not to be short, and waiting for it would harm another one."""
+        age_s = monotonic() - stream.began
+        return self._ignored_since is not None and not stream.client_ended and age_s >= UPLOAD_S
 
     def _wake_reader(self) -> None:
         """Sends the next PING of step 3.

@@ -35,6 +35,7 @@ WAITS = {
 def no_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app, "TIMEOUT_CHECK_S", HANG_S)
     monkeypatch.setattr(http2, "DELIVERY_S", 0.0)
+    monkeypatch.setattr(http2, "UPLOAD_S", HANG_S)
 
 
 @pytest.fixture
@@ -154,6 +155,37 @@ async def test_a_slow_write_is_given_up_only_if_it_delays_another(node: Node, cl
         connection.check_timeouts(monotonic() + overdue_s)
     assert (await client.event(ConnectionTerminated)).last_stream_id == write
     node.consensus.release()
+
+
+@pytest.mark.parametrize("leave", [shed, stop])
+async def test_a_long_upload_does_not_delay_other_requests(node: Node, client: Client, monkeypatch, leave):
+    upload = client.open(WRITES["put"][0])
+    await assert_undisturbed(client)
+    shed(node)
+    leave(node)
+    await send(client, *WRITES["put"])
+    await assert_undisturbed(client)
+    monkeypatch.setattr(http2, "UPLOAD_S", 0.0)
+    node.api.check_timeouts()
+    assert (await client.event(ConnectionTerminated)).last_stream_id == upload
+    assert node.api.requests_in_flight == 1
+
+
+async def test_a_long_upload_that_delays_nothing_gets_its_response(node: Node, client: Client, monkeypatch):
+    monkeypatch.setattr(http2, "UPLOAD_S", 0.0)
+    node.consensus.hold()
+    upload = client.open(WRITES["put"][0])
+    await assert_undisturbed(client)
+    shed(node, times=2)
+    await assert_undisturbed(client)
+    await client.send(upload, b"v", ends=True)
+    await send(client, *WRITES["put"])
+    await until(lambda: node.consensus.proposed)
+    await assert_undisturbed(client)
+    node.api.check_timeouts()
+    await assert_undisturbed(client)
+    node.consensus.release()
+    assert (await client.response(upload)).status == 201
 
 
 @pytest.mark.parametrize("kind", WAITS)
