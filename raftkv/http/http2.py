@@ -25,7 +25,8 @@ that, but httpx and Java 17 fail every request whose response the application ha
 connection that has carried other requests than gRPC therefore leaves in steps:
 
 1. It waits until it owes no short response. It still serves new streams, so that a write that awaits a quorum
-   delays neither a stale read nor the error that sends a lease renewal to another node.
+   delays neither a stale read nor the error that sends a lease renewal to another node. Behind a load
+   balancer, that renewal needs a new connection, so it limits the wait to the default timeout of a request.
 2. A busy connection may always owe one. So if it is asked to leave again, or the node is stopping, it ignores
    new streams. An ignored stream waits no longer than the default timeout of a request, and does not wait for
    a long upload.
@@ -211,6 +212,7 @@ class Http2Connection(StreamConnection):
         "initial_send_window",
         "memory",
         "paused",
+        "renewal_failed_at",
         "send_window",
         "who",
     )
@@ -264,6 +266,7 @@ class Http2Connection(StreamConnection):
 
         # The steps of leaving.
         self._is_grpc_only = True
+        self.renewal_failed_at = 0.0
         self._last_accepted = frames.STREAM_MAX  # Streams with higher numbers are ignored.
         self._ignored_since: float | None = None  # when the first of those arrived
         self._awaits_responses = False  # during steps 1 and 2
@@ -934,6 +937,9 @@ class Http2Connection(StreamConnection):
     def _takes_too_long(self, stream: RequestStream) -> bool:
         """Whether a request has turned out not to be short, and waiting for it would harm another one."""
         age_s = monotonic() - stream.began
+        lease_is_at_risk = self.renewal_failed_at > stream.began and self._server.phase is not RETIRED
+        if lease_is_at_risk and age_s > self._server.limits.timeout_seconds + DELIVERY_S:
+            return True
         return self._ignored_since is not None and not stream.client_ended and age_s >= UPLOAD_S
 
     def _wake_reader(self) -> None:

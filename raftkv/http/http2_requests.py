@@ -102,6 +102,8 @@ class RequestStream(Stream):
         if self._request is None or response is None:
             return  # the client is gone
         self.server.pipeline.measure(request, response, monotonic())
+        if response.status == 503 and request.endpoint.label.endswith("/keepalive"):
+            self.link.renewal_failed_at = monotonic()
         if response.body and response.status != 304 and request.method != "HEAD":
             self._begin(request, response, response.fields or fields_of(response), ends=False)
             self.send(response.body, last=True)

@@ -188,6 +188,32 @@ async def test_a_long_upload_that_delays_nothing_gets_its_response(node: Node, c
     assert (await client.response(upload)).status == 201
 
 
+@pytest.mark.parametrize("fails", ["a renewal", "an earlier renewal", "a write"])
+async def test_a_slow_write_is_given_up_for_a_lease(node: Node, client: Client, monkeypatch, fails) -> None:
+    renewal = request_headers("POST", "/v1/leases/1/keepalive"), b""
+    if fails == "an earlier renewal":
+        leadership = node.consensus.leadership
+        node.consensus.follow(None, None)
+        assert (await client.request(*renewal)).status == 503
+        node.consensus.leadership = leadership
+    write = await start_write(node, client)
+    node.consensus.follow(None, None)
+    failed = await send(client, *(renewal if fails == "a renewal" else WRITES["put"]))
+    assert (await client.response(failed)).status == 503
+    (connection,) = node.api.connections
+    deadline = connection._streams[write].began + node.api.limits.timeout_seconds
+    monkeypatch.setattr(http2, "monotonic", lambda: deadline - 1)
+    shed(node)
+    await assert_undisturbed(client)
+    assert connection._awaits_responses
+    monkeypatch.setattr(http2, "monotonic", lambda: deadline + 1)
+    node.api.check_timeouts()
+    assert connection._awaits_responses == (fails != "a renewal")
+    if fails == "a renewal":
+        assert (await client.event(ConnectionTerminated)).last_stream_id == failed
+    node.consensus.release()
+
+
 @pytest.mark.parametrize("kind", WAITS)
 async def test_a_waiting_request_does_not_keep_its_client_here(node: Node, client: Client, kind) -> None:
     waiting = await send(client, *WAITS[kind])

@@ -75,6 +75,7 @@ class StreamConnection(Protocol):
     certificate: Certificate | None
     memory: Budget
     active_at: float  # when bytes last arrived or left
+    renewal_failed_at: float  # when a lease renewal last got a 503 response
     send_window: int  # the send window of the whole connection
     initial_send_window: int  # the send window of each new stream
     paused: bool  # The transport's buffer is full, so no DATA may be sent.
