@@ -448,6 +448,18 @@ def test_a_signal_that_makes_a_script_fail_is_no_reload(holder: Holder, trap: st
     assert not (holder.directory / "published").exists()
 
 
+def test_finding_written_pipes_looks_only_at_open_outputs(monkeypatch) -> None:
+    pipe_of, tried = process_tree.pipe_of, []
+    monkeypatch.setattr(process_tree, "pipe_of", lambda pid, fd: tried.append(fd) or pipe_of(pid, fd))
+    with subprocess.Popen(
+        ["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    ) as cat:
+        os.write(cat.stdin.fileno(), b"x")
+        cat.stdout.read(1)  # It has finished starting.
+        found = dict(process_tree.written_pipes([process_tree.Process(cat.pid, 0, 0, 0, None)]))
+        assert (list(found), tried) == ([pipe_of(os.getpid(), cat.stdout.fileno())], [1, 2])
+
+
 def test_a_loss_ends_the_time_to_finish(holder: Holder) -> None:
     holder.start("lock", f"touch finish; sh child.sh & {AWAIT_CHILD}; exit 3", grace_s=10 * HANG_S)
     holder.revoke()

@@ -21,7 +21,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import chain, product
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -29,7 +29,7 @@ _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
 _IS_LINUX = sys.platform == "linux"
 _PID_MAX = 1 << 22  # the highest value of kernel.pid_max
 _PROBED_PIDS = 1 << 15  # A search for hidden children tries at least this many PIDs.
-_HELD_DESCRIPTORS = range(64)  # Shells use these. Trying all of a busy server's would delay its signal.
+_HELD_DESCRIPTORS = 64  # Shells use fewer. Trying all of a busy server's would delay its signal.
 
 
 class Process(NamedTuple):
@@ -183,14 +183,16 @@ def holding_outputs(processes: list[Process]) -> Iterator[None]:
         yield
 
 
-def written_pipes(processes: list[Process]) -> Iterator[tuple[tuple[int, int], Path]]:
+def written_pipes(processes: list[Process]) -> Iterator[tuple[tuple[int, int], str]]:
     """Yields each pipe that a process has open for writing, with its link in /proc."""
-    for process, descriptor in product(processes, _HELD_DESCRIPTORS):
-        if pipe := pipe_of(process.pid, descriptor):
-            link = Path(f"/proc/{process.pid}/fd/{descriptor}")
-            with suppress(OSError):  # The pipe has been closed.
-                if link.lstat().st_mode & stat.S_IWUSR:  # The link's mode tells which end this is.
-                    yield pipe, link
+    for process in processes:
+        with suppress(OSError), os.scandir(f"/proc/{process.pid}/fd") as links:  # It may have exited.
+            for link in islice(links, _HELD_DESCRIPTORS):
+                with suppress(OSError):  # The descriptor has been closed.
+                    # The link's mode tells which end this is.
+                    is_output = link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR
+                    if is_output and (pipe := pipe_of(process.pid, int(link.name))):
+                        yield pipe, link.path
 
 
 def pipe_of(pid: int, descriptor: int) -> tuple[int, int] | None:
