@@ -4,13 +4,16 @@ import json
 import subprocess
 import time
 
+import click
 import helm_python
+import kubernetes_validate
 import pytest
 
 from cluster.kubernetes.plan import Progress
 from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Workload
 from tests.chart.rendering import container, objects, one, pod_of
+from tests.chart.test_chart import VERSIONS
 
 LOST = "ab" * 16
 REQUEST = {"cluster": LOST, "survivor": 2}
@@ -193,10 +196,26 @@ def test_the_sidecars_of_a_helper_fit_on_the_members_machine(resources, expected
         assert each["resources"].get("limits") == resources.get("limits")
 
 
+def failed_job(manifests, reason):
+    conditions = [{"type": "Failed", "status": "True", "reason": reason}]
+    return one(manifests, "Job") | {"status": {"failed": 1, "conditions": conditions}}
+
+
+@pytest.mark.parametrize("reason", ["BackoffLimitExceeded", "DeadlineExceeded"])
+def test_a_request_can_be_retried_if_its_hook_failed_without_deciding_it(reason):
+    live, values = objects(), {"recover": REQUEST}
+    failed = failed_job(objects(values, existing=live), reason)
+    kubernetes_validate.validate(failed, VERSIONS[0], strict=True)
+    job = one(objects(values, existing=[failed, *live]), "Job", failed["metadata"]["name"])["spec"]
+    (rejection,) = (rule["onExitCodes"] for rule in job["podFailurePolicy"]["rules"])
+    assert "reconcile" in container(job["template"], rejection["containerName"])["args"]
+    assert rejection["values"] == [click.ClickException.exit_code]
+
+
 def test_a_request_that_the_hook_has_rejected_is_not_decided_again():
     live, values = objects(), {"recover": REQUEST}
     requested = objects(values, existing=live)
-    failed = one(requested, "Job") | {"status": {"failed": 1}}
+    failed = failed_job(requested, "PodFailurePolicy")
     rolled_back = [failed, *live]  # The rollback's own job has replaced any of the same name.
     with pytest.raises(helm_python.HelmError, match=r"change recover\.attempt"):
         objects(values, existing=rolled_back)

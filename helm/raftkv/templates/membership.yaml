@@ -10,13 +10,17 @@ Argo CD runs it before every sync. That includes the first sync, so the job depe
 {{- $name := printf "%s-membership" (include "raftkv.fullname" .) }}
 {{- /* The job rejects a request to recover a cluster that has a leader, and a retry must not decide that again during a
 later outage. The failed job is the record. It is named after the request, or else a rollback's job would replace it. */}}
+{{- $isRecord := false }}
 {{- if (.Values.recover).cluster }}
 {{- $request := include "raftkv.recoveryRequest" . }}
 {{- $live := include "raftkv.existing" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" (include "raftkv.fullname" .)) | fromJson }}
 {{- if and $live (ne $request (dig "spec" "template" "metadata" "annotations" "raftkv/recovery-request" "" $live)) }}
 {{- $name = printf "%s-%s" (include "raftkv.fullname" .) (trunc 10 $request) }}
-{{- if include "raftkv.existing" (dict "root" . "version" "batch/v1" "kind" "Job" "name" $name) | fromJson | dig "status" "failed" 0 }}
+{{- $isRecord = true }}
+{{- range include "raftkv.existing" (dict "root" . "version" "batch/v1" "kind" "Job" "name" $name) | fromJson | dig "status" "conditions" list }}
+{{- if eq (get . "reason") "PodFailurePolicy" }}
 {{- fail (printf "this request for a recovery has already failed: see `kubectl logs job/%s`. Clear recover.cluster, or change recover.attempt to make a new request" $name) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -26,6 +30,14 @@ metadata: {{- include "raftkv.metadata" (dict "root" . "name" $name "annotations
 spec:
   # The command retries by itself. A second pod could change the members after Helm has seen the failure.
   backoffLimit: 0
+  {{- if $isRecord }}
+  # Gives a rejection its own reason. A job that timed out, was evicted or had invalid settings has decided nothing.
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {containerName: membership, operator: In, values: [1]}
+        onPodConditions: []  # The schemas of older Kubernetes versions require it.
+  {{- end }}
   activeDeadlineSeconds: {{ .Values.membership.timeoutSeconds }}
   {{- /* Helm and Argo CD delete a hook before they run it again, and tell the chart which kinds the cluster has. A plain
   `helm template` does neither. A Job is immutable, so there it must expire, or the next `kubectl apply` is rejected. */}}
