@@ -448,6 +448,24 @@ def test_a_signal_that_makes_a_script_fail_is_no_reload(holder: Holder, trap: st
     assert not (holder.directory / "published").exists()
 
 
+def test_a_script_gets_a_reload_before_its_step(holder: Holder) -> None:
+    # Once PIDs have wrapped around, a step is listed before its script.
+    setup = """
+from cluster.commands.coordination import process_tree
+process_tree._read_proc = lambda read=process_tree._read_proc: reversed(list(read()))
+def record(target, number, send=supervisor._signal):
+    with open("signaled", "a") as file:
+        print(target, file=file)
+    send(target, number)
+supervisor._signal = record
+"""
+    script = f"echo $$ > shell; trap 'exit 1' HUP; {LOGGER}; sh child.sh; true"
+    holder.start("lock", script, shell="bash", setup=setup, grace_s=0)
+    holder.signal(signal.SIGHUP)
+    assert holder.process.wait(HANG_S) == 1
+    assert holder.read("signaled").startswith(holder.read("shell"))
+
+
 def test_finding_written_pipes_looks_only_at_open_outputs(monkeypatch) -> None:
     pipe_of, tried = process_tree.pipe_of, []
     monkeypatch.setattr(process_tree, "pipe_of", lambda pid, fd: tried.append(fd) or pipe_of(pid, fd))

@@ -274,7 +274,8 @@ class _Child:
             _signal(command.pid, number)
         elif is_reload and (spared := log_readers(command, number, group)):
             with holding_outputs(group):
-                for process in group:
+                # The command is first, or a script could see its step end and begin the next one.
+                for process in sorted(group, key=lambda each: each != command):
                     if process not in spared:
                         _signal(process.pid, number)
                 # A script may handle the signal only to clean up and fail. Its output is then incomplete.
