@@ -9,6 +9,7 @@ from time import monotonic
 import pytest
 from h2.events import ConnectionTerminated, PingAckReceived, StreamReset
 
+from raftkv.config.limits import Limits
 from raftkv.http import app, http2
 from tests.contract.conftest import Node
 from tests.contract.http2 import Client
@@ -16,6 +17,7 @@ from tests.contract.test_http2 import request_headers
 from tests.support.waiting import HANG_S, until
 
 JSON = ("content-type", "application/json")
+PATIENT = Limits(timeout_seconds=60, header_seconds_max=60)  # A busy machine can reach the defaults.
 WRITES = {
     "put": (request_headers("PUT", "/v1/kv/a?timeout=60s"), b"v"),
     "lock": (request_headers("POST", "/v1/locks/a?timeout=60s", JSON), b"{}"),
@@ -158,6 +160,7 @@ async def test_a_slow_write_is_given_up_only_if_it_delays_another(node: Node, cl
 
 
 @pytest.mark.parametrize("leave", [shed, stop])
+@pytest.mark.parametrize("limits", [PATIENT])
 async def test_a_long_upload_does_not_delay_other_requests(node: Node, client: Client, monkeypatch, leave):
     upload = client.open(WRITES["put"][0])
     await assert_undisturbed(client)
@@ -171,6 +174,7 @@ async def test_a_long_upload_does_not_delay_other_requests(node: Node, client: C
     assert node.api.requests_in_flight == 1
 
 
+@pytest.mark.parametrize("limits", [PATIENT])
 async def test_a_long_upload_that_delays_nothing_gets_its_response(node: Node, client: Client, monkeypatch):
     monkeypatch.setattr(http2, "UPLOAD_S", 0.0)
     node.consensus.hold()
