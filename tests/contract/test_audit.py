@@ -9,6 +9,7 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -128,7 +129,7 @@ async def test_only_writes_that_cannot_succeed_are_marked_as_dry_runs(tmp_path: 
 async def test_a_validated_deletion_is_marked_as_a_dry_run(tmp_path: Path, monkeypatch, knows_grants) -> None:
     """A deletion that the token's grants permit is not validated."""
     if not knows_grants:
-        monkeypatch.setattr("raftkv.client.Client.own_token", lambda _: asyncio.sleep(0, {"grants": []}))
+        monkeypatch.setattr("raftkv.client.Client.own_token", AsyncMock(return_value={"grants": []}))
     file = audit_to_file(tmp_path / "audit.log", "text", "n1")
     limits = Limits(transaction_operations_max=8)  # A sync validates its writes only if it is not atomic.
     node = await start_node(limits, security=TOKENS_ON, audit=Audit(file=file, recorded="writes"))
