@@ -222,19 +222,19 @@ def test_an_export_in_a_subfolder_keeps_its_names_and_types(client, omitted) -> 
     assert_rejected(client, "delete 'app/sites/eu/db'", "--prune")
 
 
-@pytest.mark.parametrize("limit", [3, 10])
-def test_a_strict_sync_replaces_every_key_only_within_a_limit(client, limit) -> None:
+def test_a_strict_sync_replaces_every_key_only_if_the_limit_is_their_number(client) -> None:
     Path("in").write_text("other: x")
-    assert_rejected(client, "needs --max-deletes", "--prune", "--strict")
+    assert_rejected(client, "needs --max-deletes 3", "--prune", "--strict")
+    assert_rejected(client, "needs --max-deletes 3", "--prune", "--strict", "--max-deletes=10")
     assert_rejected(client, "--max-deletes is 2", "--prune", "--strict", "--max-deletes=2")
-    done = load("--prune", "--strict", f"--max-deletes={limit}")
+    done = load("--prune", "--strict", "--max-deletes=3")
     assert (done.returncode, "keeps none" in done.stderr, values(client)) == (0, True, {"other": "x"})
 
 
 def test_a_limit_does_not_allow_deleting_a_queue(client) -> None:
     client.queue("app/mail").put("letter")
     Path("in").write_text("other: x")
-    assert_rejected(client, "a queue", "--prune", "--strict", "--max-deletes=10")
+    assert_rejected(client, "a queue", "--prune", "--strict", f"--max-deletes={len(state(client))}")
 
 
 @pytest.mark.slow

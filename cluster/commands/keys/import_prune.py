@@ -239,9 +239,11 @@ class _Prune:
         A correct sync can show these signs too."""
         not_kept = {*plan.leased_keys, *(each.key for each in changes if each.old is None)}
         if all(key_bytes(key) in not_kept or _is_placeholder(key) for key in self._records):
-            has_limit = self._options.deletes_max is not None
-            hint = ", which needs --max-deletes" if self._options.strict and not has_limit else ""
-            yield f"this sync keeps none of the existing keys under {self._prefix!r}{hint}", has_limit
+            # A higher limit is no consent, because CI jobs pass a fixed one with every input.
+            count = plan.counts["deleted"]
+            is_allowed = self._options.deletes_max == count
+            hint = f", which needs --max-deletes {count}" if self._options.strict and not is_allowed else ""
+            yield f"this sync keeps none of the existing keys under {self._prefix!r}{hint}", is_allowed
         owners = {_owner(old): key_text(old.key) for old, new in reversed(changes) if old and new is None}
         for owner, key in owners.items():
             if owner:
