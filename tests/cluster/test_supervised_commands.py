@@ -437,6 +437,20 @@ def test_stop_children_waits_for_an_upload_but_not_for_a_logged_server(holder: H
     assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
 
 
+def test_stop_children_waits_for_a_reader_that_opens_a_named_pipe(holder: Holder) -> None:
+    upload = "exec 3< pipe; echo > opened; text=$(cat <&3); sleep 0.5; echo $text > log"
+    script = f"touch finish; sh child.sh & {AWAIT_CHILD}; mkfifo pipe; ({upload}) & echo whole > pipe"
+    script += "; until [ -e opened ]; do sleep 0.05; done"
+    holder.start(f"{WORK} --stop-children", script, grace_s=10 * HANG_S)
+    assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
+
+
+def test_stop_children_does_not_take_an_inherited_pipe_for_an_ended_input(holder: Holder) -> None:
+    script = f"touch finish; sh child.sh & {AWAIT_CHILD}"
+    holder.start("lock --stop-children", script, caller=': | "$@" 3<&0 < /dev/null', grace_s=10 * HANG_S)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, False)
+
+
 @pytest.mark.parametrize("trap", ["trap 'exit 1' HUP", "set -e; trap : HUP"])
 def test_a_signal_that_makes_a_script_fail_is_no_reload(holder: Holder, trap: str) -> None:
     publish = "echo > reading; while read line; do :; done; : > published"
@@ -474,7 +488,7 @@ def test_finding_written_pipes_looks_only_at_open_outputs(monkeypatch) -> None:
     ) as cat:
         os.write(cat.stdin.fileno(), b"x")
         cat.stdout.read(1)  # It has finished starting.
-        found = dict(process_tree.written_pipes([process_tree.Process(cat.pid, 0, 0, 0, None)]))
+        found = dict(process_tree.open_pipes([cat.pid], process_tree.WRITING))
         assert (list(found), tried) == ([pipe_of(os.getpid(), cat.stdout.fileno())], [1, 2])
 
 

@@ -25,6 +25,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple, Self
 
+READING, WRITING = stat.S_IRUSR, stat.S_IWUSR  # The mode of a link in /proc tells which end of a pipe it is.
 _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
 _IS_LINUX = sys.platform == "linux"
 _PID_MAX = 1 << 22  # the highest value of kernel.pid_max
@@ -175,7 +176,7 @@ def holding_outputs(processes: list[Process]) -> Iterator[None]:
     has been signaled too. Pausing the processes instead would make `su` suspend itself."""
     held = set()
     with ExitStack() as stack:
-        for pipe, link in written_pipes(processes):
+        for pipe, link in open_pipes([process.pid for process in processes], WRITING):
             if pipe not in held:
                 with suppress(OSError):  # The pipe has been closed, or belongs to another user.
                     stack.callback(os.close, os.open(link, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY))
@@ -183,15 +184,23 @@ def holding_outputs(processes: list[Process]) -> Iterator[None]:
         yield
 
 
-def written_pipes(processes: list[Process]) -> Iterator[tuple[tuple[int, int], str]]:
-    """Yields each pipe that a process has open for writing, with its link in /proc."""
-    for process in processes:
-        with suppress(OSError), os.scandir(f"/proc/{process.pid}/fd") as links:  # It may have exited.
+def readers_of_ended_pipes(processes: list[Process], stdin: tuple[int, int] | None) -> set[int]:
+    """Returns the PIDs of those that read a pipe that none of them writes any longer. The command's `stdin`
+    doesn't count, nor does any other pipe that it has inherited from this process."""
+    pids = [process.pid for process in processes]
+    written_or_inherited = chain(open_pipes(pids, WRITING), open_pipes([os.getpid()], READING))
+    others = {stdin, *(pipe for pipe, _ in written_or_inherited)}
+    return {pid for pid in pids if any(pipe not in others for pipe, _ in open_pipes([pid], READING))}
+
+
+def open_pipes(pids: list[int], end: int) -> Iterator[tuple[tuple[int, int], str]]:
+    """Yields each pipe that a process has open for READING or WRITING, with its link in /proc."""
+    for pid in pids:
+        with suppress(OSError), os.scandir(f"/proc/{pid}/fd") as links:  # It may have exited.
             for link in islice(links, _HELD_DESCRIPTORS):
                 with suppress(OSError):  # The descriptor has been closed.
-                    # The link's mode tells which end this is.
-                    is_output = link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR
-                    if is_output and (pipe := pipe_of(process.pid, int(link.name))):
+                    is_that_end = link.stat(follow_symlinks=False).st_mode & end
+                    if is_that_end and (pipe := pipe_of(pid, int(link.name))):
                         yield pipe, link.path
 
 

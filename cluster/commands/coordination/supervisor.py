@@ -51,8 +51,8 @@ from cluster.commands.coordination.process_tree import (
     holding_outputs,
     log_readers,
     pipe_of,
+    readers_of_ended_pipes,
     with_readers,
-    written_pipes,
 )
 from cluster.commands.coordination.user_command import (
     exit_code_for_signal,
@@ -232,6 +232,7 @@ class _Child:
         self._tree = tree
         self._own_group = None if shares_group else self._process.pid
         self._terminated: set[Process] = set()  # These have been sent SIGTERM.
+        self._finishing: set[int] = set()  # the PIDs of readers whose input has ended
         self._input = pipe_of(os.getpid(), self._process.stdin.fileno() if self._process.stdin else 0)
         # A command that does not read its input must not keep this process from polling the claim.
         self._waiter = threading.Thread(target=self._process.communicate, args=(stdin,), daemon=True)
@@ -256,9 +257,10 @@ class _Child:
         return inputs.isdisjoint({None, self._input})
 
     def has_finishing_reader(self, processes: list[Process]) -> bool:
-        """Whether one of them reads a pipe that none of them writes any longer."""
-        inputs = {pipe_of(process.pid, 0) for process in processes} - {None, self._input}
-        return bool(inputs.difference(pipe for pipe, _ in written_pipes(processes)))
+        """A reader still counts after it has closed its pipe, because an upload may then await a response."""
+        self._finishing |= readers_of_ended_pipes(processes, self._input)
+        self._finishing &= {process.pid for process in processes}
+        return bool(self._finishing)
 
     def forward(self, number: int, *, may_reload: bool) -> None:
         processes = self.processes(include_daemons=True)
