@@ -103,7 +103,8 @@ def _names_a_file(path: Path) -> bool:
 
 
 def _read_index(root: Path, warn: Warn) -> list[bytes]:
-    if not any(os.path.exists(folder / ".git") for folder in (root, *root.parents)):
+    repository = next(filter(os.path.exists, (folder / ".git" for folder in (root, *root.parents))), None)
+    if repository is None:
         return []
     # A repository's own configuration could name any program as its file system monitor.
     command = ["git", "-c", "core.fsmonitor=", "ls-files", "--stage", "-t", "-z"]
@@ -120,5 +121,11 @@ def _read_index(root: Path, warn: Warn) -> list[bytes]:
         cause = " ".join(listed.stderr.decode(errors="replace").split()) or f"exit code {listed.returncode}"
     except (OSError, subprocess.TimeoutExpired) as error:
         cause = str(error)
-    warn(Unchecked(f"Git could not check whether the checkout is complete ({cause})"))
+    problem = f"Git could not check whether the checkout is complete ({cause})"
+    warn(Unchecked(problem) if _may_be_sparse(repository) else f"warning: {problem}")
     return []
+
+
+def _may_be_sparse(repository: Path) -> bool:
+    """Git keeps a sparse checkout's patterns in this file. For a linked work tree, `.git` is no directory."""
+    return os.path.exists(repository / "info/sparse-checkout") or not os.access(repository / "HEAD", os.R_OK)

@@ -146,9 +146,12 @@ def test_a_token_that_cannot_compare_a_suspect_value_gets_a_warning(tmp_path, mo
 
 @pytest.mark.needs("git")
 @pytest.mark.parametrize("fault", ["fails", "is missing"])
-def test_a_strict_sync_deletes_nothing_if_git_cannot_check_it(client, monkeypatch, fault) -> None:
+@pytest.mark.parametrize("is_sparse", [False, True])
+def test_without_git_a_strict_sync_deletes_only_if_the_checkout_is_not_sparse(
+    client, monkeypatch, fault, is_sparse
+) -> None:
     export("dir")
-    shell("git init; git add .")
+    shell(f"git init; git add .; git sparse-checkout {'set in' if is_sparse else 'disable'}")
     assert "warning" not in load("--prune", "--strict").stderr
     if fault == "fails":
         Path(".git/index").write_text("damaged")
@@ -159,8 +162,10 @@ def test_a_strict_sync_deletes_nothing_if_git_cannot_check_it(client, monkeypatc
         done = load("--strict", *options)
         assert (done.returncode, "Git could not" in done.stderr) == (0, True)
     Path("in/mode").unlink()
-    assert_rejected(client, "Git could not", "--prune", "--strict", "--max-deletes=1")
-    assert ("Git could not" in load("--prune").stderr, "mode" in values(client)) == (True, False)
+    if is_sparse:
+        assert_rejected(client, "Git could not", "--prune", "--strict", "--max-deletes=1")
+    done = load("--prune", *([] if is_sparse else ["--strict"]))
+    assert ("Git could not" in done.stderr, "mode" in values(client)) == (True, False)
 
 
 @pytest.mark.parametrize(
