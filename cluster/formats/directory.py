@@ -152,7 +152,9 @@ def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) ->
         elif path.is_file():
             yield path
         else:
-            warn(Omitted(f"skipped {name!r}, which is not a regular file"))
+            problem = f"skipped {name!r}, which is not a regular file"
+            warn(problem)
+            warn(Omitted(problem, is_common=True))
 
 
 def _is_metadata(name: str) -> bool:

@@ -58,10 +58,13 @@ def test_incomplete_input_is_rejected_if_it_would_delete_a_key(client, format, s
     assert_rejected(client, "--force", "--prune", "--dry-run")
     for options in ((), ("--prune", "--strict", "--force"), ("--prune",)):
         done = load(*options)
-        assert (done.returncode, cause in done.stderr) == (0, True)
+        assert (done.returncode, cause in done.stderr) == (0, cause != "sparse" or "--force" in options)
     assert values(client) == SETTINGS
-    assert_rejected(client, cause, "--strict")
-    assert_rejected(client, cause, "--strict", "--prune")
+    for options in (("--strict",), ("--strict", "--prune")):
+        if cause in ("sparse", "not a regular file"):  # Correct directories often look like this.
+            assert load(*options).returncode == 0
+        else:
+            assert_rejected(client, cause, *options)
 
 
 def test_an_unrelated_deletion_is_no_harm(client) -> None:
