@@ -30,6 +30,7 @@ from cluster.formats.records import (
     Entry,
     FormatError,
     Omitted,
+    Placeholder,
     Record,
     SuspectValue,
     Unchecked,
@@ -92,7 +93,8 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
                 record = put(location, original.key, file.read(), original.content_type)
                 problem = _problem(record.operation["value"])
         if problem and _digest(path) != original.sha256:
-            warn(SuspectValue(f"{location} {problem}", original.key))
+            kind = SuspectValue if problem == checkout.CONFLICT else Placeholder
+            warn(kind(f"{location} {problem}", original.key))
         yield record
 
 

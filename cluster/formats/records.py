@@ -63,6 +63,10 @@ class SuspectValue(Doubt):
     """The key's value looks like a placeholder or a merge conflict."""
 
 
+class Placeholder(SuspectValue):
+    """The file stands in for its content. If it was renamed, the only real value is under another key."""
+
+
 class Omitted(Doubt):
     """The input seems to lack keys that its author has not removed."""
 

@@ -87,6 +87,14 @@ def test_a_suspect_value_is_rejected_if_it_would_overwrite_another(client, conte
     assert (load("--force", *mode).returncode, values(client)["new"]) == (0, content)
 
 
+@pytest.mark.parametrize("content", [POINTER, "\0GITCRYPT\0abc"], ids=["lfs", "git-crypt"])
+def test_a_renamed_placeholder_does_not_delete_the_real_value(client, content) -> None:
+    (export("dir") / "mode").rename("in/renamed").write_text(content)
+    assert_rejected(client, "delete 'app/mode'", "--prune")
+    Path("in/renamed").write_text(TEMPLATE)
+    assert (load("--prune").returncode, "mode" in values(client)) == (0, False)
+
+
 @pytest.mark.parametrize(
     ("format", "text"),
     [

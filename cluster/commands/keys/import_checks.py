@@ -25,6 +25,7 @@ from cluster.formats.records import (
     Damaged,
     Doubt,
     FormatError,
+    Placeholder,
     SuspectValue,
     Truncated,
     Unchecked,
@@ -84,14 +85,20 @@ class InputChecks:
     def check(self, changes: Iterable[Change]) -> None:
         """`changes` must include those of the `pending` keys."""
         harmless = [doubt for doubt in chain(*self.pending.values()) if not isinstance(doubt, SuspectValue)]
+        deletion = None
         for change in changes if self.pending else ():
+            if change.new is None:
+                deletion = change
             for doubt in self._causes(change):
                 if change.old is None:
                     harmless.append(doubt)
                 else:
                     self._harmful(doubt, change)
         for doubt in harmless:
-            self._harmless(doubt)
+            if deletion is not None and isinstance(doubt, Placeholder):
+                self._harmful(doubt, deletion)
+            else:
+                self._harmless(doubt)
 
     def _causes(self, change: Change) -> Iterator[Doubt]:
         if change.new is None:
