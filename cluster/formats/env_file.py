@@ -74,10 +74,7 @@ def _read_dotenv(text: str, warn: Warn, *, dialect_is_guessed: bool) -> Iterator
         if binding.error or (binding.key is not None and binding.value is None):
             raise _not_an_assignment(line)
         if binding.key is None or binding.value is None:  # a comment
-            if (key := _original_key(source, line)) is not None:
-                entries.append(key)
-            elif entries and (source.startswith(HEADER) or _comments_out(source, entries[-1])):
-                entries.append(None)
+            entries.append(_original_key(source, line))
             continue
         written = source.partition("=")[2].lstrip()
         if dialect_is_guessed:
@@ -107,12 +104,8 @@ def _check_reassignments(records: list[Record], commented_keys: set[str]) -> Non
             )
 
 
-def _comments_out(comment: str, key: Record | str | None) -> bool:
-    return isinstance(key, str) and bool(re.match(rf"[#\s]+(export\s+)?{_variable_name(key)}\s*=", comment))
-
-
 def _with_original_keys(entries: list[Record | str | None], warn: Warn) -> Iterator[Record]:
-    """Each entry is a variable, the key in an export's comment, or None if no variable follows that.
+    """Each entry is a variable, the key in an export's comment, or None for any other comment.
 
     Lines get deleted, inserted and sorted, so a comment belongs to the variable that its key converts to,
     wherever that is. Concatenated exports can repeat a name, so the closest comment above it is preferred.

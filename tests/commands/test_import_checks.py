@@ -183,7 +183,6 @@ def test_without_git_a_strict_sync_deletes_only_if_the_checkout_is_not_sparse(
     ("pattern", "replacement"),
     [
         ("DB_HOST", "PGHOST"),
-        ("DB_HOST", "# The primary.\nPGHOST"),
         ("db/", "live/"),
         ("db/host", "db/port"),
         ("(?s)db/host(.*)db/port", r"db/port\1db/host"),
@@ -201,6 +200,13 @@ def test_a_variable_can_be_removed_from_an_env_export(client, pattern, replaceme
     edit(export("env"), pattern, replacement)
     assert load("--prune", "--strict").returncode == 0
     assert values(client) == {key: value for key, value in SETTINGS.items() if key != removed}
+
+
+def test_a_variable_can_be_replaced_by_a_comment(client) -> None:
+    edit(export("env"), r"DB_PORT.*", "# The port comes from the environment.\nSIZE=7")
+    done = load("--strict")
+    assert (done.returncode, values(client)) == (0, SETTINGS | {"SIZE": "7"})
+    assert "'db/port' is not imported" in done.stderr
 
 
 def test_a_leftover_comment_does_not_reach_into_the_next_env_export(client) -> None:
