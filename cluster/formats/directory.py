@@ -80,9 +80,15 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
     """Reads one file at a time. Raises OSError or FormatError."""
     root = root.resolve()
     manifests = Manifests(root)
+    names: dict[str, str] = {}  # Maps each key to its file.
     for path in _files(root, folder=root, ancestors=(root,), warn=warn):
         name = key_text(os.fsencode(path.relative_to(root)))
         original = manifests.original(name)
+        other = names.setdefault(original.key, name)
+        if other != name and _digest(root / os.fsdecode(key_bytes(other))) != _digest(path):
+            raise FormatError(
+                f"the files {other!r} and {name!r} are both the key {original.key!r}; remove one"
+            )
         location = f"file {name!r}"
         with path.open("rb") as file:
             # The import streams such a large file later.

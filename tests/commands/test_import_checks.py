@@ -244,6 +244,17 @@ def test_an_export_in_a_subfolder_keeps_its_names_and_types(client, omitted) -> 
     assert_rejected(client, "delete 'app/sites/eu/db'", "--prune")
 
 
+@pytest.mark.parametrize("folder", ["in", "in/eu"])
+def test_two_different_files_for_one_key_are_rejected(client, folder) -> None:
+    client.put("app/db", "old")
+    Path(folder).parent.mkdir(exist_ok=True)
+    export("dir", folder)
+    shell(f"cd {folder}; rm -r db; printf new > db")
+    assert_rejected(client, "are both the key")
+    Path(folder, "db").write_text("old")
+    assert load().returncode == 0
+
+
 def test_a_strict_sync_replaces_every_key_only_if_the_limit_is_their_number(client) -> None:
     Path("in").write_text("other: x")
     assert_rejected(client, "needs --max-deletes 3", "--prune", "--strict")
