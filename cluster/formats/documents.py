@@ -85,6 +85,8 @@ def _warn_of_conflicts(conflicts: set[bytes], records: list[Record], warn: Warn)
     values = {record.key: bytes_of(record.operation.get("value", "")) for record in records}
     marked = [record for record in records if "<<<<<<<" in record.key or b"<<<<<<<" in values[record.key]]
     for record in marked:
+        if record.key.startswith("<<<<<<<"):  # Unlike a value, a key is never meant to be a marker.
+            raise FormatError(f"{record.location} {checkout.CONFLICT}")
         warn(SuspectValue(f"{record.location} {checkout.CONFLICT}", record.key))
     # Code blocks count too. In the file, a fence that begins a value follows its key, and is not recognized.
     contained = (checkout.conflicts(value.replace(b"```", b"")) for value in values.values())

@@ -95,17 +95,16 @@ def test_a_renamed_placeholder_does_not_delete_the_real_value(client, content) -
     assert (load("--prune").returncode, "mode" in values(client)) == (0, False)
 
 
-@pytest.mark.parametrize(
-    ("format", "text"),
-    [
-        ("properties", "<<<<<<< ours\nnew=1\n=======\nmode=slow\n>>>>>>> theirs\n"),
-        ("env", 'new="\n<<<<<<< ours\n"\nmode="slow\n=======\n>>>>>>> theirs\n"\n'),
-    ],
-)
-def test_a_conflict_across_several_keys_overwrites_none(client, format, text) -> None:
-    Path("in").write_text(text)
-    assert_rejected(client, "overwrite 'app/mode'", "--format", format)
-    assert load("--format", format, "--force").returncode == 0
+def test_a_conflict_across_several_keys_overwrites_none(client) -> None:
+    Path("in").write_text('new="\n<<<<<<< ours\n"\nmode="slow\n=======\n>>>>>>> theirs\n"\n')
+    assert_rejected(client, "overwrite 'app/mode'", "--format=env")
+    assert load("--format=env", "--force").returncode == 0
+
+
+@pytest.mark.parametrize("key", ["mode", "other"])
+def test_conflict_markers_do_not_become_keys(client, key) -> None:
+    Path("in").write_text(f"<<<<<<< ours\nnew=1\n=======\n{key}=slow\n>>>>>>> theirs\n")
+    assert_rejected(client, "line 1 has an unresolved merge conflict", "--format=properties")
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
