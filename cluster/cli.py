@@ -161,12 +161,17 @@ def _without_system_authorities() -> Iterator[None]:
 
 @contextmanager
 def _hiding_credentials(ctx: click.Context) -> Iterator[None]:
-    """An error may quote any argument, such as a URL that was given to the wrong option. Any other URL in
+    """An error may quote any argument or variable, such as a URL in place of a file name. Any other URL in
     an error of `kv` is part of a key, which must stay exact."""
     try:
         yield
     except click.ClickException as error:
-        urls = re.findall(r"(?m)^(?:--[\w-]+=|@)?(\w+://\w*)", "\n".join(ctx.meta[_ARGUMENTS]))
+        settings = [
+            text
+            for name, text in os.environ.items()
+            if name.startswith("RAFTKV_") and name.endswith(("_FILE", "_CONTEXT"))
+        ]
+        urls = re.findall(r"(?m)^(?:--[\w-]+=|@)?(\w+://\w*)", "\n".join([*ctx.meta[_ARGUMENTS], *settings]))
         message = error.message
         for url in urls:  # An option that takes a path has merged the two slashes.
             message = re.sub(url.replace("://", ":/(?!/)"), url, message)

@@ -109,6 +109,8 @@ def exit_on_error() -> Iterator[None]:
     except ClientError as error:
         fail(error)
     except UnicodeEncodeError as error:
+        if error.encoding == "latin-1":  # It is the encoding of HTTP basic authentication.
+            raise click.UsageError("the credentials of an endpoint must be Latin-1 text") from None
         raise click.UsageError(
             f"{error.object!r} is not UTF-8. Only keys and values can contain arbitrary bytes"
         ) from None

@@ -116,6 +116,7 @@ def test_stored_urls_are_printed_as_they_are(proxy) -> None:
         "status http://ci:{secret}@{address}",
         "kv put a b http://ci:{secret}@{address}",
         "kv import http://ci:{secret}@{address}/a.json --endpoints {address}",
+        "kv get a --endpoints http://ci:{secret}€@{address}",
         "kv get a --context=http://ci:{secret}@{address}",
         "kv get a --timeout 0.1s --endpoints http://ci:{secret}@{address}",
         "doctor --snapshots rados://ci:AQ{secret}/{secret}/AAAAAAAAAAAAAAAAAAAA==@pool?conf=/missing",
@@ -198,4 +199,10 @@ def test_a_node_does_not_quote_the_password_of_a_rejected_member(proxy, silent) 
 @pytest.mark.parametrize("line", ["kv export --file ", "kv get a --token-file=", "status --ca-file "])
 def test_a_url_in_place_of_a_file_is_quoted_without_credentials(proxy, line) -> None:
     result = run(f"{line}https://ci:{SECRET}@{proxy}/file", proxy)
+    assert (result.exit_code != 0, f"https://{proxy}/file" in result.stderr) == (True, True)
+
+
+def test_a_url_in_a_file_variable_is_quoted_without_credentials(proxy, monkeypatch) -> None:
+    monkeypatch.setenv("RAFTKV_TOKEN_FILE", f"https://ci:{SECRET}@{proxy}/file")
+    result = run("kv get a", proxy)
     assert (result.exit_code != 0, f"https://{proxy}/file" in result.stderr) == (True, True)
