@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import secrets
 import signal
 import subprocess
@@ -429,6 +430,18 @@ def test_a_script_gets_the_undo_once(client, monkeypatch, tmp_path, command, out
     undo = suggestion(json.loads(done.stdout)["undo"] if output else done.stderr)
     assert ((done.stdout + done.stderr).count("--undo"), "@" in undo[3]) == (1, False)
     assert (run_text(*undo).returncode, state(client)) == (0, before)
+
+
+@pytest.mark.slow
+def test_the_undo_goes_to_stderr_if_the_json_result_cannot_be_written(client) -> None:
+    before = fill(client, 6)
+    reader, writer = os.pipe()
+    os.close(reader)
+    command = [sys.executable, "-m", "raftkv", "kv", "del", "--prefix", "a/", "--yes", "-o", "json"]
+    done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, text=True, check=False)
+    os.close(writer)
+    assert state(client) != before
+    assert (run_text(*suggestion(done.stderr)).returncode, state(client)) == (0, before)
 
 
 def test_a_script_that_moves_one_key_stays_quiet(client) -> None:

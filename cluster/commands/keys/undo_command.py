@@ -77,6 +77,9 @@ def suggesting_undo(
         try:
             yield undo
             subject = "this"
+        except OSError:
+            undo.is_in_result = False  # The result could not be written.
+            raise
         finally:
             undo.look_up()
             undo.show(subject)
@@ -100,7 +103,7 @@ class UndoReport:
         self._moves = moves
         self._quiet = quiet and not sys.stderr.isatty()
         self._ranges: list[tuple[int, int]] = []
-        self._is_looked_up = self._is_compacted = self._is_in_result = False
+        self._is_looked_up = self._is_compacted = self.is_in_result = False
 
     def __call__(self, revision: int) -> None:
         if self._ranges and revision - self._ranges[-1][1] in (0, 1):
@@ -113,8 +116,8 @@ class UndoReport:
         if output != "json" or not self._ranges:
             return {}
         self.look_up()
-        self._is_in_result = not self._is_compacted
-        return {"undo": self._command(may_save=False)} if self._is_in_result else {}
+        self.is_in_result = not self._is_compacted
+        return {"undo": self._command(may_save=False)} if self.is_in_result else {}
 
     def look_up(self) -> None:
         """Narrows the selections to what the token may read, and checks that the history suffices."""
@@ -133,7 +136,7 @@ class UndoReport:
             self._is_compacted = isinstance(error, Compacted)
 
     def show(self, subject: str) -> None:
-        if not self._ranges or self._is_in_result:
+        if not self._ranges or self.is_in_result:
             return
         revisions = Revisions(self._ranges)
         if self._quiet and revisions.first == revisions.last:
