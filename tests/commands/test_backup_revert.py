@@ -1,7 +1,7 @@
 """`backup revert` restores the large values that the cluster has lost, and rewrites no others."""
 
 import random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -45,6 +45,23 @@ def test_a_lost_value_is_restored(client, tmp_path, lost_part: int) -> None:
 
     assert (result.returncode, "1 changed" in result.stderr) == (0, True), result.stderr
     assert (client.get("lost").value == VALUE, client.get("intact").revision) == (True, intact)
+
+
+def test_an_undo_from_the_own_store_reads_only_a_named_large_value(client, tmp_path, monkeypatch) -> None:
+    client.put("large", VALUE[:5000])
+    assert run_text("backup", "create").returncode == 0
+    revert = [
+        "backup",
+        "revert",
+        f"--from={(tmp_path / 'store').as_uri()}",
+        f"--to-revision={client.revision()}",
+    ]
+    client.put("later", "1")
+    is_lost = AsyncMock(return_value=False)
+    monkeypatch.setattr("cluster.commands.backups.revert._is_lost", is_lost)
+
+    assert ("1 deleted" in run_text(*revert, "--all").stderr, is_lost.call_count) == (True, 0)
+    assert (run_text(*revert, "large").returncode, is_lost.call_count) == (0, 1)
 
 
 def test_other_keys_are_reverted_while_large_values_are_unavailable(client, tmp_path, monkeypatch) -> None:

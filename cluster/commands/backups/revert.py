@@ -65,7 +65,8 @@ def revert(request: Revert, url: str, target: Target) -> None:
     displayed, or if it has a lease either now or at the restore point. If the cluster does not have enough
     capacity for the result, nothing is written.
 
-    Unchanged large values are read from the cluster, and are restored if they are lost.
+    With --from another copy of the backup, such as a download, lost large values are restored too. To find
+    them, all selected large values are read from the cluster.
     """
     if is_newest(target):
         raise click.UsageError(
@@ -79,13 +80,25 @@ def revert(request: Revert, url: str, target: Target) -> None:
             check(yes=True)  # A preview only warns.
         backup = Backup(recovered.machine, objects, partial(check, yes=request.yes))
         # This slow step comes first, because a key that is written after the comparison is not reverted.
-        lost = [] if request.only_missing else asyncio.run(_find_lost_values(request, backup))
+        lost = asyncio.run(_find_lost_values(request, backup)) if _checks_values(request, objects) else []
         plan = request.compare(backup)
         differing = {*plan.leased_keys, *(write.key for write in plan.writes)}
         for difference in lost:
             if difference.key not in differing:
                 plan.consider(difference)
         request.run_plan(plan, backup)
+
+
+def _checks_values(request: Revert, source: Objects) -> bool:
+    """Reading all large values would delay an urgent undo, and the cluster's own backup store can't restore a
+    lost one. From there, they are read only to report a known loss, or that of a named key."""
+    if request.only_missing:
+        return False
+    with request.client() as client:
+        node = client.status()
+    alarms = {alarm["name"] for member in node.get("members", ()) for alarm in member.get("alarms", ())}
+    is_own_store = (node.get("archive") or {}).get("store") == source.bucket.url
+    return not is_own_store or request.keys.key is not None or "values_lost" in alarms
 
 
 async def _find_lost_values(request: Revert, backup: Backup) -> list[Difference]:
