@@ -24,13 +24,14 @@ from raftkv.errors import SnapshotDamaged, StoreUnavailable
 from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.node.drill import MEMORY_SHARE
-from raftkv.service.resources import memory_available, memory_resident
+from raftkv.service.resources import memory_available, memory_limit, memory_resident
 from raftkv.snapshot.codec import Manifest
 from raftkv.tiered.copying import THREADS
 
 # A replay leaves as much memory free as a drill, but at most this. A machine that is dedicated to backups
 # would otherwise need twice the memory of a node.
 RESERVE_BYTES_MAX: Final = 256 << 20
+RESERVE_BYTES_MIN: Final = 32 << 20  # for the next chunk or range, and for writing the result
 
 
 class CannotReplay(Exception):
@@ -54,7 +55,9 @@ def within_free_memory(check: Check) -> Check:
     available, resident = memory_available(), memory_resident() or 0
     if available is None:
         return check
-    reserve = min(available * (1 - MEMORY_SHARE), RESERVE_BYTES_MAX)
+    # The reserve lets other processes grow, and a container of its own has none.
+    others = memory_limit() - available - resident
+    reserve = min(available * (1 - MEMORY_SHARE), RESERVE_BYTES_MAX, max(others, RESERVE_BYTES_MIN))
 
     def enforce() -> None:
         used = max(0, (memory_resident() or 0) - resident)

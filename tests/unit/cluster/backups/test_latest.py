@@ -322,6 +322,7 @@ def test_a_stopped_download_leaves_no_hidden_copy(source: Source, tmp_path: Path
 
 def limit_memory(monkeypatch, *, available_mib: int, mib_per_step: int) -> None:
     monkeypatch.setattr(latest, "memory_available", lambda: available_mib << 20)
+    monkeypatch.setattr(latest, "memory_limit", lambda: 100_000 << 20)
     monkeypatch.setattr(latest, "memory_resident", itertools.count(0, mib_per_step << 20).__next__)
 
 
@@ -339,6 +340,19 @@ def test_a_download_whose_log_outgrows_the_memory_is_stale(
     assert (downloaded["index"], downloaded["stale"] is None) == (12 if fits else 8, fits)
     assert document_of("backup", "status", "--from", tmp_path / "copy")["stale"] == downloaded["stale"]
     assert not source.snapshots.catalogue().damage
+
+
+@pytest.mark.parametrize(("limit_mib", "fits"), [(100, True), (200, False)])
+def test_a_download_may_use_most_of_a_container_of_its_own(
+    source, tmp_path, monkeypatch, limit_mib, fits
+) -> None:
+    limit_memory(monkeypatch, available_mib=100, mib_per_step=15)
+    monkeypatch.setattr(latest, "memory_limit", lambda: limit_mib << 20)
+    source.publish(8)
+
+    downloaded = document_of("backup", "download", "latest", tmp_path / "copy", "--from", source.store.url)
+
+    assert downloaded["index"] == (12 if fits else 8)
 
 
 def test_a_current_snapshot_needs_no_memory_for_a_replay(source: Source, tmp_path: Path, monkeypatch) -> None:
