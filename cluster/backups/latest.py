@@ -26,7 +26,8 @@ from raftkv.model import BOOTSTRAP_INDEX
 from raftkv.node.drill import MEMORY_SHARE
 from raftkv.service.resources import memory_available, memory_limit, memory_resident
 from raftkv.snapshot.codec import Manifest
-from raftkv.tiered.copying import THREADS
+from raftkv.tiered.copying import PARTS_PER_THREAD, THREADS
+from raftkv.tiered.objects import PART_BYTES
 
 # A replay leaves as much memory free as a drill, but at most this. A machine that is dedicated to backups
 # would otherwise need twice the memory of a node.
@@ -75,8 +76,8 @@ def within_free_memory(check: Check) -> Check:
 def value_threads() -> int:
     """Returns how many threads may read offloaded values. Several keep many parts in memory, and one only
     the current part."""
-    available = memory_available()
-    return THREADS if available is None or available >= 2 * RESERVE_BYTES_MAX else 1
+    available, needed = memory_available(), THREADS * PARTS_PER_THREAD * PART_BYTES
+    return THREADS if available is None or available * MEMORY_SHARE >= needed else 1
 
 
 def needs_replay(timeline: Timeline, manifest: Manifest) -> bool:
@@ -120,7 +121,7 @@ def _verify_state(check: Check, cluster: str) -> dict[str, Any]:
     damaged = {each.snapshot for each in check.store.catalogue(cluster).snapshots if each.damage}
     if snapshot is not None and snapshot.id in damaged:  # It has become readable again.
         check.record_snapshot(cluster, snapshot.id)
-    if problem := check.problem_with_values(cluster, machine):
+    if problem := replace(check, threads=value_threads()).problem_with_values(cluster, machine):
         raise SnapshotDamaged(problem)
     time_ms = recovered.time_ms or (0 if snapshot is None else snapshot.time_ms)
     return {

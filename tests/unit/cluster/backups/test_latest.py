@@ -490,3 +490,9 @@ def test_a_strict_verify_fails_if_writes_could_not_be_archived(source, log_state
 
     assert (strict.exit_code, "archiving is behind" in strict.stderr) == (code, bool(code))
     assert (default.exit_code, default.stderr, named.exit_code) == (0, "", 0)
+
+
+@pytest.mark.parametrize(("available_mib", "is_parallel"), [(200, True), (60, False)])
+def test_values_are_read_in_parallel_if_the_buffers_fit(monkeypatch, available_mib, is_parallel) -> None:
+    limit_memory(monkeypatch, available_mib=available_mib, mib_per_step=0)
+    assert (latest.value_threads() > 1) == is_parallel
