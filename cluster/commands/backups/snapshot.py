@@ -393,7 +393,8 @@ def _replay_log(
     with checking(source) as check:
         recovered = within_free_memory(check).state(Target(cluster=timeline.cluster))
     base = recovered.snapshot
-    if base is not None and base.state_hash and base.state_hash == recovered.machine.state_hash.hex():
+    state = recovered.machine.revision, recovered.machine.state_hash.hex()  # A restore raises only the first.
+    if base is not None and base.state_hash and (base.revision, base.state_hash) == state:
         return snapshots.reader(base.id)  # The later entries, such as those of an election, changed nothing.
     if not recovered.entries or (membership := timeline.last_membership()) is None:
         return None

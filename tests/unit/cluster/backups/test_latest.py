@@ -20,7 +20,9 @@ from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import Target, recover
+from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
+from raftkv.kv.operations.history import Adopt, KeepHistory
 from raftkv.kv.operations.values.uploads import ReserveObject
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.threads import Executors
@@ -29,7 +31,7 @@ from raftkv.rest.schemas.snapshots import describe_snapshot
 from tests.campaigns.backup_checks import URL, Past
 from tests.sim.bucket import MemoryBucket
 from tests.support.seeds import seeds
-from tests.unit.backup_samples import TERM, Source, same_state
+from tests.unit.backup_samples import TERM, Source, log_time_ms, same_state
 from tests.unit.cluster.backups.test_checks import member
 from tests.unit.cluster.backups.test_lost_values import copy_of_store
 from tests.unit.cluster.commands.test_cli import node, run, run_against
@@ -165,6 +167,21 @@ def test_a_download_has_the_latest_state(source: Source, tmp_path: Path, snapsho
     assert same_state(
         recover(BackupStore(open_bucket(first["store"], {})), Target()).machine, source.machine(12)
     )
+
+
+def test_a_download_has_the_revision_that_a_restored_cluster_jumped_to(tmp_path: Path) -> None:
+    source = Source(tmp_path, count=12, bucket=DirectoryBucket(tmp_path / "store"))
+    source.log[5] = (TERM, encode_membership(MEMBERSHIP))
+    before = (KeepHistory(1000, 1 << 20, 60_000, 0), Adopt("a" * 32, point=0))
+    for index, commands in ((8, before), (9, (Adopt(CLUSTER, point=7),))):
+        source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), map(encode, commands)))
+    source.archive(9)
+    source.publish(8)
+
+    downloaded = document_of("backup", "download", "latest", tmp_path / "copy", "--from", source.store.url)
+
+    assert source.machine(8).revision < source.machine(9).revision
+    assert (downloaded["revision"], downloaded["stale"]) == (source.machine(9).revision, None)
 
 
 def test_a_download_that_lacks_the_log_is_marked_as_stale(source: Source, tmp_path: Path) -> None:
