@@ -316,19 +316,26 @@ def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: 
     """Describes the later writes and the unreadable stores that the options don't give up."""
     stores = (options.values.url, options.values_from, options.mirror)
     lost = set(map(later_writes.location_of, options.lost_stores))
+    problems: list[tuple[str, str]] = []
+    later = [
+        *later_writes.on_members(disk, answers.positions),
+        *later_writes.in_backups(
+            disk, stores, partial(open_store, keys=keys.keys), _warn, lambda *each: problems.append(each)
+        ),
+    ]
+    # If two unreadable stores have one name, the mirror's whole URL gives up only the mirror.
+    mirror = later_writes.mirror_name(later_writes.location_of(options.mirror))
+    if "?" in options.mirror and mirror in dict(problems):
+        lost = {
+            mirror if url == options.mirror else later_writes.location_of(url) for url in options.lost_stores
+        }
     unchecked = []
-
-    def on_unchecked(location: str, problem: str) -> None:
+    for location, problem in problems:
         if options.assume_lost or location in lost:
             _warn(problem)
         else:
             option = f"--lost-store {shlex.quote(location)}"
             unchecked.append(f"{problem}. If that backup is permanently lost, add {option}")
-
-    later = [
-        *later_writes.on_members(disk, answers.positions),
-        *later_writes.in_backups(disk, stores, partial(open_store, keys=keys.keys), _warn, on_unchecked),
-    ]
     return [*unchecked, *_unaccepted_loss(disk, later, options.accept_loss)]
 
 

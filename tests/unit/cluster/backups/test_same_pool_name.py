@@ -8,6 +8,7 @@ import pytest
 from cluster.backups import restore
 from cluster.backups.later_writes import in_backups, location_of
 from cluster.backups.restore import open_store
+from cluster.commands.members import recover
 from cluster.kubernetes import agent
 from cluster.kubernetes.plan import Progress, Request, Situation, Volume, make_plan
 from cluster.kubernetes.workload import Call
@@ -17,7 +18,7 @@ from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.node.salvage import read_salvaged
 from tests.unit.backup_samples import CLUSTER
-from tests.unit.cluster.commands.test_recover_checks import N1, Survivor
+from tests.unit.cluster.commands.test_recover_checks import N1, Answers, Survivor
 
 POOL = "rados://raftkv/prod"
 PRIMARY, MIRROR = f"{POOL}?conf=/east.conf", f"{POOL}?conf=/west.conf"
@@ -84,3 +85,27 @@ def test_each_must_be_declared_lost_if_neither_can_be_read(sites, tmp_path, monk
     names = [POOL, f"{POOL} (mirror)"]
     assert (compare(sites, PRIMARY, MIRROR)[1], in_pods) == (names, names)
     assert list(map(location_of, names)) == names  # as --lost-store reads them
+
+
+def test_the_url_of_a_lost_mirror_does_not_give_up_the_primary(sites, monkeypatch):
+    stores = [StoreIdentity(POOL, each.source.store.id()) for each in sites.values()]
+    disk = replace(read_salvaged(sites[PRIMARY].disk), stores=StoreList(stores[0], (stores[1],)))
+    monkeypatch.setattr(restore, "open_bucket", Mock(side_effect=StoreUnavailable("no reply", reason="io")))
+
+    def objections(*lost):
+        values = Mock(url=PRIMARY)
+        options = Mock(
+            values=values,
+            values_from="",
+            mirror=MIRROR,
+            lost_stores=lost,
+            assume_lost=False,
+            accept_loss=None,
+        )
+        return {
+            each.rpartition(" add ")[2] for each in recover._possible_losses(options, disk, Answers(), Mock())
+        }
+
+    assert objections(MIRROR) == {f"--lost-store {POOL}"}
+    assert objections(PRIMARY) == {f"--lost-store '{POOL} (mirror)'"}
+    assert objections(PRIMARY, MIRROR) == objections(POOL, f"{POOL} (mirror)") == set()
