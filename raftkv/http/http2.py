@@ -30,9 +30,8 @@ connection that has carried other requests than gRPC therefore leaves in steps:
 2. A busy connection may always owe one. So if it is asked to leave again, or the node is stopping, it ignores
    new streams. An ignored stream waits no longer than the default timeout of a request, and does not wait for
    a long upload.
-3. It ignores new streams for `DELIVERY_S`, while the client passes the responses on to the application.
-   Clients such as curl 7.88 fail an ignored stream, so one that sends a single request at a time skips this
-   step. Java does not, because it loses even a single response.
+3. If it has ignored a stream, it waits for `DELIVERY_S`, while the client passes the responses on to the
+   application. Otherwise it skips this wait, because many clients and proxies fail every ignored stream.
 4. It sends GOAWAY, which tells the client that the ignored streams are safe to retry.
 """
 
@@ -186,7 +185,6 @@ class Http2Connection(StreamConnection):
         "_is_grpc_only",
         "_last_accepted",
         "_long_lived",
-        "_needs_delivery_time",
         "_newest",
         "_ops",
         "_out",
@@ -269,7 +267,6 @@ class Http2Connection(StreamConnection):
 
         # The steps of leaving.
         self._is_grpc_only = True
-        self._needs_delivery_time = False  # whether step 3 applies
         self.renewal_failed_at = 0.0
         self._last_accepted = frames.STREAM_MAX  # Streams with higher numbers are ignored.
         self._ignored_since: float | None = None  # when the first of those arrived
@@ -629,11 +626,7 @@ class Http2Connection(StreamConnection):
 
     def _open_http(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
         streams = self._streams
-        if self._is_grpc_only:
-            self._is_grpc_only = False
-            self._needs_delivery_time = request.headers.get("user-agent", "").startswith("Java-http-client/")
-        if streams:
-            self._needs_delivery_time = True
+        self._is_grpc_only = False
         if len(streams) >= self._announced_max:
             raise Http2Error(REFUSED_STREAM, f"{len(streams)} streams are open already", number)
         streams[number] = stream = RequestStream(self, number, request, self._server)
@@ -934,7 +927,7 @@ class Http2Connection(StreamConnection):
                 and not self._takes_too_long(stream)
             ):
                 return
-        if not self._needs_delivery_time and self._ignored_since is None:
+        if self._ignored_since is None:
             self._send_goaway()
             return
         self._last_accepted = min(self._last_accepted, self._newest)

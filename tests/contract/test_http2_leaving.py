@@ -219,15 +219,12 @@ async def test_a_slow_write_is_given_up_for_a_lease(node: Node, client: Client, 
 
 
 @pytest.mark.parametrize("leave", [shed, stop])
-@pytest.mark.parametrize(
-    ("agent", "concurrent", "is_delayed"),
-    [("curl/7.88.1", 1, False), ("app", 1, False), ("app", 2, True), ("Java-http-client/17.0.15", 1, True)],
-)
-async def test_goaway_is_delayed_only_if_a_response_could_be_lost(
-    node: Node, client: Client, monkeypatch, leave, agent, concurrent, is_delayed
+@pytest.mark.parametrize("concurrent", [1, 2])
+async def test_goaway_follows_the_last_response_unless_a_stream_was_ignored(
+    node: Node, client: Client, monkeypatch, leave, concurrent
 ) -> None:
     monkeypatch.setattr(http2, "DELIVERY_S", HANG_S)
-    headers = [*WRITES["put"][0], ("user-agent", agent)]
+    headers = WRITES["put"][0]
     assert (await client.request(headers, b"v")).status == 201
     node.consensus.hold()
     writes = [await send(client, headers, b"v") for _ in range(concurrent)]
@@ -236,7 +233,7 @@ async def test_goaway_is_delayed_only_if_a_response_could_be_lost(
     leave(node)
     node.consensus.release()
     assert [(await client.response(each)).status for each in writes] == [200] * concurrent
-    assert connection._goaway_sent != is_delayed
+    assert connection._goaway_sent
 
 
 @pytest.mark.parametrize("kind", WAITS)
