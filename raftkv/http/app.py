@@ -413,14 +413,15 @@ class ApiServer:
     def _shed_stranded_clients(self) -> None:
         """Asks clients to reconnect while this node can't serve them, for example during a partition.
 
-        A load balancer that has noticed only redirects new connections. The request is repeated every few
-        seconds rather than in every response, or an outage of the whole cluster would cost a TLS handshake
+        A load balancer that has noticed only redirects new connections. The request is repeated periodically
+        rather than in every response, or an outage of the whole cluster would cost a TLS handshake
         for each request."""
         self._failed_checks = 0 if self.service.consensus.can_serve else self._failed_checks + 1
-        if self._failed_checks == SHED_CHECKS:
-            self._failed_checks = 0
+        if self._failed_checks >= SHED_CHECKS:
             for connection in list(self.connections):
-                connection.leave()
+                # Leaving fails no HTTP/1.1 request, so a client that the balancer sent back is asked sooner.
+                if self._failed_checks % SHED_CHECKS == 0 or not isinstance(connection, Http2Connection):
+                    connection.leave()
 
     def _on_pause_ended(self, away_s: float) -> None:
         """Drops all requests and connections after this process was paused for `away_s` seconds."""

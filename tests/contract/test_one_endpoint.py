@@ -66,6 +66,20 @@ async def test_a_node_that_is_cut_off_closes_periodically_and_not_after_each_err
         assert await connection.closed()
 
 
+async def test_an_http1_client_that_returns_to_a_cut_off_node_is_asked_again_at_the_next_check(
+    node: Node,
+) -> None:
+    node.api._timeout_check.cancel()
+    node.consensus.follow(None, None)
+    for _ in range(app.SHED_CHECKS):
+        node.api.check_timeouts()
+    async with node.http.connect() as connection:
+        for expected in (None, "close"):
+            connection.send(request("PUT", "/v1/kv/k", body=b"v"))
+            assert (await connection.reply()).headers.get("connection") == expected
+            node.api.check_timeouts()
+
+
 @pytest.mark.parametrize("is_ready", [True, False])
 async def test_only_a_node_that_stays_cut_off_asks_its_clients_to_reconnect(node: Node, is_ready) -> None:
     read = request("GET", "/v1/kv?consistency=stale")
