@@ -318,9 +318,24 @@ def test_a_logger_that_ignores_sigterm_records_the_stop(holder: Holder, command:
     assert (holder.directory / "log").read_text().endswith("last\n")
 
 
+@pytest.mark.parametrize(
+    ("redirection", "cleanup", "code"), [("", "echo", 7), ("2>&1", "echo >&2", 7), ("2>&1", "yes", 8)]
+)
+def test_a_cleanup_outlives_its_logger_unless_it_fills_the_pipe(
+    holder: Holder, redirection, cleanup, code
+) -> None:
+    logger = (
+        f"exec > >(echo $BASHPID > logger; exec cat) {redirection}; until [ -s logger ]; do sleep 0.05; done"
+    )
+    await_death = "while grep -qs '^State:.[^Z]' /proc/$(cat logger)/status; do sleep 0.05; done"
+    script = f"{logger}; stop() {{ {await_death}; {cleanup} || exit 8; exit 7; }}; trap stop TERM"
+    holder.start("lock", f"{script}; touch finish; sh child.sh", shell="bash")
+    holder.signal(signal.SIGTERM)
+    assert holder.process.wait(HANG_S) == code
+
+
 def test_the_reader_of_a_data_pipe_is_not_spared_as_a_logger(holder: Holder) -> None:
-    # sh reports the death of its `sleep` on stderr, and would die of SIGPIPE if that were the stopped logger.
-    holder.start("lock", f"{LOGGER}; touch finish; sleep 600 | sh child.sh 2> errors", shell="bash")
+    holder.start("lock", f"{LOGGER}; touch finish; sleep 600 | sh child.sh", shell="bash")
     holder.revoke()
     assert (holder.process.wait(HANG_S), holder.read("terminated")) == (6, "\n")
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import select
 import stat
 import subprocess
 import sys
@@ -142,6 +143,41 @@ class ProcessTree:
             with suppress(OSError):  # The process has exited.
                 hidden.append(Process(pid, os.getpid(), os.getpgid(pid), os.getsid(pid), None))
         return hidden
+
+
+class LogPipes:
+    """Keeps the logs of signaled processes writable after their logger has died, so that SIGPIPE does not cut
+    a cleanup short. Nothing is read from them, because a logger that survives must get everything."""
+
+    def __init__(self) -> None:
+        self._read_ends: dict[tuple[int, int], int] = {}
+
+    def hold(self, command_pid: int, processes: list[Process]) -> None:
+        """Holds the command's stdout and each stderr, if one of the processes reads it."""
+        inputs = {pipe_of(process.pid, 0) for process in processes}
+        for pid, descriptor in ((command_pid, 1), *((process.pid, 2) for process in processes)):
+            if (pipe := pipe_of(pid, descriptor)) and pipe in inputs and pipe not in self._read_ends:
+                with suppress(OSError):  # The process has exited, or belongs to another user.
+                    self._read_ends[pipe] = os.open(
+                        f"/proc/{pid}/fd/{descriptor}", os.O_RDONLY | os.O_NONBLOCK
+                    )
+
+    def release_full(self) -> None:
+        """A full pipe would block its writer forever."""
+        for pipe in [pipe for pipe, read_end in self._read_ends.items() if _is_full(read_end)]:
+            os.close(self._read_ends.pop(pipe))
+
+    def close(self) -> None:
+        while self._read_ends:
+            os.close(self._read_ends.popitem()[1])
+
+
+def _is_full(read_end: int) -> bool:
+    with suppress(OSError), Path(f"/proc/self/fd/{read_end}").open("wb") as write_end:
+        poll = select.poll()
+        poll.register(write_end, select.POLLOUT)
+        return not poll.poll(0)
+    return True
 
 
 def with_readers(writers: list[Process], processes: list[Process]) -> list[Process]:

@@ -6,7 +6,8 @@ In turn, the claim must outlive the command, so a signal to this process is forw
 1. A signal goes to the command's process group, so that a server can stop its other groups in its own order.
    Ctrl-C is not forwarded if the terminal has delivered it.
 2. Whoever reads the output of a signaled process is signaled with it. Otherwise `dump | publish` would
-   publish partial data. Nothing distinguishes a logger from such a reader.
+   publish partial data. Nothing distinguishes a logger from such a reader, so what the command logs after
+   that is discarded (`LogPipes`).
 3. The exception is a *reload*: a signal outside STOP_SIGNALS that the command handles and survives. It spares
    the readers of the command's stdout, and of the stderr of any process that handles it (`log_readers`). On a
    terminal, only the command gets it, because it would kill a script's current step.
@@ -46,6 +47,7 @@ from typing import Literal
 import click
 
 from cluster.commands.coordination.process_tree import (
+    LogPipes,
     Process,
     ProcessTree,
     holding_outputs,
@@ -127,6 +129,7 @@ class CommandSupervisor:
             finally:
                 self.was_interrupted = self._is_told_to_stop(code)
                 self._clean_up(child, code, is_held)
+                child.logs.close()
             return code
 
     @contextmanager
@@ -230,6 +233,7 @@ class _Child:
             raise CommandNotStarted(f"{command[0]}: {error.strerror}") from None
         tree.add_command(self._process.pid, variables)
         self._tree = tree
+        self.logs = LogPipes()
         self._own_group = None if shares_group else self._process.pid
         self._terminated: set[Process] = set()  # These have been sent SIGTERM.
         self._finishing: set[int] = set()  # the PIDs of readers whose input has ended
@@ -241,6 +245,7 @@ class _Child:
     def wait(self, timeout_s: float) -> int | None:
         self._waiter.join(timeout_s)
         code = self._process.poll()
+        self.logs.release_full()
         self._tree.reap_orphans(self._process.pid if code is None else None)
         if self._own_group is not None and _probe(-self._own_group) == "gone":
             self._own_group = None  # Its ID may be reused.
@@ -316,6 +321,7 @@ class _Child:
     def _send(self, number: int, processes: list[Process]) -> None:
         if number == signal.SIGTERM:
             self._terminated.update(processes)
+        self.logs.hold(self._process.pid, processes)
         with holding_outputs(processes):
             for target in dict.fromkeys(process.target for process in processes):
                 _signal(target, number)
