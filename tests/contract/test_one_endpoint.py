@@ -141,8 +141,9 @@ async def test_a_retry_gets_a_new_connection_if_the_node_cannot_serve(status, co
 
 
 @pytest.mark.parametrize(("issuer", "connections"), [("trusted", [1, 1, 2]), ("other", [1, 1, 1])])
+@pytest.mark.parametrize("interruptions", [0, 1])
 async def test_a_retry_keeps_its_connection_only_if_the_current_certificate_is_invalid(
-    tmp_path, monkeypatch, issuer, connections
+    tmp_path, monkeypatch, issuer, connections, interruptions
 ) -> None:
     for name in ("trusted", "other"):
         make_all(tmp_path / name, [("n1", LOCAL_HOSTS)])
@@ -158,6 +159,14 @@ async def test_a_retry_keeps_its_connection_only_if_the_current_certificate_is_i
     ):
         await client.put("k", "v")
         serving.load_cert_chain(tmp_path / issuer / "n1.pem", tmp_path / issuer / "n1.key")
+        connect, errors = aiohttp.TCPConnector._create_connection, [TimeoutError()] * interruptions
+
+        async def interrupted(*arguments):
+            if errors:
+                raise errors.pop()
+            return await connect(*arguments)
+
+        monkeypatch.setattr(aiohttp.TCPConnector, "_create_connection", interrupted)
         await client.put("k", "v")
     assert [each.connection for each in node.requests][:3] == connections
 

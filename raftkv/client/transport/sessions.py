@@ -297,9 +297,12 @@ class _Connector(aiohttp.TCPConnector):
                 self.assign_peer(kept.protocol, address)
                 kept.release()
             raise
-        finally:
-            for replaced, _ in retired:
-                replaced.close()
+        except BaseException:
+            for kept, _ in retired:  # They stay retired, and the next handshake decides.
+                kept.release()
+            raise
+        for replaced, _ in retired:
+            replaced.close()
         link, is_reused = current_link.get(), peer is not None
         if peer is None and connection.transport is not None:
             peer = self._adopt(connection.protocol, connection.transport)
