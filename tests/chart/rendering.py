@@ -59,7 +59,8 @@ def render(
         return _chart().render(values, **options)
     by_name = {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in existing}
     # An empty name looks up a list.
-    by_name["Secret/"] = {"items": [each for each in by_name.values() if each["kind"] == "Secret"]}
+    for kind in ("Secret", "Job"):
+        by_name[f"{kind}/"] = {"items": [each for each in by_name.values() if each.get("kind") == kind]}
     return _chart_with_fake_lookup().render({**values, "global": {"there": by_name}}, **options)
 
 

@@ -17,9 +17,12 @@ later outage. The failed job is the record. It is named after the request, or el
 {{- if and $live (ne $request (dig "spec" "template" "metadata" "annotations" "raftkv/recovery-request" "" $live)) }}
 {{- $name = printf "%s-%s" (include "raftkv.fullname" .) (trunc 10 $request) }}
 {{- $isRecord = true }}
-{{- range include "raftkv.existing" (dict "root" . "version" "batch/v1" "kind" "Job" "name" $name) | fromJson | dig "status" "conditions" list }}
-{{- if eq (get . "reason") "PodFailurePolicy" }}
+{{- /* Helm lists Jobs to wait for a hook, but needs no permission to get one. */}}
+{{- range $job := include "raftkv.existing" (dict "root" . "version" "batch/v1" "kind" "Job" "name" "") | fromJson | dig "items" list }}
+{{- range dig "status" "conditions" list $job }}
+{{- if and (eq $job.metadata.name $name) (eq (get . "reason") "PodFailurePolicy") }}
 {{- fail (printf "this request for a recovery has already failed: see `kubectl logs job/%s`. Clear recover.cluster, or change recover.attempt to make a new request" $name) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
