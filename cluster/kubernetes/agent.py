@@ -160,7 +160,7 @@ class Agent:
             log_end=tuple(position.log_end or (0, 0)),
             voters=tuple(each["name"] for each in members if each["role"] != "learner"),
             members=tuple(each["name"] for each in members),
-            verdict=_verdict_in(status) if answers.serving else None,
+            verdict=_verdict_in(status) if status else None,
         )
 
     def _volume(self, **fields: Any) -> Volume:
