@@ -76,7 +76,8 @@ def within_free_memory(check: Check) -> Check:
 def value_threads() -> int:
     """Returns how many threads may read offloaded values. Several keep many parts in memory, and one only
     the current part."""
-    available, needed = memory_available(), THREADS * PARTS_PER_THREAD * PART_BYTES
+    # Reading, checking and writing a part make copies of it, which double the memory.
+    available, needed = memory_available(), 2 * THREADS * PARTS_PER_THREAD * PART_BYTES
     return THREADS if available is None or available * MEMORY_SHARE >= needed else 1
 
 
@@ -98,7 +99,7 @@ def verify_latest(check: Check, timeline: Timeline) -> dict[str, Any]:
     """Describes the latest state, or raises the error that would stop its restore. `id` and `bytes` are those
     of the snapshot that the restore starts from. Raises CannotReplay if a snapshot has to do."""
     try:
-        return _verify_state(within_free_memory(check), timeline.cluster)
+        return _verify_state(check, timeline.cluster)
     except CannotReplay:
         if timeline.catalogue.snapshots or not timeline.last_index:
             raise
@@ -116,7 +117,7 @@ def verify_latest(check: Check, timeline: Timeline) -> dict[str, Any]:
 
 
 def _verify_state(check: Check, cluster: str) -> dict[str, Any]:
-    recovered = check.state(Target(cluster=cluster))
+    recovered = within_free_memory(check).state(Target(cluster=cluster))
     machine, snapshot = recovered.machine, recovered.snapshot
     damaged = {each.snapshot for each in check.store.catalogue(cluster).snapshots if each.damage}
     if snapshot is not None and snapshot.id in damaged:  # It has become readable again.

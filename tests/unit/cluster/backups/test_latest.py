@@ -509,7 +509,16 @@ def test_a_strict_verify_fails_if_writes_could_not_be_archived(source, log_state
     assert (default.exit_code, default.stderr, named.exit_code) == (0, "", 0)
 
 
-@pytest.mark.parametrize(("available_mib", "is_parallel"), [(200, True), (60, False)])
+@pytest.mark.parametrize(("available_mib", "is_parallel"), [(300, True), (200, False)])
 def test_values_are_read_in_parallel_if_the_buffers_fit(monkeypatch, available_mib, is_parallel) -> None:
     limit_memory(monkeypatch, available_mib=available_mib, mib_per_step=0)
     assert (latest.value_threads() > 1) == is_parallel
+
+
+def test_the_buffers_of_values_do_not_make_a_finished_replay_partial(source: Source, monkeypatch) -> None:
+    def read_values(check, *_) -> None:
+        limit_memory(monkeypatch, available_mib=1, mib_per_step=0)
+        check.progress("values", 1, 1)
+
+    monkeypatch.setattr(latest.Check, "problem_with_values", read_values)
+    assert run("backup", "verify", "--from", source.store.url).stdout.startswith("log: sound: ")
