@@ -131,7 +131,8 @@ def search_stores(
                 elif store_id is None and not recorded:
                     expected[location] = ""
         except RaftkvError as error:
-            unchecked[location] = f"it can't be read: {error}"
+            # A mirror comes last. If it has the primary's name, that name stands for the primary.
+            unchecked.setdefault(location, f"it can't be read: {error}")
     for location, reason in _not_found(recorded, expected, compared, identified, locations.values()):
         unchecked.setdefault(location, reason)
     return unchecked

@@ -109,3 +109,12 @@ def test_the_url_of_a_lost_mirror_does_not_give_up_the_primary(sites, monkeypatc
     assert objections(MIRROR) == {f"--lost-store {POOL}"}
     assert objections(PRIMARY) == {f"--lost-store '{POOL} (mirror)'"}
     assert objections(PRIMARY, MIRROR) == objections(POOL, f"{POOL} (mirror)") == set()
+
+
+def test_the_shared_name_is_reported_with_the_error_of_the_primary(sites):
+    def unreadable(url):
+        raise StoreUnavailable(f"no reply from {url}", reason="io")
+
+    unchecked = {}
+    in_backups(read_salvaged(sites[PRIMARY].disk), (PRIMARY, MIRROR), unreadable, print, unchecked.setdefault)
+    assert "east.conf" in unchecked[POOL]
