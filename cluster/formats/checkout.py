@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 from collections.abc import Callable
+from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
 
@@ -127,5 +128,8 @@ def _read_index(root: Path, warn: Warn) -> list[bytes]:
 
 
 def _may_be_sparse(repository: Path) -> bool:
-    """Git keeps a sparse checkout's patterns in this file. For a linked work tree, `.git` is no directory."""
-    return os.path.exists(repository / "info/sparse-checkout") or not os.access(repository / "HEAD", os.R_OK)
+    """Git keeps a sparse checkout's patterns in this file."""
+    with suppress(OSError):  # In a submodule or a linked work tree, `.git` names the real directory.
+        target = repository.read_bytes().removeprefix(b"gitdir: ").strip()
+        repository = repository.parent / os.fsdecode(target)
+    return os.path.exists(repository / "info/sparse-checkout") or not os.path.isfile(repository / "HEAD")

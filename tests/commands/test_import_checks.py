@@ -157,14 +157,15 @@ def test_a_token_that_cannot_compare_a_suspect_value_gets_a_warning(tmp_path, mo
 @pytest.mark.needs("git")
 @pytest.mark.parametrize("fault", ["fails", "is missing"])
 @pytest.mark.parametrize("is_sparse", [False, True])
+@pytest.mark.parametrize("init", ["git init", "git init --separate-git-dir elsewhere"])
 def test_without_git_a_strict_sync_deletes_only_if_the_checkout_is_not_sparse(
-    client, monkeypatch, fault, is_sparse
+    client, monkeypatch, fault, is_sparse, init
 ) -> None:
     export("dir")
-    shell(f"git init; git add .; git sparse-checkout {'set in' if is_sparse else 'disable'}")
+    shell(f"{init}; git add in; git sparse-checkout {'set in' if is_sparse else 'disable'}")
     assert "warning" not in load("--prune", "--strict").stderr
     if fault == "fails":
-        Path(".git/index").write_text("damaged")
+        shell("echo damaged > $(git rev-parse --git-dir)/index")
     else:
         monkeypatch.setenv("PATH", "")
     Path("in/mode").write_text("slow")
