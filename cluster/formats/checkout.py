@@ -86,12 +86,12 @@ def check_index(root: Path, key_of: Callable[[str], str], warn: Warn) -> None:
             problem = f"file {name!r} {CONFLICT} and run `git add`"
             warn(SuspectValue(problem, key_of(name)))
             warn(Omitted(problem, key_of(name)))  # The file may be missing, or have only one side's content.
-        elif mode == _SUBMODULE_MODE and not any(path.glob("*")):
-            warn(Omitted(f"{name!r} {UNFETCHED}", f"{name}/"))
         elif status == b"S" and not path.exists():
             problem = f"the sparse checkout omits {name!r}; run `git sparse-checkout disable`"
             warn(Omitted(problem, key_of(name), is_common=True))
             warn(Omitted(problem, f"{name}/", is_common=True))  # It may be a link to a directory.
+        elif mode == _SUBMODULE_MODE and not any(path.glob("*")):
+            warn(Omitted(f"{name!r} {UNFETCHED}", f"{name}/"))
         elif mode == _LINK_MODE and not path.is_symlink() and _names_a_file(path):
             problem = f"the symbolic link {name!r} was checked out as text; set core.symlinks"
             warn(SuspectValue(problem, key_of(name)))

@@ -279,3 +279,14 @@ def test_the_recipe_rejects_an_error_page_for_a_small_prefix(client, monkeypatch
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     done = subprocess.run(["sh", "sync.sh", option], input="", capture_output=True, text=True, check=False)
     assert (done.returncode, "keeps none" in done.stderr, values(client)) == (2, True, SETTINGS)
+
+
+@pytest.mark.needs("git")
+def test_a_sparse_checkout_may_omit_a_submodule_without_keys(client) -> None:
+    export("dir")
+    shell(f"git init; git add .; git update-index --add --cacheinfo 160000,{'1' * 40},in/tools")
+    assert_rejected(client, "submodule", "--strict")
+    shell("git update-index --skip-worktree in/tools")
+    assert_in_sync()
+    client.put("app/tools/key", "x")
+    assert_rejected(client, "sparse", "--prune")
