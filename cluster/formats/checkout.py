@@ -14,7 +14,7 @@ from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
 
-from cluster.formats.records import Omitted, SuspectValue, Unchecked, Warn
+from cluster.formats.records import Omitted, Placeholder, Unchecked, Warn
 from raftkv.client.encoding import key_text
 
 GIT_TIMEOUT_S = 60.0
@@ -84,7 +84,7 @@ def check_index(root: Path, key_of: Callable[[str], str], warn: Warn) -> None:
         name, path = key_text(raw_name), root / os.fsdecode(raw_name)
         if stage != b"0":
             problem = f"file {name!r} {CONFLICT} and run `git add`"
-            warn(SuspectValue(problem, key_of(name)))
+            warn(Placeholder(problem, key_of(name)))
             warn(Omitted(problem, key_of(name)))  # The file may be missing, or have only one side's content.
         elif status == b"S" and not path.exists():
             problem = f"the sparse checkout omits {name!r}; run `git sparse-checkout disable`"
@@ -94,7 +94,7 @@ def check_index(root: Path, key_of: Callable[[str], str], warn: Warn) -> None:
             warn(Omitted(f"{name!r} {UNFETCHED}", f"{name}/"))
         elif mode == _LINK_MODE and not path.is_symlink() and _names_a_file(path):
             problem = f"the symbolic link {name!r} was checked out as text; set core.symlinks"
-            warn(SuspectValue(problem, key_of(name)))
+            warn(Placeholder(problem, key_of(name)))
             warn(Omitted(problem, f"{name}/", is_common=True))
 
 

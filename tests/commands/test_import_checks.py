@@ -290,3 +290,18 @@ def test_a_sparse_checkout_may_omit_a_submodule_without_keys(client) -> None:
     assert_in_sync()
     client.put("app/tools/key", "x")
     assert_rejected(client, "sparse", "--prune")
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize(
+    "script",
+    [
+        "ln -s db/host in/new; git add .; rm in/new; git -c core.symlinks=false checkout in/new",
+        ': > in/new; echo "100644 $(git hash-object -w in/new) 2\tin/new" | git update-index --index-info',
+    ],
+    ids=["link as text", "conflict"],
+)
+def test_a_renamed_file_that_git_calls_broken_does_not_delete_the_real_value(client, script) -> None:
+    export("dir")
+    shell(f"git init; rm in/mode; {script}")
+    assert_rejected(client, "delete 'app/mode'", "--prune")
