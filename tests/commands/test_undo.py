@@ -433,12 +433,16 @@ def test_a_script_gets_the_undo_once(client, monkeypatch, tmp_path, command, out
 
 
 @pytest.mark.slow
-def test_the_undo_goes_to_stderr_if_the_json_result_cannot_be_written(client) -> None:
+@pytest.mark.parametrize("words", ["del", "import in.json --prune"])
+def test_the_undo_goes_to_stderr_if_the_json_result_cannot_be_written(client, tmp_path, words) -> None:
+    (tmp_path / "in.json").write_text('{"0": "x"}')
     before = fill(client, 6)
     reader, writer = os.pipe()
     os.close(reader)
-    command = [sys.executable, "-m", "raftkv", "kv", "del", "--prefix", "a/", "--yes", "-o", "json"]
-    done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, text=True, check=False)
+    command = [sys.executable, "-m", "raftkv", "kv", *words.split(), "--prefix", "a/", "--yes", "-o", "json"]
+    done = subprocess.run(
+        command, cwd=tmp_path, stdout=writer, stderr=subprocess.PIPE, text=True, check=False
+    )
     os.close(writer)
     assert state(client) != before
     assert (run_text(*suggestion(done.stderr)).returncode, state(client)) == (0, before)

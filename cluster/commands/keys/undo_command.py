@@ -77,8 +77,9 @@ def suggesting_undo(
         try:
             yield undo
             subject = "this"
-        except OSError:
-            undo.is_in_result = False  # The result could not be written.
+        except BaseException as error:
+            if isinstance(error, OSError) or isinstance(error.__context__, OSError):
+                undo.is_in_result = False  # The result could not be written.
             raise
         finally:
             undo.look_up()
