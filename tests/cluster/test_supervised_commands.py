@@ -56,11 +56,6 @@ import os
 from raftkv.system.clock import now_s
 coordination.now_s = lambda: now_s() + 301 * os.path.exists("child")
 """
-# The command seems to outlast the time in which its exit would be blamed on a reload.
-RUNS_ON = """
-wait = supervisor._Child.wait
-supervisor._Child.wait = lambda child, s: None if s == supervisor.EXIT_TAKES_S else wait(child, s)
-"""
 # As with hidepid, /proc lists none of the command's processes.
 HIDDEN = """
 from cluster.commands.coordination import process_tree
@@ -409,7 +404,7 @@ def test_a_signal_that_only_runs_an_exit_trap_is_no_reload(holder: Holder) -> No
 )
 def test_a_reload_reaches_everything_but_the_logger(holder: Holder, script: str) -> None:
     (holder.directory / "server").write_text("trap 'echo reloaded; exit' HUP; . ./child.sh")
-    holder.start("lock", f"trap : HUP; {script}; true", shell="bash", setup=RUNS_ON)
+    holder.start("lock", f"trap : HUP; {script}; true", shell="bash")
     holder.read("logging")
     holder.signal(signal.SIGHUP)
     assert holder.process.wait(HANG_S) == 0
@@ -419,7 +414,7 @@ def test_a_reload_reaches_everything_but_the_logger(holder: Holder, script: str)
 def test_a_server_that_uses_sigwait_keeps_its_logger(holder: Holder) -> None:
     server = "import os, signal as s; s.pthread_sigmask(s.SIG_BLOCK, [1])"
     server += '; print(os.getpid(), file=open("child", "w"), flush=True); print(s.sigwait([1]).name)'
-    holder.start("lock", f"{LOGGER}; exec {sys.executable} -c '{server}'", shell="bash", setup=RUNS_ON)
+    holder.start("lock", f"{LOGGER}; exec {sys.executable} -c '{server}'", shell="bash")
     holder.signal(signal.SIGHUP)
     assert (holder.process.wait(HANG_S), holder.read("log")) == (0, "SIGHUP\n")
 
@@ -471,14 +466,14 @@ def test_stop_children_does_not_take_an_inherited_pipe_for_an_ended_input(holder
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, False)
 
 
-@pytest.mark.parametrize("trap", ["trap 'exit 1' HUP", "trap 'exit 0' HUP", "set -e; trap : HUP"])
-def test_a_signal_that_makes_a_script_exit_is_no_reload(holder: Holder, trap: str) -> None:
+@pytest.mark.parametrize("trap", ["trap 'exit 1' HUP", "set -e; trap : HUP"])
+def test_a_signal_that_makes_a_script_fail_is_no_reload(holder: Holder, trap: str) -> None:
     publish = "echo > reading; while read line; do :; done; : > published"
     script = f"{trap}; exec > >({publish}); sh child.sh; true"
     holder.start("lock", script, shell="bash", setup=f"supervisor.EXIT_TAKES_S = {HANG_S}")
     holder.read("reading")
     holder.signal(signal.SIGHUP)
-    assert (holder.process.wait(HANG_S) == 0) == ("exit 0" in trap)
+    assert holder.process.wait(HANG_S) != 0
     assert not (holder.directory / "published").exists()
 
 

@@ -285,8 +285,8 @@ class _Child:
                 for process in sorted(group, key=lambda each: each != command):
                     if process not in spared:
                         _signal(process.pid, number)
-                # A script may handle the signal only to clean up and exit. Its output is then incomplete.
-                if self.wait(EXIT_TAKES_S) is not None:
+                # A script may handle the signal only to clean up and fail. Its output is then incomplete.
+                if self.wait(EXIT_TAKES_S):
                     time.sleep(POLL_INTERVAL_S)  # A logger can still copy the last lines.
                     self._send(signal.SIGTERM, spared)
         else:
