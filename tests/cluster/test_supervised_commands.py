@@ -319,9 +319,9 @@ def test_a_logger_that_ignores_sigterm_records_the_stop(holder: Holder, command:
 
 
 @pytest.mark.parametrize(
-    ("redirection", "cleanup", "code"), [("", "echo", 7), ("2>&1", "echo >&2", 7), ("2>&1", "yes", 8)]
+    ("redirection", "cleanup", "code"), [("", "env echo", 8), ("2>&1", "echo >&2", 7), ("2>&1", "yes", 8)]
 )
-def test_a_cleanup_outlives_its_logger_unless_it_fills_the_pipe(
+def test_a_cleanup_may_write_a_little_to_a_dead_logger_of_stderr(
     holder: Holder, redirection, cleanup, code
 ) -> None:
     logger = (
@@ -505,6 +505,30 @@ def test_finding_written_pipes_looks_only_at_open_outputs(monkeypatch) -> None:
         cat.stdout.read(1)  # It has finished starting.
         found = dict(process_tree.open_pipes([cat.pid], process_tree.WRITING))
         assert (list(found), tried) == ([pipe_of(os.getpid(), cat.stdout.fileno())], [1, 2])
+
+
+def test_a_held_log_is_released_once_its_writers_are_gone() -> None:
+    logs = process_tree.LogPipes()
+    read_end, write_end = os.pipe()
+    with subprocess.Popen(["sleep", "600"], stdin=read_end, stderr=write_end) as process:
+        os.close(read_end)
+        os.close(write_end)
+        logs.hold([process_tree.Process(process.pid, 0, 0, 0, None)])
+        logs.release_useless()
+        held = len(logs._read_ends)
+        process.kill()
+    logs.release_useless()
+    assert (held, logs._read_ends) == (1, {})
+
+
+@pytest.mark.needs("root")
+def test_after_a_loss_sigpipe_still_ends_the_process_of_another_user(holder: Holder) -> None:
+    writer = "echo $$ >&3; while echo >&2; do sleep 0.05; done"
+    script = f"{LOGGER}; setpriv --reuid 65534 sh -c '{writer}' 3> child & sleep 600"
+    without_kill = 'exec setpriv --bounding-set -kill --inh-caps -kill "$@"'
+    holder.start("lock", script, shell="bash", caller=without_kill, grace_s=0)
+    holder.revoke()
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (6, False)
 
 
 def test_a_loss_ends_the_time_to_finish(holder: Holder) -> None:

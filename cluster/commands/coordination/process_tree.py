@@ -152,19 +152,17 @@ class LogPipes:
     def __init__(self) -> None:
         self._read_ends: dict[tuple[int, int], int] = {}
 
-    def hold(self, command_pid: int, processes: list[Process]) -> None:
-        """Holds the command's stdout and each stderr, if one of the processes reads it."""
+    def hold(self, processes: list[Process]) -> None:
+        """Holds each stderr that one of them reads. Other pipes carry data, whose loss must be an error."""
         inputs = {pipe_of(process.pid, 0) for process in processes}
-        for pid, descriptor in ((command_pid, 1), *((process.pid, 2) for process in processes)):
-            if (pipe := pipe_of(pid, descriptor)) and pipe in inputs and pipe not in self._read_ends:
+        for pid in (process.pid for process in processes):
+            if (pipe := pipe_of(pid, 2)) and pipe in inputs and pipe not in self._read_ends:
                 with suppress(OSError):  # The process has exited, or belongs to another user.
-                    self._read_ends[pipe] = os.open(
-                        f"/proc/{pid}/fd/{descriptor}", os.O_RDONLY | os.O_NONBLOCK
-                    )
+                    self._read_ends[pipe] = os.open(f"/proc/{pid}/fd/2", os.O_RDONLY | os.O_NONBLOCK)
 
-    def release_full(self) -> None:
-        """A full pipe would block its writer forever."""
-        for pipe in [pipe for pipe, read_end in self._read_ends.items() if _is_full(read_end)]:
+    def release_useless(self) -> None:
+        """Closes the pipes that have no writer, and the full ones, which would block theirs forever."""
+        for pipe in [pipe for pipe, read_end in self._read_ends.items() if not _is_useful(read_end)]:
             os.close(self._read_ends.pop(pipe))
 
     def close(self) -> None:
@@ -172,12 +170,17 @@ class LogPipes:
             os.close(self._read_ends.popitem()[1])
 
 
-def _is_full(read_end: int) -> bool:
-    with suppress(OSError), Path(f"/proc/self/fd/{read_end}").open("wb") as write_end:
-        poll = select.poll()
-        poll.register(write_end, select.POLLOUT)
-        return not poll.poll(0)
-    return True
+def _is_useful(read_end: int) -> bool:
+    if not _is_ready(read_end, select.POLLHUP):
+        with suppress(OSError), Path(f"/proc/self/fd/{read_end}").open("wb") as write_end:
+            return _is_ready(write_end.fileno(), select.POLLOUT)
+    return False
+
+
+def _is_ready(descriptor: int, event: int) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, event)
+    return bool(poll.poll(0))
 
 
 def with_readers(writers: list[Process], processes: list[Process]) -> list[Process]:

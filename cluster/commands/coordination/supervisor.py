@@ -6,8 +6,8 @@ In turn, the claim must outlive the command, so a signal to this process is forw
 1. A signal goes to the command's process group, so that a server can stop its other groups in its own order.
    Ctrl-C is not forwarded if the terminal has delivered it.
 2. Whoever reads the output of a signaled process is signaled with it. Otherwise `dump | publish` would
-   publish partial data. Nothing distinguishes a logger from such a reader, so what the command logs after
-   that is discarded (`LogPipes`).
+   publish partial data. Nothing distinguishes a logger from such a reader, so what the command then writes
+   to stderr is discarded (`LogPipes`).
 3. The exception is a *reload*: a signal outside STOP_SIGNALS that the command handles and survives. It spares
    the readers of the command's stdout, and of the stderr of any process that handles it (`log_readers`). On a
    terminal, only the command gets it, because it would kill a script's current step.
@@ -245,7 +245,7 @@ class _Child:
     def wait(self, timeout_s: float) -> int | None:
         self._waiter.join(timeout_s)
         code = self._process.poll()
-        self.logs.release_full()
+        self.logs.release_useless()
         self._tree.reap_orphans(self._process.pid if code is None else None)
         if self._own_group is not None and _probe(-self._own_group) == "gone":
             self._own_group = None  # Its ID may be reused.
@@ -305,6 +305,7 @@ class _Child:
             self._send(signal.SIGTERM, [process for process in hidden if process.target not in targets])
             if time.monotonic() >= kill_at:
                 self._send(signal.SIGKILL, left)
+                self.logs.close()  # Only SIGPIPE can end another user's process.
                 if all(_probe(process.pid) == "foreign" for process in left):
                     if is_told_to_stop():
                         _warn(f"exiting while processes of another user are still running ({_pids(left)})")
@@ -321,7 +322,7 @@ class _Child:
     def _send(self, number: int, processes: list[Process]) -> None:
         if number == signal.SIGTERM:
             self._terminated.update(processes)
-        self.logs.hold(self._process.pid, processes)
+        self.logs.hold(processes)
         with holding_outputs(processes):
             for target in dict.fromkeys(process.target for process in processes):
                 _signal(target, number)
