@@ -460,6 +460,15 @@ def test_stop_children_waits_for_a_reader_that_opens_a_named_pipe(holder: Holder
     assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
 
 
+@pytest.mark.needs("root")
+def test_stop_children_waits_for_a_reader_that_it_cannot_inspect(holder: Holder) -> None:
+    upload = "setpriv --reuid 65534 sh -c 'echo >&3; text=$(cat); sleep 0.5; echo $text' > log 3> reading"
+    script = f"exec > >(exec {upload}); until [ -s reading ]; do sleep 0.05; done; echo whole"
+    without_ptrace = 'exec setpriv --bounding-set -sys_ptrace --inh-caps -sys_ptrace "$@"'
+    holder.start("lock --stop-children", script, shell="bash", caller=without_ptrace)
+    assert (holder.process.wait(HANG_S), (holder.directory / "log").read_text()) == (0, "whole\n")
+
+
 def test_stop_children_does_not_take_an_inherited_pipe_for_an_ended_input(holder: Holder) -> None:
     script = f"touch finish; sh child.sh & {AWAIT_CHILD}"
     holder.start("lock --stop-children", script, caller=': | "$@" 3<&0 < /dev/null', grace_s=10 * HANG_S)

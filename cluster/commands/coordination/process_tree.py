@@ -229,7 +229,17 @@ def readers_of_ended_pipes(processes: list[Process], stdin: tuple[int, int] | No
     pids = [process.pid for process in processes]
     written_or_inherited = chain(open_pipes(pids, WRITING), open_pipes([os.getpid()], READING))
     others = {stdin, *(pipe for pipe, _ in written_or_inherited)}
-    return {pid for pid in pids if any(pipe not in others for pipe, _ in open_pipes([pid], READING))}
+    readers = {pid for pid in pids if any(pipe not in others for pipe, _ in open_pipes([pid], READING))}
+    return readers | set(filter(_hides_its_files, pids))
+
+
+def _hides_its_files(pid: int) -> bool:
+    """Such a process may be a reader too."""
+    try:
+        os.readlink(f"/proc/{pid}/exe")  # This needs the same permission as its descriptors.
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 def open_pipes(pids: list[int], end: int) -> Iterator[tuple[tuple[int, int], str]]:
