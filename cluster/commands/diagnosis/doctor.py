@@ -29,7 +29,8 @@ from cluster.diagnosis.machine_checks import machine_checks
 from cluster.diagnosis.store_checks import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.buckets.urls import open_bucket
-from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
+from raftkv.client import Client, ClientError
+from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.system.phrases import byte_size, phrase
 
 NODE_SECONDS = 5.0  # the timeout for each node
@@ -80,7 +81,7 @@ def doctor(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...] 
     latency, CPU, disk space, memory, open files, certificates and quotas.
     """
     if store is None and data_dir is None and endpoints is None:
-        endpoints = DEFAULT_ENDPOINTS
+        endpoints = tuple(DEFAULT_HOSTS.split(","))  # Without a scheme, they use https if TLS is configured.
     failed = False
     for check in _checks(store, data_dir, endpoints):
         if check.state == "fail":

@@ -20,6 +20,7 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
+from cluster.certificate_authority import LOCAL_HOSTS, make_all
 from cluster.cli import cli
 from cluster.commands import failures
 from cluster.commands.output import preview
@@ -186,6 +187,23 @@ def test_malformed_endpoints_in_the_environment_are_named(
     for command in (("kv", "get", "k"), ("status",), ("doctor",)):
         result = run(*command)
         assert (result.exit_code, "RAFTKV_ENDPOINTS" in result.stderr) == (2, True), result.stderr
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_doctor_uses_tls_for_the_local_cluster_if_a_ca_is_set(scheme: str, tmp_path, monkeypatch) -> None:
+    used = []
+
+    async def survey(client, *_, **__):
+        used.extend(client.endpoints)
+        raise SystemExit
+
+    monkeypatch.setattr("cluster.commands.diagnosis.doctor.survey", survey)
+    monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
+    if scheme == "https":
+        make_all(tmp_path, [("n1", LOCAL_HOSTS)])
+        monkeypatch.setenv("RAFTKV_CA_FILE", str(tmp_path / "ca.pem"))
+    run("doctor")
+    assert used[0] == f"{scheme}://127.0.0.1:8400"
 
 
 @pytest.fixture
