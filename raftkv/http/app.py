@@ -419,9 +419,11 @@ class ApiServer:
         self._failed_checks = 0 if self.service.consensus.can_serve else self._failed_checks + 1
         if self._failed_checks >= SHED_CHECKS:
             for connection in list(self.connections):
-                # Leaving fails no HTTP/1.1 request, so a client that the balancer sent back is asked sooner.
-                if self._failed_checks % SHED_CHECKS == 0 or not isinstance(connection, Http2Connection):
+                if self._failed_checks % SHED_CHECKS == 0:
                     connection.leave()
+                elif isinstance(connection, Http1Connection):
+                    # A client that the balancer sent back is asked sooner, unless its stale reads succeed.
+                    connection.leaves_after_error = True
 
     def _on_pause_ended(self, away_s: float) -> None:
         """Drops all requests and connections after this process was paused for `away_s` seconds."""

@@ -167,6 +167,7 @@ class Http1Connection:
         "_unsent_bytes",
         "caller",
         "certificate",
+        "leaves_after_error",
         "server",
         "who",
     )
@@ -203,6 +204,7 @@ class Http1Connection:
         self._parsed_bytes = 0
         self._client_ended = False  # The client has sent EOF. It may still be reading.
         self._is_leaving = False  # The connection ends once it has responded to all that it has received.
+        self.leaves_after_error = False  # The next 503 or 504 response ends the connection.
         self._planned = {} if ops else server.planned  # the endpoints that can do without a task
         self._find_head = server.heads.find
         # A head up to this length can break neither limit, so it needs no closer check.
@@ -620,7 +622,8 @@ class Http1Connection:
             request = requests.popleft()
             server.requests_in_flight -= 1
             # Closing before the pipelined requests have their responses would leave their outcomes unknown.
-            is_last = not requests and (self._has_last_request() or (response.close and not self._unparsed))
+            closes = response.close or (self.leaves_after_error and response.status in (503, 504))
+            is_last = not requests and (self._has_last_request() or (closes and not self._unparsed))
             ending = CLOSES if is_last else request.ending
             fields = response.fields or fields_of(response)
             out.append(server.response_heads.http1(request, response, fields, ending, now))

@@ -66,16 +66,18 @@ async def test_a_node_that_is_cut_off_closes_periodically_and_not_after_each_err
         assert await connection.closed()
 
 
-async def test_an_http1_client_that_returns_to_a_cut_off_node_is_asked_again_at_the_next_check(
-    node: Node,
+@pytest.mark.parametrize("fails", [True, False])
+async def test_an_http1_client_that_returns_to_a_cut_off_node_is_asked_again_soon_if_it_fails(
+    node: Node, fails: bool
 ) -> None:
     node.api._timeout_check.cancel()
     node.consensus.follow(None, None)
     for _ in range(app.SHED_CHECKS):
         node.api.check_timeouts()
     async with node.http.connect() as connection:
-        for expected in (None, "close"):
-            connection.send(request("PUT", "/v1/kv/k", body=b"v"))
+        for expected in (None, "close" if fails else None):
+            write, read = request("PUT", "/v1/kv/k", body=b"v"), request("GET", "/v1/kv?consistency=stale")
+            connection.send(write if fails else read)
             assert (await connection.reply()).headers.get("connection") == expected
             node.api.check_timeouts()
 
