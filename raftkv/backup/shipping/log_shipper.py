@@ -436,6 +436,11 @@ class HistoryCheck:
             self._suspect_index = now.last_index + 1
             self._reject(f"has entries up to {newest.last}, and this cluster's log ends at {now.last_index}")
             return
+        elif newest.last > now.applied and not newest.ends_with(now.entry(newest.last).term, None):
+            # A deposed leader's uncommitted entries rightly differ from those of its successor.
+            self._suspect_index = newest.last
+            self._reject(f"has a different entry {newest.last} than this cluster's log")
+            return
         elif newest.last >= now.first_index:
             self._compare_last_entry(newest, now)
         if self._differing_index is None:

@@ -544,6 +544,24 @@ def test_a_deposed_leader_that_was_behind_the_store_is_not_taken_for_rolled_back
     assert (deposed.archive.divergence, deposed.archive.is_confirmed) == (None, True)
 
 
+def test_a_deposed_leader_with_uncommitted_entries_is_not_taken_for_rolled_back(node: Node) -> None:
+    node.write(2)
+    deposed = Node("n2", node.bucket)
+    deposed.journal = list(node.journal)
+    deposed.write(5)
+    deposed.applied = node.applied
+    node.term = 2
+    node.write(3)
+    node.pass_time(2)
+    deposed.pass_time(0.1)
+    assert deposed.archive.divergence is not None
+
+    deposed.term = None
+    deposed.pass_time(5)
+
+    assert deposed.archive.divergence is None
+
+
 def test_a_range_that_was_sealed_just_after_a_rollback_of_the_store_is_replaced(node: Node) -> None:
     node.write(1)
     node.pass_time(2)
