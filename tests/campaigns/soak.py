@@ -390,6 +390,10 @@ def run(campaign: Campaign, minutes: float, rng: random.Random, logs: Path) -> N
 
 def run_round(command: list[str], log: Path, timeout_s: float) -> str:
     """Runs one round, stops its processes, and returns the failure, if any."""
+    # `nohup` and `&` ignore these signals, which the tests need. Unlike that, a handler is not inherited.
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
     with log.open("wb") as output:
         process = subprocess.Popen(
             command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True

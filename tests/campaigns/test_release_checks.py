@@ -1,5 +1,6 @@
 """`scripts/soak --release` reports a pass only for the code that was tested."""
 
+import signal
 import subprocess
 import sys
 
@@ -35,6 +36,14 @@ def run(tmp_path, monkeypatch):
         return release_checks.main(arguments), (tmp_path / "build/ran").read_text().split()
 
     return run
+
+
+def test_a_check_does_not_inherit_the_signal_that_nohup_ignores(run):
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        assert run([check("hangup", "trap 'exit 0' HUP; kill -HUP $$; exit 1")]) == (0, ["hangup"])
+    finally:
+        signal.signal(signal.SIGHUP, before)
 
 
 def test_a_run_resumes_with_the_checks_that_have_not_passed(run, capsys):
