@@ -21,7 +21,8 @@ differ, it sends nothing, and keeps its journal, which is the evidence.
 The two diverge if the cluster's disks were rolled back or cloned. Adding to the stored log would then join
 two histories, and a restore would give a state that never existed. There are two signs of it:
 
-- The store's last entry differs from this node's entry with that index. That is proof.
+- The store's last entry differs from this node's entry with that index. That is proof once this node has
+  committed its entry, and a suspicion until then.
 - The store has more entries than a leader, which should have every committed entry. That is only a
   suspicion, because the leader may have been deposed without knowing it. It becomes proof when the leader
   commits an entry of its own at one of those indexes, which a deposed leader can't do.

@@ -562,6 +562,23 @@ def test_a_deposed_leader_with_uncommitted_entries_is_not_taken_for_rolled_back(
     assert deposed.archive.divergence is None
 
 
+def test_a_rolled_back_leader_that_commits_the_differing_entry_stays_out(node: Node) -> None:
+    node.write(5)
+    node.pass_time(2)
+    older = Node("n1", node.bucket)
+    older.term = 2
+    older.write(10)
+    older.applied = 3
+    older.pass_time(0.1)
+
+    older.applied = 11
+    older.compact(8)  # No entry is left to compare.
+    older.pass_time(5)
+
+    assert "has a different entry 6" in str(older.archive.divergence)
+    assert node.sent() == node.journal_entries()
+
+
 def test_a_range_that_was_sealed_just_after_a_rollback_of_the_store_is_replaced(node: Node) -> None:
     node.write(1)
     node.pass_time(2)
