@@ -91,7 +91,8 @@ def check_index(root: Path, key_of: Callable[[str], str], warn: Warn) -> None:
             warn(Omitted(problem, key_of(name), is_common=True))
             warn(Omitted(problem, f"{name}/", is_common=True))  # It may be a link to a directory.
         elif mode == _SUBMODULE_MODE and not any(path.glob("*")):
-            warn(Omitted(f"{name!r} {UNFETCHED}", f"{name}/"))
+            # A job may remove the folder. If it is empty and `.gitmodules` names it, the reader warns too.
+            warn(Omitted(f"{name!r} {UNFETCHED}", f"{name}/", is_common=True))
         elif mode == _LINK_MODE and not path.is_symlink() and _names_a_file(path):
             problem = f"the symbolic link {name!r} was checked out as text; set core.symlinks"
             warn(Placeholder(problem, key_of(name)))

@@ -282,10 +282,19 @@ def test_the_recipe_rejects_an_error_page_for_a_small_prefix(client, monkeypatch
 
 
 @pytest.mark.needs("git")
+@pytest.mark.parametrize("script", ["echo 'path = in/tools' >.gitmodules", "mkdir in/tools"])
+def test_a_removed_or_undeclared_submodule_matters_only_if_it_has_keys(client, script) -> None:
+    export("dir")
+    shell(f"git init; git add .; git update-index --add --cacheinfo 160000,{'1' * 40},in/tools; {script}")
+    assert load("--prune", "--strict").returncode == 0
+    client.put("app/tools/key", "x")
+    assert_rejected(client, "submodule", "--prune")
+
+
+@pytest.mark.needs("git")
 def test_a_sparse_checkout_may_omit_a_submodule_without_keys(client) -> None:
     export("dir")
     shell(f"git init; git add .; git update-index --add --cacheinfo 160000,{'1' * 40},in/tools")
-    assert_rejected(client, "submodule", "--strict")
     shell("git update-index --skip-worktree in/tools")
     assert_in_sync()
     client.put("app/tools/key", "x")
