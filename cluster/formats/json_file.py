@@ -18,7 +18,7 @@ from cluster.formats.records import (
     Ambiguity,
     Entry,
     FormatError,
-    Omitted,
+    IncompleteInput,
     Record,
     Warn,
     decode_base64,
@@ -111,7 +111,7 @@ def _etcd_records(responses: list[Tree], warn: Warn, *, accept_incomplete: bool)
         if problem := other_stores.missing_from_etcd_response(response):
             if not accept_incomplete:
                 raise FormatError(f"{problem}; to import it anyway, pass --format etcd")
-            warn(Omitted(problem))
+            warn(IncompleteInput(problem))
         kvs = response.get("kvs")
         yield from kvs if isinstance(kvs, list) else ()
 

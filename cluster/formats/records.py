@@ -36,6 +36,12 @@ class Ambiguity(str):
     __slots__ = ()
 
 
+class IncompleteInput(str):
+    """A warning that keys or values are missing from input that the user has accepted. A sync rejects it."""
+
+    __slots__ = ()
+
+
 class Unverified(str):
     """A warning that the input has no checksum. Exports have none by default, so it is shown only with
     `--strict`, or with `--prune`, which deletes the keys that a truncated file lacks."""

@@ -67,6 +67,14 @@ def test_incomplete_input_is_rejected_if_it_would_delete_a_key(client, format, s
             assert_rejected(client, cause, *options)
 
 
+def test_partial_output_of_etcdctl_can_be_imported_but_not_synced(client) -> None:
+    Path("in").write_text('{"header":{},"kvs":[{"key":"bW9kZQ==","mod_revision":2}],"count":1}')
+    client.delete_prefix("app/")
+    assert load("--format=etcd", "--strict").returncode == 0
+    client.put("app/mode", "fast")
+    assert_rejected(client, "--keys-only", "--format=etcd", "--prune")
+
+
 def test_an_unrelated_deletion_is_no_harm(client) -> None:
     Path("in").write_text("db,production\nkey,value\nmode,fast\n")
     assert (load("--prune").returncode, values(client)) == (0, {"mode": "fast"})

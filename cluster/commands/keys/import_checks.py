@@ -25,6 +25,7 @@ from cluster.formats.records import (
     Damaged,
     Doubt,
     FormatError,
+    IncompleteInput,
     Placeholder,
     SuspectValue,
     Truncated,
@@ -75,7 +76,7 @@ class InputChecks:
                 self.pending.setdefault(self._options.prefix + warning.key, []).append(warning)
             case Doubt():
                 self._harmless(warning)
-            case Ambiguity() if self._prunes:
+            case Ambiguity() | IncompleteInput() if self._prunes:
                 raise FormatError(f"--prune needs complete and unambiguous input: {warning}")
             case Ambiguity() if self._options.strict:
                 raise FormatError(warning)
