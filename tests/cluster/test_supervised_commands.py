@@ -469,6 +469,13 @@ def test_stop_children_waits_for_a_reader_that_it_cannot_inspect(holder: Holder)
     assert (holder.process.wait(HANG_S), (holder.directory / "log").read_text()) == (0, "whole\n")
 
 
+@pytest.mark.parametrize(("has_proc", "started"), [(True, None), (False, b"a time from ps")])
+def test_a_process_that_proc_does_not_show_may_be_a_reader(monkeypatch, has_proc, started) -> None:
+    monkeypatch.setattr(process_tree, "_has_proc", lambda: has_proc)
+    unlisted = process_tree.Process(process_tree._PID_MAX, 0, 0, 0, started)
+    assert process_tree.readers_of_ended_pipes([unlisted], None) == {unlisted.pid}
+
+
 def test_stop_children_does_not_take_an_inherited_pipe_for_an_ended_input(holder: Holder) -> None:
     script = f"touch finish; sh child.sh & {AWAIT_CHILD}"
     holder.start("lock --stop-children", script, caller=': | "$@" 3<&0 < /dev/null', grace_s=10 * HANG_S)

@@ -230,13 +230,15 @@ def readers_of_ended_pipes(processes: list[Process], stdin: tuple[int, int] | No
     written_or_inherited = chain(open_pipes(pids, WRITING), open_pipes([os.getpid()], READING))
     others = {stdin, *(pipe for pipe, _ in written_or_inherited)}
     readers = {pid for pid in pids if any(pipe not in others for pipe, _ in open_pipes([pid], READING))}
-    return readers | set(filter(_hides_its_files, pids))
+    return readers | {process.pid for process in processes if _hides_its_files(process)}
 
 
-def _hides_its_files(pid: int) -> bool:
-    """Such a process may be a reader too."""
+def _hides_its_files(process: Process) -> bool:
+    """Such a process may be a reader too. Without /proc, as on macOS, that is every process."""
+    if process.started is None or not _has_proc():
+        return True
     try:
-        os.readlink(f"/proc/{pid}/exe")  # This needs the same permission as its descriptors.
+        os.readlink(f"/proc/{process.pid}/exe")  # This needs the same permission as its descriptors.
     except OSError as error:
         return isinstance(error, PermissionError)
     return False
