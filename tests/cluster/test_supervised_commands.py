@@ -446,6 +446,19 @@ def test_the_process_of_another_user_is_awaited_until_a_signal(holder: Holder, c
     assert (errors.count(waiting), "still running" in errors, "stopped" in errors) == (1, True, False)
 
 
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("command", ["lock", "queue work"])
+def test_the_signal_that_stops_a_command_does_not_end_the_wait_for_another_user(holder, command) -> None:
+    script = "setpriv --reuid 65534 sh -c 'echo $$; exec sleep 600' > child; true"
+    without_kill = 'exec setpriv --bounding-set -kill --inh-caps -kill "$@" 2> errors'
+    holder.start(command, script, caller=without_kill, grace_s=0.5)
+    holder.signal(signal.SIGTERM)
+    assert "waiting for processes of another user" in holder.read("errors")
+    assert holder.claims()
+    holder.signal(signal.SIGTERM)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (143, True)
+
+
 def test_stop_children_waits_for_an_upload_but_not_for_a_logged_server(holder: Holder) -> None:
     script = f"touch finish; sh child.sh | cat & {AWAIT_CHILD}; {LOGGER}; echo whole"
     holder.start(f"{WORK} --stop-children", script, shell="bash", grace_s=10 * HANG_S)

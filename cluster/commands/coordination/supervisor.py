@@ -24,8 +24,8 @@ In turn, the claim must outlive the command, so a signal to this process is forw
    `stop_children` gives them FINISH_S, or `dump > >(upload)` would succeed without its upload.
 6. Stopping is one SIGTERM for every process, since many skip their cleanup on a second one, and SIGKILL after
    KILL_AFTER_S. The lease outlasts the claim by more than that, so nothing is left when it expires.
-7. Another user's process can't be signaled, so it is reported and awaited. While stopping, a signal that is
-   not a reload ends this wait.
+7. Another user's process can't be signaled, so it is reported and awaited. A signal that is not a reload
+   ends this wait, unless it began the stop: `sudo` relays that one to a server, which may be shutting down.
 
 If this process gets SIGKILL or SIGSTOP, nothing stops the command. Only fencing guards against that.
 """
@@ -171,15 +171,15 @@ class CommandSupervisor:
                 break
         return code
 
-    def _is_told_to_stop(self, code: int | None) -> bool:
+    def _is_told_to_stop(self, code: int | None, since: int = 0) -> bool:
         """A reload signal that the command has survived says nothing about its exit, perhaps days later."""
         return any(
             self._is_worker or number in STOP_SIGNALS or code in (-number, exit_code_for_signal(number))
-            for number in self.signals
+            for number in self.signals[since:]
         )
 
     def _clean_up(self, child: _Child, code: int | None, is_held: Callable[[], bool]) -> None:
-        is_told_to_stop = partial(self._is_told_to_stop, code)
+        is_told_to_stop = partial(self._is_told_to_stop, code, since=len(self.signals))
         if code is None or self.was_interrupted or not is_held():
             child.stop(is_told_to_stop, include_daemons=True)
             return
