@@ -495,6 +495,15 @@ def test_stop_children_does_not_take_an_inherited_pipe_for_an_ended_input(holder
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, False)
 
 
+def test_a_cleanup_may_write_to_a_logger_that_a_failed_reload_has_stopped(holder: Holder) -> None:
+    server = "trap '' HUP; trap 'sleep 0.3; echo; echo > cleaned; exit' TERM"
+    (holder.directory / "server").write_text(f"{server}; echo $$ > child; sleep 600 & wait")
+    script = f"{LOGGER}; trap : EXIT; sh server; true"
+    holder.start("lock", script, shell="bash", setup=f"supervisor.EXIT_TAKES_S = {HANG_S}")
+    holder.signal(signal.SIGHUP)
+    assert (holder.process.wait(HANG_S), (holder.directory / "cleaned").exists()) == (129, True)
+
+
 @pytest.mark.parametrize("trap", ["trap 'exit 1' HUP", "set -e; trap : HUP"])
 def test_a_signal_that_makes_a_script_fail_is_no_reload(holder: Holder, trap: str) -> None:
     publish = "echo > reading; while read line; do :; done; : > published"

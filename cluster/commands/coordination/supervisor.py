@@ -288,6 +288,7 @@ class _Child:
                 # A script may handle the signal only to clean up and fail. Its output is then incomplete.
                 if self.wait(EXIT_TAKES_S):
                     time.sleep(POLL_INTERVAL_S)  # A logger can still copy the last lines.
+                    self.logs.hold(group)  # Their writers are stopped too.
                     self._send(signal.SIGTERM, spared)
         else:
             self._send(number, group)
