@@ -61,6 +61,8 @@ def render(
     # An empty name looks up a list.
     for kind in ("Secret", "Job"):
         by_name[f"{kind}/"] = {"items": [each for each in by_name.values() if each.get("kind") == kind]}
+    # Helm's role may be able to list Jobs, but not to get one.
+    by_name = {name: each for name, each in by_name.items() if each.get("kind") != "Job"}
     return _chart_with_fake_lookup().render({**values, "global": {"there": by_name}}, **options)
 
 
