@@ -61,6 +61,10 @@ HIDDEN = """
 from cluster.commands.coordination import process_tree
 process_tree._has_proc = lambda: False
 """
+# The command starts on a terminal, and so shares our process group. Then the terminal is closed.
+HUNG_UP = """
+supervisor.is_in_foreground = lambda answers=iter([True]): next(answers, False)
+"""
 
 
 class Holder:
@@ -495,11 +499,12 @@ def test_stop_children_does_not_take_an_inherited_pipe_for_an_ended_input(holder
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, False)
 
 
-def test_a_cleanup_may_write_to_a_logger_that_a_failed_reload_has_stopped(holder: Holder) -> None:
+@pytest.mark.parametrize(("launcher", "setup"), [("", ""), ("setsid", ""), ("", HUNG_UP)])
+def test_a_cleanup_may_write_to_a_logger_that_a_failed_reload_has_stopped(holder, launcher, setup) -> None:
     server = "trap '' HUP; trap 'sleep 0.3; echo; echo > cleaned; exit' TERM"
     (holder.directory / "server").write_text(f"{server}; echo $$ > child; sleep 600 & wait")
-    script = f"{LOGGER}; trap : EXIT; sh server; true"
-    holder.start("lock", script, shell="bash", setup=f"supervisor.EXIT_TAKES_S = {HANG_S}")
+    script = f"{LOGGER}; trap : EXIT; {launcher} sh server; true"
+    holder.start("lock", script, shell="bash", setup=f"supervisor.EXIT_TAKES_S = {HANG_S}{setup}")
     holder.signal(signal.SIGHUP)
     assert (holder.process.wait(HANG_S), (holder.directory / "cleaned").exists()) == (129, True)
 

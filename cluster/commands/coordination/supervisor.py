@@ -288,8 +288,8 @@ class _Child:
                 # A script may handle the signal only to clean up and fail. Its output is then incomplete.
                 if self.wait(EXIT_TAKES_S):
                     time.sleep(POLL_INTERVAL_S)  # A logger can still copy the last lines.
-                    self.logs.hold(group)  # Their writers are stopped too.
-                    self._send(signal.SIGTERM, spared)
+                    self.logs.hold(processes)  # A writer in another group is stopped later.
+                    self._send(signal.SIGTERM, group)
         else:
             self._send(number, group)
 
