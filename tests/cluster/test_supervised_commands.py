@@ -469,6 +469,12 @@ def test_stop_children_waits_for_an_upload_but_not_for_a_logged_server(holder: H
     assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
 
 
+def test_a_hangup_does_not_stop_the_upload_of_a_completed_job(holder: Holder) -> None:
+    upload = "text=$(cat); sleep 0.5; kill -HUP $PPID; sleep 0.5; echo $text > log"
+    holder.start(f"{WORK} --stop-children", f"exec > >({upload}); echo whole", shell="bash")
+    assert (holder.process.wait(HANG_S), (holder.directory / "log").exists()) == (129, True)
+
+
 def test_stop_children_waits_for_a_reader_that_opens_a_named_pipe(holder: Holder) -> None:
     upload = "exec 3< pipe; echo > opened; text=$(cat <&3); sleep 0.5; echo $text > log"
     script = f"touch finish; sh child.sh & {AWAIT_CHILD}; mkfifo pipe; ({upload}) & echo whole > pipe"

@@ -185,7 +185,7 @@ class CommandSupervisor:
             return
         # Even after a success, a process that is about to exit gets one poll interval to do so.
         exited_at = time.monotonic()
-        while (left := child.processes()) and is_held() and not is_told_to_stop():
+        while (left := child.processes()) and is_held() and STOP_SIGNALS.isdisjoint(self.signals):
             may_finish = code != 0 or (self._stop_children and child.has_finishing_reader(left))
             if time.monotonic() >= exited_at + (FINISH_S if may_finish else POLL_INTERVAL_S):
                 break
