@@ -87,6 +87,13 @@ def test_rare_scenario_breaks_no_guarantee(name: str) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_a_slow_pace_and_drifting_clocks_keep_a_deadline() -> None:
+    """In this seed, a read times out on a node with a slow clock, for a client with a fast one."""
+    result = simulate("--program", "--seed", "1746436745")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @pytest.mark.parametrize(
     "words",
     [

@@ -335,10 +335,7 @@ def observed(world: World) -> Iterator[None]:
         mock.patch("cluster.commands.members.recover._ask", lambda _: Answers()),
         mock.patch.object(server, "print_line", lambda *_: None),
         mock.patch.object(startup.open_state, "__defaults__", (open_wal,)),
-        mock.patch.object(
-            raft_node,
-            "TICK_S",
-            raft_node.TICK_S * world.shape.pace / 4 if world.shape.pace > 1 else raft_node.TICK_S,
-        ),
+        # Ticks also end late requests. With the drift of two clocks, a longer one exceeds a client's slack.
+        mock.patch.object(raft_node, "TICK_S", min(raft_node.TICK_S * world.shape.pace, 0.1)),
     ):
         yield
