@@ -83,7 +83,7 @@ def stop_while_copying(cluster: MixedCluster) -> None:
         path.unlink()
     cluster.start("n1")
     cluster.wait_ready()
-    wait_until(lambda: "lacks the values" in cluster.status("n1")["store_move"]["error"])
+    wait_until(lambda: "the values of" in cluster.status("n1")["store_move"]["error"])
     cluster.kill("n1")
     for path, data in hidden.items():
         path.write_bytes(data)
