@@ -23,17 +23,17 @@ SINCE_0_4 = ("operating", "failover")  # The gate runs these parts only from 0.4
 # A test is skipped when an internal name that it uses is gone. If a whole file depends on that name, the gate
 # would shrink unnoticed. So this many of the latest release's tests must pass: nine tenths of what did.
 PASSED_MIN = {
-    "commands": 187,
-    "import": 458,
-    "client": 377,
-    "objects": 162,
+    "commands": 225,
+    "import": 562,
+    "client": 387,
+    "objects": 163,
     "embedding": 36,
-    "http": 368,
+    "http": 375,
     "etcd": 107,
     "operating": 206,
-    "failover": 81,
-    "chart": 211,
-    "manual": 12,
+    "failover": 83,
+    "chart": 214,
+    "manual": 16,
 }
 
 
