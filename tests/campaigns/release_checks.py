@@ -104,8 +104,9 @@ def checks() -> Iterator[Check]:
     for number, traffic in enumerate(soak.ETCD_TRAFFIC):
         yield Check(f"robustness-{traffic}", _command(campaigns["robustness"], number), evidence="")
 
-    # It also installs each wheel into a new environment, and runs a cluster from there.
-    yield Check("artifacts", ["scripts/release"], inputs=EVERYTHING)
+    # It also installs each wheel into a new environment, and runs a cluster from there. It uses Debian's
+    # current packages, because a machine behind a package cache can't reach the pinned snapshot.
+    yield Check("artifacts", ["scripts/release", "--newest"], inputs=EVERYTHING)
 
 
 def _command(
