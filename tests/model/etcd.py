@@ -167,6 +167,7 @@ class Grpc(Etcd):
 
     def __init__(self, cluster: Cluster, rng: Random) -> None:
         super().__init__(cluster, rng)
+        self.outlasts_goaway = False  # Only for one call at a time: no new call may follow a GOAWAY.
         self._channels: dict[str, Channel] = {}
         self._keepalives: dict[Channel, KeepAlives] = {}
 
@@ -243,7 +244,9 @@ class Grpc(Etcd):
     async def _channel(self, node: str) -> Channel:
         if node not in self._channels or self._channels[node].closed:
             window_bytes = self._rng.choice((200, 1 << 16))
-            channel = await Channel.connect(address_of(node), self._cluster.tls("h2"), window_bytes)
+            channel = await Channel.connect(
+                address_of(node), self._cluster.tls("h2"), window_bytes, outlasts_goaway=self.outlasts_goaway
+            )
             if node in self._channels and not self._channels[node].closed:
                 channel.close()  # Another task was faster.
             else:

@@ -34,25 +34,39 @@ class GrpcError(Exception):
         self.message = message
 
 
-class Channel(asyncio.Protocol):
-    """One HTTP/2 connection. A small `window_bytes` applies backpressure to the node early."""
+class OpenAfterGoaway(h2.connection.H2ConnectionStateMachine):
+    def process_input(self, input_: h2.connection.ConnectionInputs) -> list[h2.events.Event]:
+        return [] if input_ is h2.connection.ConnectionInputs.RECV_GOAWAY else super().process_input(input_)
 
-    def __init__(self, address: Address, scheme: str, window_bytes: int) -> None:
+
+class Channel(asyncio.Protocol):
+    """One HTTP/2 connection. A small `window_bytes` applies backpressure to the node early.
+
+    h2 accepts no frame after a GOAWAY, so open streams fail, as in the clients that are built on it. With
+    `outlasts_goaway`, the channel stays open while the GOAWAY covers all its streams, as in etcd's client."""
+
+    def __init__(self, address: Address, scheme: str, window_bytes: int, *, outlasts_goaway: bool) -> None:
         self.closed = False
+        self._outlasts_goaway = outlasts_goaway
+        self._goaway: h2.events.ConnectionTerminated | None = None
         self._authority = f"{address[0]}:{address[1]}"
         self._scheme = scheme
         self._streams: dict[int, Stream] = {}
         self._transport: asyncio.Transport
         self.http2 = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="latin-1"))
+        if outlasts_goaway:
+            self.http2.state_machine = OpenAfterGoaway()
         self.http2.initiate_connection()
         self.http2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: window_bytes})
 
     @classmethod
-    async def connect(cls, address: Address, tls: ssl.SSLContext | None, window_bytes: int) -> Channel:
+    async def connect(
+        cls, address: Address, tls: ssl.SSLContext | None, window_bytes: int, *, outlasts_goaway: bool
+    ) -> Channel:
         """`tls` must offer h2."""
         loop, scheme = asyncio.get_running_loop(), "https" if tls else "http"
         _, channel = await loop.create_connection(
-            lambda: cls(address, scheme, window_bytes), *address, ssl=tls
+            lambda: cls(address, scheme, window_bytes, outlasts_goaway=outlasts_goaway), *address, ssl=tls
         )
         return channel
 
@@ -88,19 +102,26 @@ class Channel(asyncio.Protocol):
         except h2.exceptions.ProtocolError:
             if self.http2.state_machine.state is not h2.connection.ConnectionState.CLOSED:
                 raise
-            events = [h2.events.ConnectionTerminated()]  # h2 accepts no frame after a GOAWAY.
+            events = [h2.events.ConnectionTerminated()]
         for event in events:
             stream = self._streams.get(getattr(event, "stream_id", 0))
             if isinstance(event, h2.events.ConnectionTerminated):
-                self.close()
+                self._goaway = event
             elif stream is not None:
                 stream.events.put_nowait(event)
                 if isinstance(event, h2.events.StreamEnded | h2.events.StreamReset):
                     del self._streams[stream.id]
+        if self._goaway is not None and not self._continues_after(self._goaway):
+            self.close()
         if not self.closed and self.http2.inbound_flow_control_window == 0:
             # As in gRPC's own clients, streams that nobody reads must not block the connection.
             self.http2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
         self.flush()
+
+    def _continues_after(self, goaway: h2.events.ConnectionTerminated) -> bool:
+        if not self._outlasts_goaway or goaway.error_code or not self._streams:
+            return False
+        return max(self._streams) <= (goaway.last_stream_id or 0)
 
 
 class Stream:

@@ -27,6 +27,13 @@ def test_every_episode_makes_progress_without_a_false_alarm(options: tuple[str, 
 
 
 @pytest.mark.slow
+def test_a_call_survives_the_goaway_of_a_slow_handover() -> None:
+    result = simulate("--program", "--slow", "--seed", "926086800")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.slow
 @pytest.mark.soak
 def test_each_planted_bug_is_found_from_its_recorded_seed() -> None:
     result = simulate("--program", "--slow", "--mutant", "all", "--seeds", "180")

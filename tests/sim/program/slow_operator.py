@@ -255,6 +255,7 @@ class SlowOperator(Writer):
     async def _request(self, operation: Operation, node: Node, limit_s: float) -> None:
         began, client = self._world.scheduler.now, Writer(self.workload, self.name, self.rng)
         client.abandon_probability = 0.0
+        client.grpc.outlasts_goaway = True  # A node sends GOAWAY during an election that takes seconds.
         if isinstance(operation, Put) and operation.key != "small":
             client.protocols = [client.rest]  # The model's gRPC client sends only small messages.
         with contextlib.closing(client):
