@@ -171,6 +171,10 @@ class Grpc(Etcd):
         self._channels: dict[str, Channel] = {}
         self._keepalives: dict[Channel, KeepAlives] = {}
 
+    @property
+    def received_goaway(self) -> bool:
+        return any(channel.goaway is not None for channel in self._channels.values())
+
     def close(self) -> None:
         for channel in self._channels.values():
             channel.close()

@@ -48,7 +48,7 @@ class Channel(asyncio.Protocol):
     def __init__(self, address: Address, scheme: str, window_bytes: int, *, outlasts_goaway: bool) -> None:
         self.closed = False
         self._outlasts_goaway = outlasts_goaway
-        self._goaway: h2.events.ConnectionTerminated | None = None
+        self.goaway: h2.events.ConnectionTerminated | None = None
         self._authority = f"{address[0]}:{address[1]}"
         self._scheme = scheme
         self._streams: dict[int, Stream] = {}
@@ -106,12 +106,12 @@ class Channel(asyncio.Protocol):
         for event in events:
             stream = self._streams.get(getattr(event, "stream_id", 0))
             if isinstance(event, h2.events.ConnectionTerminated):
-                self._goaway = event
+                self.goaway = event
             elif stream is not None:
                 stream.events.put_nowait(event)
                 if isinstance(event, h2.events.StreamEnded | h2.events.StreamReset):
                     del self._streams[stream.id]
-        if self._goaway is not None and not self._continues_after(self._goaway):
+        if self.goaway is not None and not self._continues_after(self.goaway):
             self.close()
         if not self.closed and self.http2.inbound_flow_control_window == 0:
             # As in gRPC's own clients, streams that nobody reads must not block the connection.

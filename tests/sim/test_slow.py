@@ -31,6 +31,7 @@ def test_a_call_survives_the_goaway_of_a_slow_handover() -> None:
     result = simulate("--program", "--slow", "--seed", "926086800")
 
     assert result.returncode == 0, result.stdout + result.stderr
+    assert "response after GOAWAY" in result.stdout
 
 
 @pytest.mark.slow

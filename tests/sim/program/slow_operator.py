@@ -265,6 +265,8 @@ class SlowOperator(Writer):
             raise Violation("progress", f"{what} failed after {seconds:.2f} s: {str(call)[-200:]}")
         if seconds > limit_s:
             raise Violation("progress", f"{what} took {seconds:.2f} s instead of {limit_s:.2f}")
+        if client.grpc.received_goaway:
+            self._world.counts["response after GOAWAY"] += 1
 
     async def _await_service(self, what: str, limit_s: float) -> None:
         """Waits until all running nodes follow one of them, and have applied all but its latest entries."""
