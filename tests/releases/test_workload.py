@@ -31,8 +31,7 @@ CORRECTED: dict[str, list[str]] = {
     "operations": [],
     "without a quorum": [],
     "limits": [],
-    # The undo names the move, because inferring one from equal values left unrelated keys unreverted.
-    "commands": [r"^kv mv .* > undo > was (.*) (--prefix .*), is \1 --moved \S+ \S+ \2$"],
+    "commands": [],
     "library": [],
 }
 # What the workload does not reach, and why. The tests below require everything else of the latest release.
