@@ -1,4 +1,7 @@
-"""Prints a `Phrase` in the wording that suits its reader: a person at a terminal, or a script."""
+"""Prints reports, warnings and instructions.
+
+`report` prints a `Phrase` in the wording that suits its reader: a person at a terminal, or a script.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ import click
 from raftkv.system.phrases import Phrase, byte_size, counted
 from raftkv.system.phrases import readable as readable
 
+WARNING_PREFIX = "raftkv: warning: "  # for a warning that `warn` can't print, as above a progress bar
 _QUOTA_UNITS = {"keys": "key", "leases": "lease", "watches": "watch"}
 _FINDINGS_ONLY = "raftkv.findings_only"  # a key of click's `ctx.meta`
 
@@ -25,6 +29,10 @@ findings_only_option = click.option(
 
 def report(text: str, *, err: bool = False) -> None:
     click.echo(worded(text, err=err), err=err)
+
+
+def warn(text: str) -> None:
+    click.echo(f"{WARNING_PREFIX}{text}", err=True)
 
 
 def instruct(text: str, *, err: bool = False) -> None:

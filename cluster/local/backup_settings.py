@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from cluster.commands.wording import warn
 from cluster.local.data_directory import data_dir_on_port, has_members, has_offloaded_values, own_store
 from cluster.private_files import replace_private
 
@@ -78,10 +79,9 @@ def warn_of_missing_key(data_dir: Path, chosen: BackupSettings) -> None:
     had_key = chosen.has_key or (saved and saved.has_key)
     if had_key and not (chosen.key_file or os.environ.get("RAFTKV_BACKUP_KEY")):
         result = "fail" if chosen.has_key else "not be encrypted"
-        click.echo(
-            "raftkv: warning: the last run had a backup key, but this one has none, so backups to "
-            f"{chosen.url} will {result}. Pass --backup-key-file, or set RAFTKV_BACKUP_KEY.",
-            err=True,
+        warn(
+            "the last run had a backup key, but this one has none, so backups to "
+            f"{chosen.url} will {result}. Pass --backup-key-file, or set RAFTKV_BACKUP_KEY."
         )
 
 

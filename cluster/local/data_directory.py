@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import click
 
+from cluster.commands.wording import warn
 from cluster.local.layout import Layout
 from cluster.local.ports import port_is_free, port_owner, ports_of
 from cluster.local.processes import nodes_in
@@ -170,11 +171,10 @@ def is_auth_undecided(data_dir: Path) -> bool:
 
 def warn_if_auth_is_undecided(data_dir: Path) -> None:
     if is_auth_undecided(data_dir):
-        click.echo(
-            "raftkv: warning: the backup has tokens, but this cluster serves every key without a token. To "
+        warn(
+            "the backup has tokens, but this cluster serves every key without a token. To "
             f"require them, copy the original's administrator token to {data_dir / 'admin-token'}, and start "
-            "the cluster with --auth. To keep it open without this warning, pass --no-auth.",
-            err=True,
+            "the cluster with --auth. To keep it open without this warning, pass --no-auth."
         )
 
 
@@ -190,10 +190,9 @@ def warn_of_dropped_flags(data_dir: Path, flags: set[str]) -> None:
     """The flags are not applied again, because omitting one is the way to return to its default."""
     with contextlib.suppress(FileNotFoundError):
         if dropped := set(os.fsdecode((data_dir / _FLAGS_FILE).read_bytes()).split()) - flags:
-            click.echo(
-                f"raftkv: warning: the last run passed {', '.join(sorted(dropped))} to the nodes, but this "
-                "one does not. To keep a setting, repeat it after `--`.",
-                err=True,
+            warn(
+                f"the last run passed {', '.join(sorted(dropped))} to the nodes, but this "
+                "one does not. To keep a setting, repeat it after `--`."
             )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-import click
+from cluster.commands.wording import warn
 
 _LOGS = "*/node.log"
 
@@ -24,5 +24,5 @@ class BackupNotices:
                 log.seek(self._offsets.get(path, 0))
                 for line in log:
                     if rest := line.decode(errors="replace").partition(event)[2].strip():
-                        click.echo(f"raftkv: warning: {rest.partition(': ')[2] or rest}", err=True)
+                        warn(rest.partition(": ")[2] or rest)
                         return

@@ -17,7 +17,7 @@ from cluster.commands.connection import with_client
 from cluster.commands.exit_codes import EXIT_CODES_HELP
 from cluster.commands.group import Group
 from cluster.commands.output import output_option, print_done, print_json, print_table, size
-from cluster.commands.wording import quota_amount, report
+from cluster.commands.wording import WARNING_PREFIX, quota_amount, report
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.encoding import fields_of_key, key_text
 from raftkv.config import kinds
@@ -120,7 +120,7 @@ def set_(
     with suppress(ClientError):  # The quota is set, so the command has succeeded.
         after = _quota_of(owner, client)
     for warning in _quota_warnings(limits, before, after):
-        report(phrase("raftkv: warning: ", warning), err=True)
+        report(phrase(WARNING_PREFIX, warning), err=True)
 
 
 def _quota_of(owner: Mapping[str, str], client: SyncClient) -> Mapping[str, Any]:

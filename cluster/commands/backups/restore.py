@@ -25,7 +25,6 @@ from cluster.backups.restore import NewCluster, needs_auth_flag, restore_from
 from cluster.backups.source_check import LossPolicy
 from cluster.backups.values import Destination, has_values
 from cluster.commands.arguments import Number
-from cluster.commands.backups.snapshot_sources import warn
 from cluster.commands.backups.store_options import (
     LocalDirectory,
     backup_key_file,
@@ -38,7 +37,7 @@ from cluster.commands.backups.store_options import (
     target_options,
 )
 from cluster.commands.members.member_option import member_option, members_from_environment
-from cluster.commands.wording import findings_only_option, instruct, report
+from cluster.commands.wording import findings_only_option, instruct, report, warn
 from cluster.local.backup_settings import BackupSettings, save_backups
 from cluster.local.data_directory import (
     NODES_MAX,
@@ -327,10 +326,9 @@ def explain_copy(old: Original, members: tuple[Member, ...]) -> None:
     click.echo(f"It is a copy of cluster {old.cluster}, and stops none of its members.")
     for member in members:
         if old.occupant(addresses_of(member)) is not None:
-            click.echo(
-                f"raftkv: warning: {member.name} has an address that the original's clients or members use, "
-                "so it won't start there. Start it with other ports in --api, --raft and --member",
-                err=True,
+            warn(
+                f"{member.name} has an address that the original's clients or members use, "
+                "so it won't start there. Start it with other ports in --api, --raft and --member"
             )
 
 

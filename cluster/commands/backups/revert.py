@@ -29,6 +29,7 @@ from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.writing import is_large
 from cluster.commands.output import output_option
 from cluster.commands.progress import Progress
+from cluster.commands.wording import WARNING_PREFIX
 from raftkv.backup.layout.lineage import original_of
 from raftkv.backup.restore.recovery import Target
 from raftkv.client import Client, ClientError, NotFound, StreamCut
@@ -114,7 +115,7 @@ async def _find_lost_values(request: Revert, backup: Backup) -> list[Difference]
                         if same_content(current, item) and await _is_lost(client, item.key):
                             lost.append(Difference(current, item))
                 except ClientError as error:  # The other keys can be reverted while the store is down.
-                    progress.report(f"raftkv: warning: could not check for lost large values: {error}")
+                    progress.report(f"{WARNING_PREFIX}could not check for lost large values: {error}")
                     break
     return lost
 

@@ -34,6 +34,7 @@ from cluster.commands.exit_codes import (
     EXIT_USAGE,
 )
 from cluster.commands.failures import exit_on_error
+from cluster.commands.wording import warn
 from cluster.local.backup_settings import local_store_variables
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -147,11 +148,10 @@ def _running_cluster_in(url: str, endpoints: tuple[str, ...], timeout_s: float) 
     with opened_store(url) as store:
         is_there = node["cluster_id"] in store.clusters()
     if not is_there or (node.get("archive") or {}).get("store") != store.url:
-        click.echo(
-            f"raftkv: warning: reading {store.url} because RAFTKV_SNAPSHOTS is set, but the cluster at "
+        warn(
+            f"reading {store.url} because RAFTKV_SNAPSHOTS is set, but the cluster at "
             f"{without_credentials(endpoints[0])} may back up elsewhere. To use that cluster's backup "
-            "store, unset the variable",
-            err=True,
+            "store, unset the variable"
         )
     return str(node["cluster_id"]) if is_there else ""
 

@@ -12,6 +12,7 @@ from itertools import pairwise
 
 import click
 
+from cluster.commands.wording import warn
 from raftkv.client import SyncClient
 
 
@@ -46,7 +47,7 @@ def confirmed_destination(
     else:
         warning = None
     if warning is not None:
-        click.echo(f"raftkv: warning: {warning}", err=True)
+        warn(warning)
         if asks:
             click.confirm("Continue?", abort=True, err=True)
     return destination

@@ -33,7 +33,7 @@ from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits, write_plan
 from cluster.commands.output import escaped, print_done
 from cluster.commands.progress import BLOCK_BYTES, Progress
-from cluster.commands.wording import readable
+from cluster.commands.wording import readable, warn
 from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.client import ClientError, StreamCut
 from raftkv.client.encoding import key_bytes, key_text
@@ -232,7 +232,7 @@ class _Prune:
                 raise FormatError(
                     f"{suspicion}. Check the input and --prefix, or omit --strict if this is intended"
                 )
-            click.echo(escaped(f"raftkv: warning: {suspicion}. Check the input and --prefix"), err=True)
+            warn(escaped(f"{suspicion}. Check the input and --prefix"))
 
     def _suspicions(self, plan: RevertPlan, changes: list[Difference]) -> Iterator[tuple[str, bool]]:
         """Yields each sign that deletions are a mistake, and whether an option allows it even with --strict.

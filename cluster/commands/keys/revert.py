@@ -32,6 +32,7 @@ from cluster.commands.keys.undo import plan_undo
 from cluster.commands.keys.undo_command import Moves, Revisions, backup_advice, revert_command
 from cluster.commands.output import output_option, shell_command
 from cluster.commands.progress import BLOCK_BYTES, Progress, copy_value
+from cluster.commands.wording import warn
 from raftkv.client import ClientError, Compacted, SyncClient
 from raftkv.client.encoding import key_text
 from raftkv.kv.record import Key
@@ -145,10 +146,7 @@ async def _warn_if_partial(request: Revert, readable: list[Keys], revision: int)
         others = await rest_of_revision(client, request.selections, readable, revision)
     if others:
         advice = f"also select its other keys, such as {shell_command(selection_arguments(others))}"
-        click.echo(
-            f"raftkv: warning: this undoes a part of revision {revision}. If it was a move, {advice}",
-            err=True,
-        )
+        warn(f"this undoes a part of revision {revision}. If it was a move, {advice}")
 
 
 def _revert_to(request: Revert, revision: int, history: _History) -> None:

@@ -21,6 +21,7 @@ from cluster.backups.comparison import Difference, RevertPlan, from_client_item,
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import Moves, Revisions
 from cluster.commands.progress import Progress
+from cluster.commands.wording import warn
 from raftkv.client import BadRequest, Change, Client, NotFound
 from raftkv.client.claims import is_claim
 from raftkv.client.encoding import key_bytes, key_text
@@ -72,11 +73,7 @@ async def plan_undo(
         click.echo("raftkv: none of the selected keys was written in these revisions", err=True)
     skips_deletion = any(written[key_text(key)].was_deleted for key, _ in plan.skipped)
     if skips_deletion and not (moves or force) and any(write.revision for write in plan.writes):
-        click.echo(
-            "raftkv: warning: a deleted key is left alone. If it was the source of a move, this discards the "
-            "moved value",
-            err=True,
-        )
+        warn("a deleted key is left alone. If it was the source of a move, this discards the moved value")
     return plan
 
 

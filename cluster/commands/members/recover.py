@@ -46,7 +46,7 @@ from cluster.commands.backups.store_options import (
 )
 from cluster.commands.connection import client_settings, security_options
 from cluster.commands.members.member_option import member_option, members_from_environment
-from cluster.commands.wording import findings_only_option, instruct, report
+from cluster.commands.wording import WARNING_PREFIX, findings_only_option, instruct, report, warn
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.restore.moments import text_of
 from raftkv.encryption import DiskKeys
@@ -320,7 +320,7 @@ def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: 
     later = [
         *later_writes.on_members(disk, answers.positions),
         *later_writes.in_backups(
-            disk, stores, partial(open_store, keys=keys.keys), _warn, lambda *each: problems.append(each)
+            disk, stores, partial(open_store, keys=keys.keys), warn, lambda *each: problems.append(each)
         ),
     ]
     # If two unreadable stores have one name, the mirror's whole URL gives up only the mirror.
@@ -332,7 +332,7 @@ def _possible_losses(options: _Options, disk: Salvaged, answers: Answers, keys: 
     unchecked = []
     for location, problem in problems:
         if options.assume_lost or location in lost:
-            _warn(problem)
+            warn(problem)
         else:
             option = f"--lost-store {shlex.quote(location)}"
             unchecked.append(f"{problem}. If that backup is permanently lost, add {option}")
@@ -387,7 +387,7 @@ def _report_recovery(options: _Options, disk: Salvaged, cluster: str, *, is_copy
     instruct("Start it with the old secret, or it can't stop old members that come back.")
     instruct("Keep the old data directories until you have checked the new cluster.")
     if machine.tokens.count:
-        _warn(
+        warn(
             "the lost writes may include revocations, so revoked tokens and withdrawn permissions can be "
             "valid again. Review `raftkv token list` and `raftkv role list`"
         )
@@ -431,7 +431,7 @@ def _announce(state: _OldCluster, answers: Answers, *, in_place: bool) -> None:
             raise BadRequest(f"{not_lost}have a leader. Nothing was changed, so start this node again")
         case _OldCluster.SERVING:
             warning = phrase(
-                f"raftkv: warning: {not_lost}",
+                f"{WARNING_PREFIX}{not_lost}",
                 inflected(len(answers.serving), "has", "have"),
                 " a leader. The new cluster will be only a copy. To replace that cluster, stop its nodes and "
                 "recover again",
@@ -442,7 +442,7 @@ def _announce(state: _OldCluster, answers: Answers, *, in_place: bool) -> None:
                 f"{replaced}. Nothing was changed. Add this node to that cluster, or stop that cluster first"
             )
         case _OldCluster.REPLACED:
-            _warn(f"{replaced}. The new cluster will be only a copy")
+            warn(f"{replaced}. The new cluster will be only a copy")
         case _OldCluster.UNKNOWN:
             _print_answers(answers)
             raise BadRequest(
@@ -499,7 +499,7 @@ def _safer_alternatives(disk: Salvaged, answers: Answers, stopped: Collection[st
             "that cluster is permanently lost too, add --assume-lost"
         )
     except Fatal as error:
-        _warn(str(error))
+        warn(str(error))
 
 
 def _unaccepted_loss(
@@ -534,23 +534,19 @@ def _confirm(objections: Sequence[str], *, strict: bool) -> None:
     if objections and strict:
         raise BadRequest("\n".join((*objections, "Nothing was changed.")))
     for objection in objections:
-        _warn(objection)
+        warn(objection)
     instruct(
-        "raftkv: warning: no old member appears to be serving, so the new cluster will stop those that "
+        f"{WARNING_PREFIX}no old member appears to be serving, so the new cluster will stop those that "
         "connect to it. If this is a rehearsal, don't start it: recover again with --copy",
         err=True,
     )
-
-
-def _warn(text: str) -> None:
-    click.echo(f"raftkv: warning: {text}", err=True)
 
 
 def _ask(old: Original) -> Answers:
     try:
         tls = client_settings().get("tls")
     except click.UsageError as error:  # The files of a saved `raftkv context` may have been lost too.
-        _warn(f"connecting without a client certificate: {error.message}")
+        warn(f"connecting without a client certificate: {error.message}")
         tls = None
     return asyncio.run(ask_old_members(old, tls))
 
@@ -585,10 +581,9 @@ def _copy_values(
         if is_copy and disk.stores is not None and source.id() == disk.stores.primary.id:
             mirrors = [each.url for each in disk.stores.copies]
             remedy = f"Rehearse with --values-from {mirrors[0]}" if mirrors else "Add a --mirror at this site"
-            click.echo(
-                f"raftkv: warning: this rehearsal depends on the primary backup store, {source.url}, for "
-                f"offloaded values. A real recovery fails if that store is lost too. {remedy}",
-                err=True,
+            warn(
+                f"this rehearsal depends on the primary backup store, {source.url}, for "
+                f"offloaded values. A real recovery fails if that store is lost too. {remedy}"
             )
 
 

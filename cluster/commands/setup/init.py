@@ -31,6 +31,7 @@ from cluster.commands.arguments import Number
 from cluster.commands.confirmation import confirm, yes_option
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
+from cluster.commands.wording import warn
 from cluster.deployment.directory import PLAN_FILE, WHEELS, ClusterDirectory
 from cluster.deployment.host_files import PLACEMENT, check_store
 from cluster.deployment.hosts import Admission, Hosts
@@ -395,10 +396,9 @@ def add_host(directory: ClusterDirectory, host: str, new: _NewHosts, *, yes: boo
     name_was_generated = "=" not in host and name not in before.hosts
     if name_was_generated and label in before.hosts:
         # Often the same machine, whose domain was mistyped the first time.
-        click.echo(
-            f"raftkv: warning: {label} is the member at {before.hosts[label]}, so this one is named {name}. "
-            f"If that host was mistyped, use --remove {name}, and then --replace {label} {host}",
-            err=True,
+        warn(
+            f"{label} is the member at {before.hosts[label]}, so this one is named {name}. "
+            f"If that host was mistyped, use --remove {name}, and then --replace {label} {host}"
         )
     _admit(directory, plan, name, new, yes=yes)
 
@@ -488,7 +488,7 @@ def _changing_hosts(
             hosts = Hosts(directory, client, partial(confirm, yes=yes), as_learner)
             for name in sorted(others.hosts.keys() - hosts.members().keys()):
                 advice = "Retire it with --remove, or use --add"
-                click.echo(f"raftkv: warning: {name} has a folder, but is not a member. {advice}", err=True)
+                warn(f"{name} has a folder, but is not a member. {advice}")
             yield hosts
     finally:
         context = AdminContext(directory)
@@ -512,10 +512,7 @@ def _print_retirement(plan: DeploymentPlan, name: str) -> None:
 
 def warn_about_size(plan: DeploymentPlan) -> None:
     if len(plan.hosts) < 3 or len(plan.hosts) % 2 == 0:
-        click.echo(
-            "raftkv: warning: three hosts are required to tolerate one failure, and five to tolerate two",
-            err=True,
-        )
+        warn("three hosts are required to tolerate one failure, and five to tolerate two")
 
 
 def connect(directory: ClusterDirectory, plan: DeploymentPlan) -> SyncClient:

@@ -21,6 +21,7 @@ import click
 
 from cluster.backups.locations import new_store_url
 from cluster.commands.arguments import Number
+from cluster.commands.wording import warn
 from cluster.local import LocalCluster
 from cluster.local.background import Caller, continue_in_background
 from cluster.local.backup_settings import BackupSettings, choose_backups, save_backups, warn_of_missing_key
@@ -266,9 +267,7 @@ def _resolve_backups(options: _UpOptions) -> _BackupPlan:
     if options.serve_flags.isdisjoint({"--snapshots", "--backup-key-file"}):
         warn_of_missing_key(options.data_dir, chosen)
     if options.no_snapshots:
-        click.echo(
-            f"raftkv: warning: tiered storage needs {chosen.url}, so --no-snapshots is ignored.", err=True
-        )
+        warn(f"tiered storage needs {chosen.url}, so --no-snapshots is ignored.")
     is_key_wrong = has_members(options.data_dir) and _warn_of_wrong_key(chosen)
     return _plan_backups(options, chosen, is_key_wrong=is_key_wrong)
 
@@ -354,7 +353,7 @@ def _warn_of_wrong_key(backups: BackupSettings) -> bool:
             store.clusters()
     except (RaftkvError, ConfigError) as error:  # The nodes report any other problem.
         if isinstance(error, StoreUnavailable) and error.reason == "other_key":
-            click.echo(f"raftkv: warning: backups will fail with {backups.key_file}: {error}", err=True)
+            warn(f"backups will fail with {backups.key_file}: {error}")
             return True
     return False
 
@@ -416,13 +415,12 @@ def _warn_of_other_cluster(layout: Layout) -> None:
             return
         endpoints = endpoints_of(os.environ, "https" if layout.tls else "http")
     except ValueError as error:  # The nodes don't need these settings.
-        click.echo(f"raftkv: warning: {error}", err=True)
+        warn(str(error))
         return
     if not any(url.replace("//localhost:", "//127.0.0.1:") in layout.api_urls() for url in endpoints):
-        click.echo(
-            f"raftkv: warning: {source} sends commands and clients to another cluster, at "
-            f"{without_credentials(endpoints[0])}. To use this one, {remedy}.",
-            err=True,
+        warn(
+            f"{source} sends commands and clients to another cluster, at "
+            f"{without_credentials(endpoints[0])}. To use this one, {remedy}."
         )
 
 
