@@ -24,7 +24,7 @@ from tests.cluster.store_site import running
 from tests.cluster.test_down import DATA, UP, detach, down, port  # noqa: F401 (`port` is a fixture)
 from tests.support.waiting import wait_until
 from tests.unit.backup_samples import CLUSTER, TIME_MS, Source
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 
 
 @pytest.mark.parametrize("order", ["together", pytest.param("leader last", marks=pytest.mark.soak)])

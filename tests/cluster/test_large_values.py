@@ -8,7 +8,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, SyncClient
 from tests.contract.large_values import THREE_PARTS
 from tests.support.waiting import wait_settled, wait_until
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 
 
 def test_follower_accepts_a_large_value_and_another_node_resumes_its_download(tmp_path):

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from playwright.sync_api import expect
 
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 
 pytestmark = pytest.mark.soak
 

@@ -15,7 +15,7 @@ from cluster.formats import EXPORT_FORMATS
 from raftkv.client import BadRequest
 from raftkv.config.limits import ETCD_VALUE_BYTES_MAX
 from tests.support.seeds import sample
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 from tests.unit.cluster.test_import_formats import DATA
 
 RELEASED_EXPORTS = sorted((Path(__file__).parents[1] / "golden/exports").iterdir())

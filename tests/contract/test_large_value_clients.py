@@ -15,7 +15,7 @@ from raftkv.errors import CommitTimeout
 from raftkv.tiered.objects import Objects
 from tests.contract.conftest import client_of_new_node
 from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, FaultyBucket, start_large_node
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 
 SHA256 = hashlib.sha256(LARGE).hexdigest()
 

@@ -22,7 +22,7 @@ from raftkv.service.reads import scans
 from raftkv.system.clock import deadline_in
 from tests.contract.conftest import Node, start_node
 from tests.support.seeds import sample
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 
 KEYS = sorted(f"{top}/{middle}{end}" for top in "abc" for middle in range(8) for end in ("", "/x", "/y/x"))
 

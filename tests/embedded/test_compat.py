@@ -9,7 +9,7 @@ import pytest
 from raftkv.client import ClientError
 from raftkv.client.compat import VARIABLE, Compat, requested
 from raftkv.embedded import Node
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 
 
 @pytest.fixture(params=["", "0.2", "0.1"])

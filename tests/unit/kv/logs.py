@@ -25,7 +25,7 @@ from raftkv.kv.operations.tokens import HandOverTokens, Transfer, TransferTokens
 from raftkv.kv.quotas import PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Grant, IdentityToken, Permission, Role, Token, User
 from raftkv.model import DEFAULT_CONTENT_TYPE, Applied, Reference
-from tests.unit.kv.test_stored_objects import digest
+from tests.unit.kv.stored_log import digest
 
 ENTRIES = 600
 TICK_MS = 10_000

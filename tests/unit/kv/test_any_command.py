@@ -20,7 +20,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Adopt, BeginTerm, Command, KeepHistory, Put
 from raftkv.kv.operations.values import TrimHistory
 from tests.support.seeds import seeds
-from tests.unit.kv.test_stored_objects import Log
+from tests.unit.kv.stored_log import Log
 
 INTEGERS = (-(1 << 63), -1, 0, 1, 2, 7, 1000, 1 << 31, 1 << 32, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 KEYS = (b"", b"a", b"a\0", b"a/1", b"b", b"\xff", b"\xff\xff", b"k" * 300)

@@ -19,7 +19,7 @@ from raftkv.kv.operations.operation import ALL_KEYS, Sizes
 from raftkv.kv.quotas import PrefixQuota
 from raftkv.kv.usage import Breakdown, Usage, leased_in
 from tests.unit.kv.logs import shrink_steps
-from tests.unit.kv.test_stored_objects import Log
+from tests.unit.kv.stored_log import Log
 
 CHANGE_BYTES = 1 + record.HEAD_BYTES + history.OVERHEAD_BYTES
 PLENTY = 1 << 30

@@ -9,7 +9,7 @@ from raftkv.kv.operations import Put, Touch, leases
 from raftkv.kv.operations.leases import GrantLease, LeaseEnded, LeaseGranted, LeaseRefused
 from raftkv.kv.operations.locks import AbandonLock, ClaimLock
 from raftkv.kv.operations.put import LeasedPut, Written
-from tests.unit.kv.test_stored_objects import Log
+from tests.unit.kv.stored_log import Log
 
 MISSING = LeaseRefused("missing")
 

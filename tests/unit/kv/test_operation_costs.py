@@ -44,7 +44,7 @@ from raftkv.kv.operations.put import LeasedPut
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import PutReference, RecallValues, TrimHistory, WithValues
 from raftkv.model import Reference
-from tests.unit.kv.test_stored_objects import VALUE, Log
+from tests.unit.kv.stored_log import VALUE, Log
 
 LEASE = 7
 ITEM_BYTES = record.HEAD_BYTES + 10  # of each record in `log`

@@ -2,21 +2,18 @@
 tracked.
 """
 
-import hashlib
 import random
 import struct
 from collections import Counter
-from dataclasses import replace
 
 import msgspec
 import pytest
 
 from raftkv.kv import record
-from raftkv.kv.image import Layout, Section
+from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import (
     Append,
-    BeginTerm,
     Compare,
     Condition,
     Delete,
@@ -39,10 +36,7 @@ from raftkv.kv.operations.values import (
     ExtendReservation,
     ForgetObjects,
     HoldObjects,
-    Move,
-    MoveValues,
     ObjectsChanged,
-    PutReference,
     RecallValues,
     ReservationLost,
     ReserveObject,
@@ -50,79 +44,14 @@ from raftkv.kv.operations.values import (
     SetValueMode,
     TrimHistory,
     ValuesNotInStore,
-    WithValues,
 )
-from raftkv.kv.record import Items
-from raftkv.model import Applied, Cold, Item, Reference, Result
+from raftkv.model import Applied, Cold
 from tests.support.seeds import seeds
-from tests.unit.snapshot_samples import dump, reloaded
+from tests.unit.kv.stored_log import VALUE, Log
+from tests.unit.snapshot_samples import dump
 
 KEYS = [b"k%d" % number for number in range(6)]
-VALUE = b"v" * 2000
 IDEMPOTENCY = Idempotency(b"once", bytes(16))
-
-
-def digest(value):
-    return hashlib.sha256(value).digest()
-
-
-class Log:
-    """A machine, and the values that it has moved into the store."""
-
-    def __init__(self, changes=1000):
-        self.machine = Machine()
-        self.values = {}
-        self.now_ms = 0
-        self(BeginTerm(changes, 1 << 40, 1 << 40, 0))
-        self(SetValueMode("on"))
-
-    def __call__(self, command):
-        result = self.machine.apply(self.machine.applied_index + 1, self.now_ms, command).result
-        self.machine.advance(self.machine.applied_index)
-        return result
-
-    def with_values(self, command):
-        result = self(command)
-        if result != Cold():
-            return result
-        values = tuple((need.digest, self.values[need.digest]) for need in command.needs(self.machine))
-        return self(WithValues(command, values, command.idempotency))
-
-    def resolved(self, result):
-        if isinstance(result, Item) and result.reference is not None:
-            return replace(result, value=self.values[result.reference.digest], reference=None)
-        if isinstance(result, Result):
-            return type(result)(*map(self.resolved, msgspec.structs.astuple(result)))
-        return tuple(map(self.resolved, result)) if isinstance(result, tuple | Items) else result
-
-    def moves(self, *keys):
-        moves, size = [], 0
-        for item in filter(None, map(self.resolved, map(self.machine.get, keys))):
-            self.values[digest(item.value)] = item.value
-            moves.append(Move(item.key, item.mod_revision, size, len(item.value), digest(item.value)))
-            size += len(item.value)
-        return MoveValues(self(ReserveObject(size, 1000)).object, size, tuple(moves))
-
-    def cold(self, *keys):
-        """Writes the keys, moves their values into one pack, and returns the pack's number."""
-        for key in keys:
-            self(Put(key, VALUE))
-        self(TrimHistory(self.machine.revision))
-        command = self.moves(*keys)
-        assert self(command) == ObjectsChanged(len(keys))
-        return command.object
-
-    def upload(self, key, size=1 << 30, **options):
-        number = self(ReserveObject(size, 1000)).object
-        return PutReference.of_put(Put(key, b"", **options), Reference(number, 0, size, digest(b"large")))
-
-    def reload(self):
-        for layout in Layout:
-            self.machine = reloaded(self.machine, layout)
-
-    def state(self, number):
-        record = self.machine.objects.get(number)
-        return record and record.state
 
 
 @pytest.fixture

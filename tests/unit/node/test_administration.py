@@ -22,8 +22,8 @@ from raftkv.raft.health.assessment import Condition
 from raftkv.raft.membership import Demote, Promote, Remove, Substitute
 from raftkv.raft.status import Divergence
 from tests.unit.client.virtual import virtual_runner
-from tests.unit.raft.health.test_fitness import NO_ROOM, Cluster, afflict
-from tests.unit.raft.test_engine import Node
+from tests.unit.raft.bench import Node
+from tests.unit.raft.health.bench import NO_ROOM, Cluster, afflict
 
 TIMEOUT_S = 1.0
 

@@ -7,7 +7,7 @@ import pytest
 from raftkv.raft.snapshots.compaction import SnapshotSchedule
 from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot import replay_cost
-from tests.unit.raft.test_engine import Trio
+from tests.unit.raft.bench import Trio
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import pytest
 
 from raftkv.node.staleness import Staleness
 from raftkv.raft.messages import AppendEntries
+from tests.unit.raft.bench import Node, Trio
 from tests.unit.raft.core.test_failover import kill
-from tests.unit.raft.health.test_fitness import Cluster
-from tests.unit.raft.test_engine import Node, Trio
+from tests.unit.raft.health.bench import Cluster
 
 STEP_S = 0.02
 FRESH_S = 0.15  # a heartbeat, and a tick

@@ -59,7 +59,7 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.protocol import PROTOCOL
 from tests.unit.core_bench import Bench, MemoryLog, instance_of, membership_of
-from tests.unit.raft.test_engine import Node, Trio
+from tests.unit.raft.bench import Node, Trio
 
 THREE = membership_of(("n1", "n2", "n3"))
 EMPTY_DISK = "e" * 32

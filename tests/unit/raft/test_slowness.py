@@ -36,7 +36,7 @@ from raftkv.raft.snapshots.retention import DROP_INTERVAL_S, SERVED_S
 from raftkv.snapshot.codec import Manifest
 from tests.support.seeds import sample
 from tests.unit.core_bench import Clock, instance_of
-from tests.unit.raft.test_engine import Node, Trio, leader_with_lagging_follower
+from tests.unit.raft.bench import Node, Trio, leader_with_lagging_follower
 
 
 def tell(node: Node, peer: str, message: Any) -> None:

@@ -12,7 +12,7 @@ from raftkv.service import resources
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from tests.contract.local import LocalConsensus
-from tests.unit.raft.health.test_fitness import NO_ROOM, Cluster, afflict
+from tests.unit.raft.health.bench import NO_ROOM, Cluster, afflict
 
 
 @pytest.mark.parametrize(("taken_by_others", "allows_growth"), [(1 << 30, True), (0, False)])

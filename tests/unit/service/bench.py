@@ -14,7 +14,7 @@ from raftkv.service import kv_service, locks
 from raftkv.service.kv_service import KVService
 from raftkv.system import clock
 from tests.unit.client.virtual import virtual_runner
-from tests.unit.kv.test_stored_objects import digest
+from tests.unit.kv.stored_log import digest
 from tests.unit.service.test_service import make_service
 
 

@@ -21,7 +21,7 @@ from raftkv.tiered.resolver import Resolver, batches, blank
 from raftkv.tiered.status import CacheStatus, ValuesStatus, values_samples, values_status
 from tests.contract.garbage import assert_freed
 from tests.support.waiting import HANG_S, until
-from tests.unit.kv.test_stored_objects import Log
+from tests.unit.kv.stored_log import Log
 
 
 def reference(number, offset=0, length=100):

@@ -30,7 +30,7 @@ from raftkv.kv.tokens import User
 from tests.contract.tokens import make_token
 from tests.support.seeds import sample
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same_state
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 
 
 @pytest.fixture(autouse=True)

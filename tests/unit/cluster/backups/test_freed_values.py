@@ -9,7 +9,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.tiered.copying import copy_values
 from raftkv.tiered.objects import Objects
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 from tests.unit.leader import OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER, publish
 

@@ -34,7 +34,7 @@ from tests.support.seeds import seeds
 from tests.unit.backup_samples import TERM, Source, log_time_ms, same_state
 from tests.unit.cluster.backups.test_checks import member
 from tests.unit.cluster.backups.test_lost_values import copy_of_store
-from tests.unit.cluster.commands.test_cli import node, run, run_against
+from tests.unit.cluster.commands.running import node, run, run_against
 from tests.unit.cluster.commands.test_snapshot_cli import serving
 from tests.unit.fake_node import Reply
 from tests.unit.leader import OLD, Leader

@@ -16,7 +16,7 @@ from raftkv.errors import SnapshotDamaged
 from raftkv.kv.operations import Delete
 from raftkv.node import snapshots as node_snapshots
 from raftkv.snapshot.directory import DirectoryStore
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 from tests.unit.leader import MIRROR, OLD, Leader
 from tests.unit.snapshot_samples import CLUSTER, publish
 

@@ -14,7 +14,7 @@ from raftkv.model import StoreIdentity
 from raftkv.raft.membership import encode_membership
 from tests.unit.backup_samples import TERM, Source
 from tests.unit.cluster.backups.test_branches import Backups
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 from tests.unit.snapshot_samples import MEMBERSHIP
 
 

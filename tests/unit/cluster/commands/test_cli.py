@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
 import logging
@@ -11,14 +10,11 @@ import resource
 import socket
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner, Result
 
 from cluster.certificate_authority import LOCAL_HOSTS, make_all
 from cluster.cli import cli
@@ -26,40 +22,10 @@ from cluster.commands import failures
 from cluster.commands.output import preview
 from raftkv.client import Client
 from raftkv.wire.problems import TABLE
-from tests.unit.fake_node import Drop, FakeNode, Reply, Request, Word, problem, written
+from tests.unit.cluster.commands.running import node, run, run_against, terminal
+from tests.unit.fake_node import Drop, Reply, Word, problem, written
 
-
-@contextmanager
-def node(*script: Word | Callable[[Request], Word]) -> Iterator[FakeNode]:
-    """Runs a fake node on its own event loop, because the CLI under test blocks this thread."""
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    fake = FakeNode(*script)
-    asyncio.run_coroutine_threadsafe(fake.__aenter__(), loop).result()
-    try:
-        yield fake
-    finally:
-        asyncio.run_coroutine_threadsafe(_finish(fake), loop).result()
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
-
-
-async def _finish(fake: FakeNode) -> None:
-    await fake.stop()
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
-        task.cancel()
-    await asyncio.gather(*others, return_exceptions=True)
-
-
-def run(*arguments: str, stdin: bytes | None = None) -> Result:
-    return CliRunner().invoke(cli, arguments, input=stdin, catch_exceptions=False)
-
-
-def run_against(fake: FakeNode, *arguments: str, stdin: bytes | None = None) -> Result:
-    return run(*arguments, "--endpoints", fake.url, "--timeout", "1", stdin=stdin)
+__all__ = ["terminal"]  # a fixture
 
 
 def commands() -> Iterator[tuple[str, ...]]:
@@ -204,13 +170,6 @@ def test_doctor_uses_tls_for_the_local_cluster_if_a_ca_is_set(scheme: str, tmp_p
         monkeypatch.setenv("RAFTKV_CA_FILE", str(tmp_path / "ca.pem"))
     run("doctor")
     assert used[0] == f"{scheme}://127.0.0.1:8400"
-
-
-@pytest.fixture
-def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes stdin and stdout a terminal, for commands that prompt or draw."""
-    monkeypatch.setattr(sys.stdin.__class__, "isatty", lambda _: True, raising=False)
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
 
 
 @pytest.mark.usefixtures("terminal")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.cluster.commands.test_cli import node, run
+from tests.unit.cluster.commands.running import node, run
 from tests.unit.fake_node import Reply, written
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.commands.keys.kv import tree_lines
 from cluster.commands.output import escaped, preview
-from tests.unit.cluster.commands.test_cli import node, run_against, terminal
+from tests.unit.cluster.commands.running import node, run_against, terminal
 from tests.unit.fake_node import Reply, Word, problem, written
 
 __all__ = ["terminal"]

@@ -11,7 +11,7 @@ import pytest
 
 from cluster.cli import cli
 from cluster.commands import guesses
-from tests.unit.cluster.commands.test_cli import run
+from tests.unit.cluster.commands.running import run
 from tests.unit.cluster.commands.test_help import ALL
 
 

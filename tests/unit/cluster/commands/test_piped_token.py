@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from cluster.commands.connection import client_settings, security_options
 from raftkv.client import SyncClient
-from tests.unit.cluster.commands.test_cli import node
+from tests.unit.cluster.commands.running import node
 from tests.unit.fake_node import Reply
 
 

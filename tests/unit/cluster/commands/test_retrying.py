@@ -5,7 +5,7 @@ import json
 import pytest
 
 from cluster.commands import retrying
-from tests.unit.cluster.commands.test_cli import node, run
+from tests.unit.cluster.commands.running import node, run
 from tests.unit.fake_node import Reply, problem
 
 

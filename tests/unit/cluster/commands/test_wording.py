@@ -10,7 +10,7 @@ from raftkv.raft.health.records import MemberRecord
 from raftkv.raft.health.verdict import judge, summary_of
 from raftkv.system.phrases import byte_size, counted, phrase, readable
 from tests.documentation.examples import output_matches
-from tests.unit.cluster.commands.test_cli import node, run, run_against
+from tests.unit.cluster.commands.running import node, run, run_against
 from tests.unit.fake_node import Reply, problem
 
 

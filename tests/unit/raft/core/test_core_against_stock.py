@@ -39,7 +39,7 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from tests.unit.core_bench import Bench, MemoryLog, StockNode
-from tests.unit.raft.test_engine import Trio
+from tests.unit.raft.bench import Trio
 
 X, Y, Z = b"\x00x", b"\x00y", b"\x00z"
 

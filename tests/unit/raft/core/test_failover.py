@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.errors import NoLeader
 from raftkv.raft.core.election_timer import Timing
+from tests.unit.raft.bench import Node, Trio, applied
 from tests.unit.raft.requests.test_forwarding import Cluster
-from tests.unit.raft.test_engine import Node, Trio, applied
 
 
 class Five(Trio):

@@ -16,6 +16,7 @@ from raftkv.raft.core.election import Election
 from raftkv.raft.core.replication import Replication
 from raftkv.raft.engine import Engine
 from tests.unit.raft import test_engine, test_membership
+from tests.unit.raft.bench import Trio
 from tests.unit.raft.core import test_core_against_stock as against_stock
 
 
@@ -81,7 +82,7 @@ FIXES = {(guards, name): removal for name, removal in GUARDS.items()} | OTHER_FI
 def run(test, directory: Path) -> None:
     directory.mkdir()
     with pytest.MonkeyPatch.context() as monkeypatch:
-        fixtures = SimpleNamespace(monkeypatch=monkeypatch, tmp_path=directory, trio=test_engine.Trio())
+        fixtures = SimpleNamespace(monkeypatch=monkeypatch, tmp_path=directory, trio=Trio())
         test(*(getattr(fixtures, name) for name in inspect.signature(test).parameters))
 
 

@@ -13,7 +13,7 @@ from pysyncobj.dns_resolver import globalDnsResolver
 
 from raftkv.raft.messages import AppendEntries, RequestVote, VoteReply
 from tests.sim.mutants import Edit, Mutant, planted, read_sources
-from tests.unit.raft.test_engine import Trio
+from tests.unit.raft.bench import Trio
 
 RECEIVE = "_SyncObj__onMessageReceived"
 

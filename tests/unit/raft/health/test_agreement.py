@@ -12,7 +12,7 @@ from raftkv.raft.health.agreement import HASH_INTERVAL_S, Agreement
 from raftkv.raft.messages import Heartbeat, StateHash
 from raftkv.raft.status import Divergence
 from tests.unit.core_bench import Bench, instance_of
-from tests.unit.raft.test_engine import Node, Trio, leader_with_lagging_follower
+from tests.unit.raft.bench import Node, Trio, leader_with_lagging_follower
 
 
 def write(trio: Trio, leader: Node, count: int = 3) -> None:

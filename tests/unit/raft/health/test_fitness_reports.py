@@ -11,7 +11,7 @@ from raftkv.raft.health.assessment import SLOW_SYNCS_S_MAX, STORE_SILENCE_S_MAX,
 from raftkv.raft.health.monitor import ASSESS_S
 from raftkv.raft.health.records import Alarm
 from raftkv.raft.messages import HealthReport, SnapshotOffer
-from tests.unit.raft.health.test_fitness import NO_ROOM, Cluster, afflict
+from tests.unit.raft.health.bench import NO_ROOM, Cluster, afflict
 from tests.unit.raft.snapshots.test_compaction import Solo
 
 

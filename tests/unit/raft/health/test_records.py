@@ -14,9 +14,9 @@ from raftkv.raft.health.assessment import Condition
 from raftkv.raft.health.records import MemberRecord, quorum_of, voter_with_least_memory
 from raftkv.raft.journal_syncs import SYNC_S_MAX
 from raftkv.raft.membership import Remove, check_quorum, check_successor
+from tests.unit.raft.bench import Node
 from tests.unit.raft.core.test_failover import kill
-from tests.unit.raft.health.test_fitness import Cluster, afflict
-from tests.unit.raft.test_engine import Node
+from tests.unit.raft.health.bench import Cluster, afflict
 
 DOWN = {"responds": False}
 STALLED = {"stalled": "the disk is full"}

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.raft.core.election_timer import Timing
 from raftkv.raft.messages import Heartbeat, RequestVote
-from tests.unit.raft.test_engine import Node, Trio
+from tests.unit.raft.bench import Node, Trio
 
 LEASES = Timing(read_lease=True)
 

@@ -26,7 +26,7 @@ from raftkv.raft.snapshots.retention import (
 from raftkv.snapshot.replay_cost import BUSY_LOADS_MAX, IdleDetector
 from raftkv.snapshot.store import HistoryDisagrees, SnapshotWriter
 from tests.support.hooks import set_hooks
-from tests.unit.raft.test_engine import Trio
+from tests.unit.raft.bench import Trio
 
 
 class Solo(Trio):

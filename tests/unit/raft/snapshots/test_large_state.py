@@ -23,7 +23,7 @@ from raftkv.raft.snapshots.retention import CompactionLimits
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.disk import Crash, MemoryDisk
 from tests.unit.core_bench import membership_of
-from tests.unit.raft.test_engine import Node, Trio
+from tests.unit.raft.bench import Node, Trio
 
 VALUE = b"v" * 1000
 LIMITS = CompactionLimits(log_bytes_max=10_000, backlog_bytes_max=10_000)

@@ -28,7 +28,7 @@ from raftkv.snapshot.codec import Manifest, encode_manifest
 from raftkv.snapshot.directory import DirectoryReceiver
 from tests.support.hooks import set_hooks
 from tests.unit.core_bench import Bench
-from tests.unit.raft.test_engine import Node, SharedStore, Trio
+from tests.unit.raft.bench import Node, SharedStore, Trio
 
 SMALL_OR_LARGE = pytest.mark.parametrize("discard_first_bytes", [1 << 30, 0], ids=["small", "large"])
 
