@@ -12,8 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Final, Self
 
+from cluster.backups.verification import Coverage, Verified
 from raftkv.backup.layout.snapshots import read_object_table
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Target
@@ -95,9 +96,9 @@ def needs_replay(timeline: Timeline, manifest: Manifest) -> bool:
     return True
 
 
-def verify_latest(check: Check, timeline: Timeline) -> dict[str, Any]:
-    """Describes the latest state, or raises the error that would stop its restore. `id` and `bytes` are those
-    of the snapshot that the restore starts from. Raises CannotReplay if a snapshot has to do."""
+def verify_latest(check: Check, timeline: Timeline) -> Verified:
+    """Describes the latest state, or raises the error that would stop its restore. Raises CannotReplay if a
+    snapshot has to do."""
     try:
         return _verify_state(check, timeline.cluster)
     except CannotReplay:
@@ -105,18 +106,19 @@ def verify_latest(check: Check, timeline: Timeline) -> dict[str, Any]:
             raise
     if damage := check.log_after(timeline.cluster, BOOTSTRAP_INDEX):
         raise SnapshotDamaged(damage)
-    return {
-        "id": None,
-        "index": timeline.last_index,
-        "revision": timeline.last_revision,
-        "keys": None,
-        "bytes": 0,
-        "log_entries": timeline.last_index - BOOTSTRAP_INDEX,
-        "partial": True,
-    }
+    return Verified(
+        coverage=Coverage.PARTIAL,
+        snapshot=None,
+        snapshot_bytes=0,
+        index=timeline.last_index,
+        revision=timeline.last_revision,
+        time=None,
+        keys=None,
+        log_entries=timeline.last_index - BOOTSTRAP_INDEX,
+    )
 
 
-def _verify_state(check: Check, cluster: str) -> dict[str, Any]:
+def _verify_state(check: Check, cluster: str) -> Verified:
     recovered = within_free_memory(check).state(Target(cluster=cluster))
     machine, snapshot = recovered.machine, recovered.snapshot
     damaged = {each.snapshot for each in check.store.catalogue(cluster).snapshots if each.damage}
@@ -125,16 +127,17 @@ def _verify_state(check: Check, cluster: str) -> dict[str, Any]:
     if problem := replace(check, threads=value_threads()).problem_with_values(cluster, machine):
         raise SnapshotDamaged(problem)
     time_ms = recovered.time_ms or (0 if snapshot is None else snapshot.time_ms)
-    return {
-        "id": None if snapshot is None else snapshot.id,
-        "index": machine.applied_index,
-        "revision": machine.revision,
-        "time": text_of(time_ms) if time_ms else None,
-        "keys": machine.keys,
-        "bytes": 0 if snapshot is None else snapshot.bytes,
-        "log_entries": recovered.entries,
-        "bypassed_damage": list(recovered.damage),
-    }
+    return Verified(
+        coverage=Coverage.FULL,
+        snapshot=None if snapshot is None else snapshot.id,
+        snapshot_bytes=0 if snapshot is None else snapshot.bytes,
+        index=machine.applied_index,
+        revision=machine.revision,
+        time=text_of(time_ms) if time_ms else None,
+        keys=machine.keys,
+        log_entries=recovered.entries,
+        bypassed_damage=tuple(recovered.damage),
+    )
 
 
 class ScratchSnapshot:
