@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from cluster.formats import other_stores
-from cluster.formats.records import Damaged, FormatError, Record, Truncated, Unverified, Warn, decode_base64
+from cluster.formats.records import Damaged, FormatError, NoChecksum, Record, Truncated, Warn, decode_base64
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 from raftkv.system.phrases import counted, phrase
 
@@ -122,7 +122,7 @@ class Parser:
             self._warn(Truncated(f"{problem}; if that is intended, append the line {_UNCHECKED_END}"))
         elif self._expects_end_line:
             self._warn(
-                Unverified("the export was made without --with-end or is truncated, so it can't be verified")
+                NoChecksum("the export was made without --with-end or is truncated, so it can't be verified")
             )
 
     def _own_record(self, document: dict[str, Any], location: str) -> Record:

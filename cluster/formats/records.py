@@ -42,7 +42,7 @@ class IncompleteInput(str):
     __slots__ = ()
 
 
-class Unverified(str):
+class NoChecksum(str):
     """A warning that the input has no checksum. Exports have none by default, so it is shown only with
     `--strict`, or with `--prune`, which deletes the keys that a truncated file lacks."""
 

@@ -24,7 +24,7 @@ from cluster.commands.backups.store_options import (
 from cluster.commands.confirmation import is_unattended, yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.failures import exit_on_error
-from cluster.commands.keys.reverting import Revert, current_items, revert_options
+from cluster.commands.keys.reverting import BulkChange, current_items, revert_options
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.writing import is_large
 from cluster.commands.output import output_option
@@ -56,7 +56,7 @@ Exits with code 4 if any keys were skipped because of concurrent writes."""
 @yes_option
 @output_option
 @connection_options
-def revert(request: Revert, url: str, target: Target) -> None:
+def revert(request: BulkChange, url: str, target: Target) -> None:
     """Revert keys in a running cluster to a restore point.
 
     On a terminal, the command prompts for confirmation. Otherwise it writes immediately, so preview the
@@ -90,7 +90,7 @@ def revert(request: Revert, url: str, target: Target) -> None:
         request.run_plan(plan, backup)
 
 
-def _checks_values(request: Revert, source: Objects) -> bool:
+def _checks_values(request: BulkChange, source: Objects) -> bool:
     """Reading all large values would delay an urgent undo, and the cluster's own backup store can't restore a
     lost one. From there, they are read only to report a known loss, or that of a named key."""
     if request.only_missing:
@@ -102,7 +102,7 @@ def _checks_values(request: Revert, source: Objects) -> bool:
     return not is_own_store or request.keys.key is not None or "values_lost" in alarms
 
 
-async def _find_lost_values(request: Revert, backup: Backup) -> list[Difference]:
+async def _find_lost_values(request: BulkChange, backup: Backup) -> list[Difference]:
     """A comparison sees only the checksum of a large value, which still matches after the value is lost."""
     lost = []
     large = filter(is_large, backup.items(request.keys.start, request.keys.end))
@@ -136,12 +136,12 @@ async def _is_lost(client: Client, key: Key) -> bool:
     return False
 
 
-def _live_cluster(request: Revert) -> str:
+def _live_cluster(request: BulkChange) -> str:
     with exit_on_error(), request.client() as client:
         return str(client.status()["cluster_id"])
 
 
-def _running_copy(request: Revert, url: str) -> str:
+def _running_copy(request: BulkChange, url: str) -> str:
     """Returns the running cluster's id if it was restored as a copy of another one, as for staging, or else
     "". By default, the original's backups would be read, and mistaken for the history of the copy."""
     with opened_store(url) as store:

@@ -18,7 +18,7 @@ from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.keys.import_checks import ImportOptions
 from cluster.commands.keys.import_file import FileImport
 from cluster.commands.keys.import_prune import import_and_prune
-from cluster.commands.keys.reverting import Revert
+from cluster.commands.keys.reverting import BulkChange
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import suggesting_undo
 from cluster.commands.output import output_option
@@ -200,7 +200,7 @@ def _import_file(file: str, args: _Arguments) -> None:
         reports_drift=args.exit_code,
         deletes_max=args.max_deletes,
     )
-    request = Revert(
+    request = BulkChange(
         [Keys(prefix=options.prefix)],
         only_missing=False,
         dry_run=args.dry_run,

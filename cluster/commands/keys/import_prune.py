@@ -27,7 +27,7 @@ from cluster.commands.exit_codes import EXIT_OTHER, EXIT_PRECONDITION, EXIT_USAG
 from cluster.commands.failures import exit_on_error
 from cluster.commands.keys.import_checks import ImportOptions, InputChecks
 from cluster.commands.keys.import_dry_run import Change, DryRun, content_of
-from cluster.commands.keys.reverting import Revert, current_items, print_skipped
+from cluster.commands.keys.reverting import BulkChange, current_items, print_skipped
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import Outcome, check_capacity, is_valid, read_limits, write_plan
@@ -53,7 +53,7 @@ _OBJECT_KEY = re.compile(rb"/log/0[0-9]{11}\Z|/checkpoints/[0-9]{12}/[0-9]+-of-[
 def import_and_prune(
     name: str,
     read: Callable[[Warn], Source],
-    request: Revert,
+    request: BulkChange,
     options: ImportOptions,
     undo: UndoReport,
 ) -> int:
@@ -97,7 +97,7 @@ class _Prune:
 
     def __init__(
         self,
-        request: Revert,
+        request: BulkChange,
         options: ImportOptions,
         batches: Iterable[Iterable[Record]],
         checks: InputChecks,

@@ -26,7 +26,7 @@ from cluster.commands.connection import connection_options
 from cluster.commands.exit_codes import EXIT_NOT_FOUND
 from cluster.commands.failures import exit_on_error
 from cluster.commands.keys.revert_advice import advice, rest_of_revision
-from cluster.commands.keys.reverting import Revert, revert_options
+from cluster.commands.keys.reverting import BulkChange, revert_options
 from cluster.commands.keys.selection import Keys, readable_parts, selection_arguments
 from cluster.commands.keys.undo import plan_undo
 from cluster.commands.keys.undo_command import Moves, Revisions, backup_advice, revert_command
@@ -85,7 +85,9 @@ writes."""
 @yes_option
 @output_option
 @connection_options
-def revert(request: Revert, revision: int | None, undo: Revisions | None, moves: Moves, force: bool) -> None:
+def revert(
+    request: BulkChange, revision: int | None, undo: Revisions | None, moves: Moves, force: bool
+) -> None:
     """Revert keys to an earlier revision to undo a deletion or other changes.
 
     --undo reverses specific revisions, and skips keys that have been written since. `cp`, `mv`,
@@ -116,7 +118,7 @@ def revert(request: Revert, revision: int | None, undo: Revisions | None, moves:
             raise click.UsageError(f"pass --to-revision or --undo. {text}")
 
 
-def _undo(request: Revert, revisions: Revisions, moves: Moves, history: _History, *, force: bool) -> None:
+def _undo(request: BulkChange, revisions: Revisions, moves: Moves, history: _History, *, force: bool) -> None:
     selections, only_missing = request.selections, request.only_missing
     try:
         planning = plan_undo(
@@ -141,7 +143,7 @@ def _undo(request: Revert, revisions: Revisions, moves: Moves, history: _History
         )
 
 
-async def _warn_if_partial(request: Revert, readable: list[Keys], revision: int) -> None:
+async def _warn_if_partial(request: BulkChange, readable: list[Keys], revision: int) -> None:
     async with request.connect() as client:
         others = await rest_of_revision(client, request.selections, readable, revision)
     if others:
@@ -149,7 +151,7 @@ async def _warn_if_partial(request: Revert, readable: list[Keys], revision: int)
         warn(f"this undoes a part of revision {revision}. If it was a move, {advice}")
 
 
-def _revert_to(request: Revert, revision: int, history: _History) -> None:
+def _revert_to(request: BulkChange, revision: int, history: _History) -> None:
     try:
         if not history.load(request.keys):
             click.echo(f"raftkv: {_nothing_at(request.keys, revision)}", err=True)
@@ -165,7 +167,7 @@ def _exit_compacted(revision: int, alternative: str) -> None:
     sys.exit(EXIT_NOT_FOUND)
 
 
-def _flags(request: Revert) -> list[str]:
+def _flags(request: BulkChange) -> list[str]:
     return ["--only-missing"] * request.only_missing + ["--dry-run"] * request.dry_run
 
 

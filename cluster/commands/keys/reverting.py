@@ -43,8 +43,8 @@ class Source(Values, Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Revert:
-    """A revert as the user has requested it."""
+class BulkChange:
+    """A revert or a sync, as the user has requested it."""
 
     selections: Sequence[Keys]
     only_missing: bool
@@ -108,7 +108,7 @@ class Revert:
 
 
 def revert_options(command: Callable[..., None], *, has_undo: bool = False) -> Callable[..., None]:
-    """Adds the options that select what to revert, and passes a `Revert` as `request`. The command
+    """Adds the options that select what to revert, and passes a `BulkChange` as `request`. The command
     must also have `yes_option`, `output_option` and `connection_options`. If it has
     an `undo` option, that allows several keys and prefixes."""
 
@@ -135,7 +135,7 @@ def revert_options(command: Callable[..., None], *, has_undo: bool = False) -> C
         selections = [*map(Keys, names), *(Keys(prefix=each) for each in prefix)] or [Keys()]
         if any(keys.is_everything != everything for keys in selections):
             raise click.UsageError("specify one of KEY, --prefix and --all")
-        request = Revert(selections, *(options.pop(each.name) for each in fields(Revert)[1:]))
+        request = BulkChange(selections, *(options.pop(each.name) for each in fields(BulkChange)[1:]))
         command(request=request, **options)
 
     return run
