@@ -21,9 +21,9 @@ from cluster.backups.progress import ProgressBar
 from cluster.backups.values import with_value
 from cluster.commands import wording
 from cluster.commands.arguments import Number
+from cluster.commands.backups.cluster_store import StoreOptions, cluster_store_option, locate_store
 from cluster.commands.backups.store_options import (
     cluster_option,
-    cluster_store_option,
     is_newest,
     opened_store,
     parse_restore_point,
@@ -79,11 +79,13 @@ Examples:
 )
 @cluster_store_option
 @target_options
-def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
+def export(keys: Keys, path: Path | None, store_options: StoreOptions, target: Target) -> None:
     """Export keys from a restore point as NDJSON, for use with `raftkv kv import`.
 
     The cluster does not need to be running. If you specify neither KEY nor --prefix, all keys are exported.
     """
+    location = locate_store(store_options)
+    url, target = location.url, location.complete(target)
     with past_state(url, target) as (recovered, objects):
         if keys.key is not None and recovered.machine.get(keys.start) is None:
             click.echo(
@@ -121,11 +123,14 @@ Examples:
 @partial(cluster_store_option, flags=("--store",))
 @cluster_option
 @output_option
-def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output: str) -> None:
+def diff(
+    keys: Keys, begin: Target, end: Target, store_options: StoreOptions, cluster: str, output: str
+) -> None:
     """Show the keys that were created, changed or deleted between two restore points.
 
     Keys that have the same value at both points are omitted. With -o json, prints one key per line.
     """
+    url, running_cluster = locate_store(store_options)
 
     def read(history: History) -> Iterator[Difference]:
         _report_backup_age(history, end, bar.report)
@@ -139,7 +144,7 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
     with opened_store(url) as store:
         try:
             with _bar() as bar:
-                changed = read_history(store, cluster, read, bar.report, bar.show)
+                changed = read_history(store, cluster or running_cluster, read, bar.report, bar.show)
         except NotRestorable as error:
             # The error suggests an option of a restore, which this command spells differently.
             click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
@@ -189,11 +194,15 @@ Examples:
 @cluster_store_option
 @target_options
 @output_option
-def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, output: str) -> None:
+def changes(
+    keys: Keys, deletes: bool, count: int, store_options: StoreOptions, target: Target, output: str
+) -> None:
     """Search the backups for recent changes to keys, and print a command to revert them.
 
     To search backward from an earlier point, use --to-time, --to-revision or --to-index.
     """
+    location = locate_store(store_options)
+    url, target = location.url, location.complete(target)
 
     def read(history: History) -> _Found:
         _report_backup_age(history, target, bar.report)

@@ -14,13 +14,9 @@ import click
 
 from cluster.backups.comparison import Difference, RevertPlan, items_of, same_content
 from cluster.backups.values import with_value
+from cluster.commands.backups.cluster_store import StoreOptions, cluster_store_option, locate_store
 from cluster.commands.backups.past import past_state
-from cluster.commands.backups.store_options import (
-    cluster_store_option,
-    is_newest,
-    opened_store,
-    target_options,
-)
+from cluster.commands.backups.store_options import is_newest, opened_store, target_options
 from cluster.commands.confirmation import is_unattended, yes_option
 from cluster.commands.connection import connection_options
 from cluster.commands.failures import exit_on_error
@@ -56,7 +52,7 @@ Exits with code 4 if any keys were skipped because of concurrent writes."""
 @yes_option
 @output_option
 @connection_options
-def revert(request: BulkChange, url: str, target: Target) -> None:
+def revert(request: BulkChange, store_options: StoreOptions, target: Target) -> None:
     """Revert keys in a running cluster to a restore point.
 
     On a terminal, the command prompts for confirmation. Otherwise it writes immediately, so preview the
@@ -69,6 +65,8 @@ def revert(request: BulkChange, url: str, target: Target) -> None:
     With --from another copy of the backup, such as a download, lost large values are restored too. To find
     them, all selected large values are read from the cluster.
     """
+    location = locate_store(store_options)
+    url, target = location.url, location.complete(target)
     if is_newest(target):
         raise click.UsageError(
             "specify a restore point: --to-time, --to-revision, --to-index or --id. See `raftkv backup "

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import wraps
@@ -19,13 +19,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from click.core import ParameterSource
 
-from cluster.backups.freshness import NODE_S
 from cluster.backups.locations import local_path, store_url
 from cluster.backups.restore import open_store
 from cluster.commands.arguments import Number
-from cluster.commands.connection import client_settings, connection_options
 from cluster.commands.exit_codes import (
     EXIT_NOT_FOUND,
     EXIT_OTHER,
@@ -33,14 +30,10 @@ from cluster.commands.exit_codes import (
     EXIT_UNAVAILABLE,
     EXIT_USAGE,
 )
-from cluster.commands.failures import exit_on_error
-from cluster.commands.wording import warn
-from cluster.local.backup_settings import local_store_variables
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import NotRestorable
 from raftkv.backup.restore.recovery import LATEST, Target, choose_cluster
-from raftkv.client import ClientError, SyncClient
 from raftkv.config.secrets import read_backup_keys
 from raftkv.encryption import DiskKeys
 from raftkv.errors import (
@@ -50,7 +43,6 @@ from raftkv.errors import (
     RaftkvError,
     SnapshotMissing,
     StoreUnavailable,
-    without_credentials,
 )
 from raftkv.snapshot.codec import cluster_of
 
@@ -96,96 +88,6 @@ def store_option(
         help="Backup store: a directory, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE."
         + ("" if required else " [default: the store used by the running cluster]"),
     )(backup_key_option(command))
-
-
-def cluster_store_option(
-    command: Callable[..., None], flags: Sequence[str] = ("--from", "--store"), *, connects: bool = False
-) -> Callable[..., None]:
-    """Like `store_option`, but the store defaults to that of the running cluster. So does the cluster ID, if
-    `--cluster` is declared below this decorator. This also adds `connection_options`. Pass `connects=True`
-    for a command that declares those options itself."""
-
-    @wraps(command)
-    def run(
-        *args: Any, url: str | None, endpoints: tuple[str, ...], timeout_s: float, **options: Any
-    ) -> None:
-        source_of, running = click.get_current_context().get_parameter_source, ""
-        if not url:
-            with exit_on_error(), SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
-                try:
-                    node = client.status()
-                except ClientError:
-                    click.echo(
-                        f"raftkv: without a running cluster, specify the backup store with {flags[0]}",
-                        err=True,
-                    )
-                    raise
-            url, running = store_of(node, flags[0]), node["cluster_id"]
-        elif (
-            source_of("url") is ParameterSource.ENVIRONMENT
-            and source_of("endpoints") is not ParameterSource.DEFAULT
-        ):
-            running = _running_cluster_in(url, endpoints, min(timeout_s, NODE_S))
-        if options.get("cluster") == "":
-            options["cluster"] = cluster_of(options.get("snapshot", "")) or running
-        if connects:
-            options |= {"endpoints": endpoints, "timeout_s": timeout_s}
-        command(*args, url=url, **options)
-
-    return store_option(run if connects else connection_options(run), flags, required=False)
-
-
-def _running_cluster_in(url: str, endpoints: tuple[str, ...], timeout_s: float) -> str:
-    """Returns the id of the cluster at `endpoints` if it responds and has backups at `url`, or else "".
-
-    In a pod, RAFTKV_SNAPSHOTS names the cluster's own store. In a shell, it may be left from other work.
-    """
-    try:
-        with SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
-            node = client.status()
-    except (ClientError, click.UsageError):  # The store is most needed when the cluster is gone.
-        return ""
-    with opened_store(url) as store:
-        is_there = node["cluster_id"] in store.clusters()
-    if not is_there or (node.get("archive") or {}).get("store") != store.url:
-        warn(
-            f"reading {store.url} because RAFTKV_SNAPSHOTS is set, but the cluster at "
-            f"{without_credentials(endpoints[0])} may back up elsewhere. To use that cluster's backup "
-            "store, unset the variable"
-        )
-    return str(node["cluster_id"]) if is_there else ""
-
-
-def store_of(node: Mapping[str, Any], flag: str = "--from") -> str:
-    """Returns the URL of the store that a node's status names. Exits unless this machine can open it."""
-    if not node.get("archive"):
-        raise click.UsageError(
-            f"{node['name']} has no backup store: start the nodes with --snapshots URL, or specify {flag} URL"
-        )
-    url: str = node["archive"]["store"]
-    click.echo(f"raftkv: the cluster sends its backups to {url}", err=True)
-    adopt_store_variables(node)
-    with opened_store(url) as store:
-        # On this machine, the same path or pool may lead to the store of another cluster.
-        has_backed_up = node["archive"].get("id") or (node.get("log_archive") or {}).get("index")
-        if store.is_new() or (
-            has_backed_up and (held := store.clusters()) and node["cluster_id"] not in held
-        ):
-            raise StoreUnavailable(
-                f"this machine can't see the cluster's store {store.url}. Run this command on a member, or "
-                "mount the store here. To list snapshots through the cluster, use `raftkv snapshot list`",
-                reason="no_store",
-            )
-    return url
-
-
-def adopt_store_variables(node: Mapping[str, Any]) -> None:
-    """If `raftkv up` runs this node, sets the variables with which it opens its backup store."""
-    url = node["archive"]["store"]
-    for member in node.get("peers", ()):
-        if member["name"] == node["name"] and "client_url" in member:
-            for name, value in local_store_variables(member["client_url"], url).items():
-                os.environ.setdefault(name, value)
 
 
 def _remember_key_file(ctx: click.Context, option: click.Parameter, value: Path | None) -> None:

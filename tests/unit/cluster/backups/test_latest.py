@@ -14,7 +14,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from cluster.backups import latest, restore
-from cluster.commands.backups import store_options
+from cluster.commands.backups import cluster_store, store_options
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout import stored_log
@@ -256,7 +256,7 @@ def test_an_outdated_copy_is_not_verified_in_place_of_the_store(source: Source, 
 
 def test_a_local_clusters_store_is_opened_with_its_saved_variables(source: Source, monkeypatch) -> None:
     monkeypatch.setattr(os, "environ", {"HOME": os.environ["HOME"]})
-    monkeypatch.setattr(store_options, "local_store_variables", lambda *_: {"RAFTKV_CEPH_USER": "saved"})
+    monkeypatch.setattr(cluster_store, "local_store_variables", lambda *_: {"RAFTKV_CEPH_USER": "saved"})
     buckets = {"saved": source.store.bucket, None: MemoryBucket()}
     monkeypatch.setattr(restore, "open_bucket", lambda _, env, *__: buckets[env.get("RAFTKV_CEPH_USER")])
     status = {"archive": {"store": source.store.url}, "peers": [{"name": "n1", "client_url": "http://n1"}]}
