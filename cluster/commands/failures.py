@@ -36,7 +36,8 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
-from raftkv.client.responses import DEADLINE_DETAIL
+from raftkv.client.releases import reports_lost_quorum
+from raftkv.client.responses import NO_RESPONSE, causes_of
 
 _EXIT_CODES: dict[type[ClientError], int] = {
     BadRequest: EXIT_USAGE,
@@ -50,9 +51,8 @@ _EXIT_CODES: dict[type[ClientError], int] = {
     Compacted: EXIT_NOT_FOUND,
 }
 
-# These causes have no error code of their own, so they are recognized by a substring of the message. The
-# first match wins.
-_ADVICE_BY_TEXT = (
+# The errors of OpenSSL and aiohttp, which a failed request quotes. The first match wins.
+_ADVICE_BY_LIBRARY_ERROR = (
     (
         "certificate has expired",
         "give the node a new certificate (--tls-cert and --tls-key): the files are reloaded automatically",
@@ -71,14 +71,15 @@ _ADVICE_BY_TEXT = (
         "if the nodes use TLS, specify https:// addresses and --ca-file. Also check that this is the API "
         "port",
     ),
-    (DEADLINE_DETAIL, "increase --timeout to wait longer; the operation may still be running"),
-    (
-        "NO QUORUM",
-        "start or reconnect the unreachable members; if their disks are lost, see raftkv cluster recover "
-        "--help",
-    ),
 )
-_ADVICE_BY_CODE = {
+_NO_QUORUM = "no_quorum"
+# A cause is an error's code, or the `cause` that narrows it down. The first match wins.
+_ADVICE_BY_CAUSE = {
+    NO_RESPONSE: "increase --timeout to wait longer; the operation may still be running",
+    _NO_QUORUM: (
+        "start or reconnect the unreachable members; if their disks are lost, see raftkv cluster recover "
+        "--help"
+    ),
     "unauthenticated": "specify a valid token file with --token-file or RAFTKV_TOKEN_FILE",
     "http_401": "if a proxy needs a password, use --endpoints http(s)://USER:PASSWORD@HOST:PORT",
     "unreachable": (
@@ -167,14 +168,16 @@ def fail(error: ClientError) -> NoReturn:
     elif isinstance(error, LockHeld) and (holder := error.problem.fields.get("holder")):
         hint(f"it is held by {preview(str(holder).encode())}. `raftkv locks` also shows the waiters")
     else:
-        advise(str(error), [error.problem.code])
+        advise(str(error), causes_of(error.problem))
     sys.exit(exit_code_of(error))
 
 
-def advise(reason: str, codes: Collection[str] = ()) -> None:
-    """Prints advice on stderr if the failure has a known cause. `codes` are the error codes in `reason`."""
-    matches = [advice for symptom, advice in _ADVICE_BY_TEXT if symptom in reason]
-    matches += [advice for code, advice in _ADVICE_BY_CODE.items() if code in codes]
+def advise(reason: str, causes: Collection[str] = ()) -> None:
+    """Prints advice on stderr, if there is any for the failures that `reason` describes."""
+    if reports_lost_quorum(reason):
+        causes = (*causes, _NO_QUORUM)
+    matches = [advice for error, advice in _ADVICE_BY_LIBRARY_ERROR if error in reason]
+    matches += [advice for cause, advice in _ADVICE_BY_CAUSE.items() if cause in causes]
     if matches:
         click.echo(f"raftkv: {matches[0]}", err=True)
 

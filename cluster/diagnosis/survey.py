@@ -16,6 +16,7 @@ from typing import Any
 from cluster.diagnosis.readings import Readings
 from raftkv.client import Client, ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
+from raftkv.client.responses import causes_of
 from raftkv.client.transport.requests import requests_of
 from raftkv.errors import without_credentials
 
@@ -39,7 +40,7 @@ class Node:
     earlier: Readings | None = None  # its metrics from a survey a few seconds before, if there was one
     is_in_other_cluster: bool = False  # It belongs to another cluster than the one that the survey is about.
     is_internal: bool = False  # Its `error` only shows that this machine is outside of the cluster's network.
-    error_code: str = ""
+    error_causes: tuple[str, ...] = ()
     endpoint: str = field(default="", repr=False)  # `url` with its credentials, for requests
 
     def __post_init__(self) -> None:
@@ -174,7 +175,7 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
             text = await client.metrics(node.endpoint, timeout_s=timeout_s)
             node.readings = Readings(text, time.monotonic())
     except ClientError as error:
-        node.error, node.error_code = str(error), error.problem.code
+        node.error, node.error_causes = str(error), causes_of(error.problem)
         node.access_denied = error.problem.code in ("unauthenticated", "forbidden")
         return node
     if ready:

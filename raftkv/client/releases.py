@@ -59,6 +59,12 @@ def awaits_upgrade(detail: str) -> bool:
     return detail.endswith("upgrade all members first")
 
 
+def reports_lost_quorum(detail: str) -> bool:
+    """Whether a node has found a majority of the voters silent. Every release sends the same code for that as
+    for an election, so this marker is part of the protocol."""
+    return "NO QUORUM" in detail
+
+
 def lacks_queues(detail: str) -> bool:
     """Whether a node is too old for `/v1/queues`. In that case newer members of its cluster reject the
     request too, so no attempt can have been applied."""

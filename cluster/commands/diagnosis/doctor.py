@@ -121,7 +121,10 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
         if reachable := [node.endpoint for node in nodes if node.responded]:
             yield from asyncio.run(_check_quotas(reachable))
         elif sys.stderr.isatty():
-            advise("\n".join(node.error for node in nodes), [node.error_code for node in nodes])
+            advise(
+                "\n".join(node.error for node in nodes),
+                [each for node in nodes for each in node.error_causes],
+            )
 
 
 async def _check_quotas(urls: list[str]) -> list[Check]:

@@ -92,7 +92,7 @@ def _advise(health: ClusterHealth, nodes: Sequence[Node]) -> None:
         cause = "the members' advertised URLs are not reachable from this machine"
         click.echo(f"note: {cause}, so the health of {internal} is as the cluster reports it", err=True)
     if not health.voters:  # no node responded
-        advise("\n".join(health.problems), [node.error_code for node in nodes])
+        advise("\n".join(health.problems), [each for node in nodes for each in node.error_causes])
 
 
 @click.command(

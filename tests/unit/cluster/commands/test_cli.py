@@ -112,7 +112,6 @@ def test_not_found_exits_3(code: str) -> None:
         ("certificate verify failed: certificate has expired", "give the node a new certificate"),
         ("certificate verify failed: IP address mismatch, certificate is not valid for '::1'", "use a name"),
         ("wrong version number", "http://"),
-        ("no response before the deadline", "--timeout"),  # perhaps for a snapshot, which is taken anyway
     ],
 )
 def test_each_reason_has_its_own_advice(reason: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,7 +6,8 @@ import pytest
 
 from cluster.commands import failures
 from raftkv.client import ClientError
-from raftkv.client.responses import transient
+from raftkv.client.responses import deadline_exceeded, transient
+from raftkv.raft.core.quorum import missing_quorum
 
 
 def test_only_a_retry_is_reported_as_one(monkeypatch, capsys) -> None:
@@ -28,4 +29,25 @@ def test_advice_follows_the_error_code_and_not_a_key_in_the_message(code, advice
     assert advice in capsys.readouterr().err
     with pytest.raises(SystemExit):
         failures.fail(ClientError(transient("forbidden", f"cannot read 'hosts/{code}'")))
+    assert advice not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("error", "lookalike", "advice"),
+    [
+        (deadline_exceeded(), transient("forbidden", f"cannot read '{deadline_exceeded()}'"), "--timeout"),
+        (deadline_exceeded(), transient("deadline", "the client's thread is blocked"), "--timeout"),
+        (
+            ClientError(transient("no_leader", missing_quorum(["n1", "n2"], {"n2": 9}))),
+            transient("no_leader", "an election is in progress"),
+            "cluster recover",
+        ),
+    ],
+)
+def test_advice_follows_the_specific_cause(error, lookalike, advice, capsys) -> None:
+    with pytest.raises(SystemExit):
+        failures.fail(error)
+    assert advice in capsys.readouterr().err
+    with pytest.raises(SystemExit):
+        failures.fail(ClientError(lookalike))
     assert advice not in capsys.readouterr().err
