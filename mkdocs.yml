@@ -44,9 +44,6 @@ validation:
   nav: {omitted_files: warn, not_found: warn, absolute_links: warn}
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 
-# Released alerts, errors and charts link to the pages outside the folders. Except for the runbook, they only forward.
-not_in_nav: /*.md
-
 # Pages go by their own titles, and each section starts with those that most users need.
 # `scripts/docs write` generates docs/README.md from this list.
 nav:

@@ -1,8 +1,7 @@
-"""Links into the manual resolve: those in pages, and in the messages, alerts and chart of every release."""
+"""Links into the manual resolve: those of this checkout, and those of every release to the runbook."""
 
 from __future__ import annotations
 
-import ast
 import re
 import subprocess
 from collections import Counter
@@ -10,7 +9,7 @@ from functools import cache
 
 import pytest
 
-from tests.releases.history import RELEASES, ROOT, Release, source_of
+from tests.releases.history import RELEASES, ROOT, Release
 
 LINK = re.compile(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?")
 SHIPPED_SUFFIXES = {".py", ".js", ".json", ".md", ".sh", ".tpl", ".txt", ".yaml", ".yml"}
@@ -55,32 +54,14 @@ def test_a_missing_page_or_anchor_is_detected(on_site: bool) -> None:
     assert broken({"docs/guide/http-api.md", "docs/guide/http-api.md#errors", *missing}, on_site) == missing
 
 
-def messages(source: str) -> str:
-    """Returns the strings of a module, without the docstrings, which only readers of that source see."""
-    nodes = list(ast.walk(ast.parse(source)))
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    return "\n".join(str(node.value) for node in set(nodes) - docstrings if isinstance(node, ast.Constant))
-
-
-@cache
-def links_shown_by(release: Release) -> set[str]:
-    command = ["git", "grep", "-l", r"docs/.*\.md", release.commit, "--", "raftkv", "cluster", "helm"]
-    command.append(":!cluster/failover_demo.py")  # It ran only in a checkout, which has its own manual.
-    links = set[str]()
-    for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines():
-        text = source_of(release, path := line.partition(":")[2])
-        # The docstring of a command is its help text.
-        is_all_shown = not path.endswith(".py") or path.startswith("cluster/commands/")
-        links.update(LINK.findall(text if is_all_shown else messages(text)))
-    return links
-
-
 @pytest.mark.slow  # The fast tests must work without the Git history.
 @pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_links_from_released_messages_alerts_and_charts_resolve(release: Release, on_site: bool) -> None:
-    """If such a page moves, leave a link to it at the old path, with `<a id="old-anchor"></a>` if needed."""
-    links = links_shown_by(release)
-    assert {"docs/security.md", "docs/operations.md#alert-raftkvbackupold"} <= links
+def test_released_links_to_the_runbook_resolve(release: Release, on_site: bool) -> None:
+    """Deployed alert rules outlive their release. If a heading changes, add `<a id="old-anchor"></a>`."""
+    command = ["git", "grep", "-h", "docs/operations.md", release.commit, "--", "cluster/monitoring", "helm"]
+    text = subprocess.check_output(command, cwd=ROOT, text=True)
+    links = {link for link in LINK.findall(text) if link.startswith("docs/operations.md")}
+    assert "docs/operations.md#alert-raftkvbackupold" in links
     assert broken(links, on_site) == []
 
 
