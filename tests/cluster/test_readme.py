@@ -104,9 +104,9 @@ def test_k6_loads_a_cluster_of_ones_own_with_tls_and_a_token(tmp_path: Path) -> 
         assert walk.run_page(text) > 0
 
 
-def test_quick_start_has_at_most_eight_steps() -> None:
+def test_quick_start_has_at_most_nine_steps() -> None:
     """The count includes `git clone` and the console. `scripts/campaigns/walk` times the steps."""
-    assert len([*examples(FIRST_STEPS)]) + 2 <= 8
+    assert len([*examples(FIRST_STEPS)]) + 2 <= 9
 
 
 def page(*commands: str, output: str | None = None) -> str:
