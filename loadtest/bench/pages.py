@@ -68,14 +68,15 @@ def _headlines(results: Results) -> str:
 
 def _default_build(results: Results) -> str:
     ratios = (
-        results.ratio(cases.against_compiled(case, RATE, cases.INTERPRETED)) for case in cases.HEADLINES
+        results.ratio(cases.against_compiled(case, RATE, cases.INTERPRETED))
+        for case in (cases.PUT, cases.STALE_GET)
     )
     if not (shares := [ratio.median for ratio in ratios if ratio and verdicts.is_clear(ratio)]):
         return ""
     return (
         "The figures are for the [compiled build](docs/getting-started/install.md#the-compiled-build).\n"
         f"The interpreted build that `scripts/up` runs reaches {min(shares):.0%} to {max(shares):.0%} of its "
-        "throughput in the tests with a clear result."
+        f"throughput with {cases.PUT.clients} clients."
     )
 
 
@@ -257,7 +258,7 @@ def _median(results: Results, case: str, figure: str, side: str, show: Callable[
     turns, value = results.turns(case, side), results.median(case, figure, side)
     failed = sum(figure not in turn.figures for turn in turns)
     parts = [] if value is None else [show(value)]
-    return ", ".join([*parts, f"failed in {failed} of {len(turns)} turns"] if failed else parts)
+    return ", ".join([*parts, f"failed in {failed} of {len(turns)} rounds"] if failed else parts)
 
 
 def _ratio(results: Results, comparison: Comparison) -> str:

@@ -209,7 +209,7 @@ class NodeStatus:
     disk_key: str | None = None
     """ID of the key that encrypts the data directory, or None if encryption is disabled."""
     members: tuple[MemberRecord, ...] = ()
-    """The list contains one entry per member. Added in 0.5.0."""
+    """The list contains one entry per member."""
     predecessors: tuple[str, ...] = ()
     """IDs of the clusters from which this cluster was recovered or restored, most recent first."""
     running_predecessor: str = ""

@@ -29,7 +29,7 @@ class ProblemGroup:
     """Distinct messages, each prefixed with the names of the members that report it."""
     kind: str
     """Type of problem: `alarm`, `not_ready`, `unresponsive`, `stalled`, `lagging`, `broken_link`,
-    `partition`, `settings` or `other`. Added in 0.8.0."""
+    `partition`, `settings` or `other`."""
 
 
 def group_problems(problems: Sequence[Problem], members: Sequence[MemberRecord]) -> list[ProblemGroup]:

@@ -102,7 +102,7 @@ class TokenMove(TypedDict):
 
 class TokensHandedOver(AtRevision):
     to: TokenId
-    tokens: Annotated[list[TokenMove], doc("Empty in a replayed response. Added in 0.7.0.")]
+    tokens: Annotated[list[TokenMove], doc("Empty in a replayed response.")]
     count: Annotated[
         Count, doc("Number of tokens transferred. Tokens that they created remain dependent on them.", 1)
     ]

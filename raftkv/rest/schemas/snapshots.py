@@ -112,7 +112,7 @@ class Operation(TypedDict):
             str,
             doc(
                 "Error code, if the operation failed. After `store_fenced`, `not_ready` or `draining`, "
-                "request the snapshot again. Added in 0.8.0."
+                "request the snapshot again."
             ),
         ]
     ]

@@ -138,7 +138,7 @@ def test_a_run_that_lacks_a_side_is_not_published(case: str, side: str) -> None:
 def test_a_job_that_a_system_fails_is_published_as_such() -> None:
     run = run_with("delete", ETCD, failing)
     assert list(verdicts.objections(run)) == []
-    assert "| delete all keys | 729 µs | failed in 6 of 6 turns |  |" in pages.texts(run)["jobs"]
+    assert "| delete all keys | 729 µs | failed in 6 of 6 rounds |  |" in pages.texts(run)["jobs"]
 
 
 @pytest.mark.parametrize(("factors", "differing"), [((0.9, 1.5), []), ((1.1, 1.5), ["hash"])])
