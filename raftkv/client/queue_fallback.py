@@ -66,7 +66,7 @@ class QueueTransactions:
         self._policy = policy
         self._may_read: bool | None = None  # whether the token may read the whole queue, once that is known
 
-    async def add(self, value: bytes) -> int:
+    async def add(self, value: bytes, delay_s: float) -> int:
         """Unlike a put, a transaction has the same size limit as `/v1/queues/add`."""
         client = self._client
         if self._may_read is None:
@@ -78,8 +78,9 @@ class QueueTransactions:
             condition = [*keys.are_unused(), can_be_claimed] if self._may_read else []
             if not condition and not await is_absent(client, keys.job):
                 continue
+            delay = [Put(keys.claim, BACKING_OFF, ttl_s=max(_TTL_S_MIN, delay_s))] if delay_s else []
             try:
-                if (await client.txn(condition, [put_job(keys.job, value)])).succeeded:
+                if (await client.txn(condition, [*delay, put_job(keys.job, value)])).succeeded:
                     return int(keys.number)
             except BadRequest as error:
                 if not condition or error.problem.code != "forbidden":

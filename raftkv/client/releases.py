@@ -32,6 +32,12 @@ _FEATURES: Final = (
     _Feature("a key's history", "0.5.0", _parameter("before")),
     _Feature("a report of usage", "0.5.0", _route("/v1/usage")),
     _Feature("a quota", "0.5.0", _route("/v1/quotas")),
+    _Feature("a delay for a job", "0.10.0", _parameter("delay") + ".*allowed: queue,"),
+    _Feature(  # This must precede the next feature, whose pattern also matches.
+        "a lifetime for a job's idempotency key",
+        "0.10.0",
+        _parameter("idempotency_ttl") + ".*allowed: queue,",
+    ),
     _Feature(
         "a lifetime for an idempotency key",
         "0.6.0",

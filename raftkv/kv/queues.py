@@ -16,7 +16,8 @@ A job's *claim* is the key that marks it as taken, and a worker *claims* the job
 that has used up its attempts becomes a *dead letter*, and is no longer delivered.
 
 A job is *ready* unless it has a claim with a lease. (An import can leave a claim without one, which would
-never expire.) After a failure the claim stays, with the backoff as its TTL.
+never expire.) After a failure the claim stays, with the backoff as its TTL. A job that is added with a delay
+starts with such a claim.
 
 Clients up to 0.7.0 write these keys with transactions, and users can edit them. So the keys are the only
 source of truth, and any of them may be missing or hold any value. A job that was written by hand can have

@@ -132,6 +132,8 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
     text = value.decode()
     if parameter.kind == "ttl":
         return parse_ttl_ms(text, what, min(parameter.maximum, TTL_MS_MAX))
+    if parameter.kind == "delay":
+        return parse_ttl_ms(text, what, ms_min=0)
     if parameter.kind == "lease":
         return lease_of(text, what)
     if parameter.kind == "glob":
@@ -193,6 +195,8 @@ def _allowed(parameter: Parameter, limits: Limits) -> str:
             return " or ".join(parameter.choices)
         case "seconds":
             return f"seconds above 0 and up to {limits.timeout_seconds_max}, such as 2.5, 2s or 500ms"
+        case "delay":
+            return "a duration, such as 30s, 5m or 12h"
         case "key":
             return f"1 to {limits.key_bytes_max} bytes of UTF-8"
         case _:
@@ -273,14 +277,14 @@ def _duration_text(time: str | float) -> str:
     return f"{time:f}" if isinstance(time, float) else str(time)
 
 
-def parse_ttl_ms(ttl: str | float, what: str, ms_max: int = TTL_MS_MAX) -> int:
+def parse_ttl_ms(ttl: str | float, what: str, ms_max: int = TTL_MS_MAX, *, ms_min: int = TTL_MS_MIN) -> int:
     """Parses a TTL, given in seconds or with a unit, into milliseconds."""
     match = _TTL.fullmatch(_duration_text(ttl))
     ttl_ms = round(float(match["number"]) * _UNIT_MS[match["unit"]]) if match else None
-    if ttl_ms is None or not TTL_MS_MIN <= ttl_ms <= ms_max:
+    if ttl_ms is None or not ms_min <= ttl_ms <= ms_max:
         raise BadRequest(
-            f"{what}: must be a duration from 100ms to {ms_max // _UNIT_MS['d']}d, such as 30s, 5m or 12h, "
-            f"not {quoted(str(ttl))}"
+            f"{what}: must be a duration from {ms_min}ms to {ms_max // _UNIT_MS['d']}d, "
+            f"such as 30s, 5m or 12h, not {quoted(str(ttl))}"
         )
     return ttl_ms
 

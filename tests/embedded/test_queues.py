@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import sys
 from contextlib import AsyncExitStack, suppress
+from datetime import timedelta
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
@@ -445,3 +448,50 @@ async def test_deleting_a_named_job_ends_only_its_own_claim(client: Client) -> N
     assert await keys(client) == []
     with pytest.raises(LockLost):
         await block.__aexit__(None, None, None)
+
+
+async def test_a_delayed_job_blocks_no_other_and_starts_with_its_first_attempt(client: Client) -> None:
+    queue = client.queue("mail")
+    await queue.put("later", delay_s=timedelta(hours=1))
+    await queue.put("soon", delay_s=0.01)
+    async with queue.take() as job:
+        assert (job.value, job.attempt) == (b"soon", 1)
+    await queue.put("now", delay_s=0)
+    assert await list_jobs(queue) == [
+        JobStatus(1, "delayed", 0, "", b"later"),
+        JobStatus(3, "ready", 0, "", b"now"),
+    ]
+    for delay_s in (-1, math.nan, math.inf):
+        with pytest.raises(ValueError, match="delay_s"):
+            await queue.put("never", delay_s=delay_s)
+
+
+@pytest.mark.parametrize("either_protocol", ["requests"], indirect=True)
+@pytest.mark.parametrize("options", [{}, {"idempotency_ttl_s": HOUR_S, "delay_s": 0.1}])
+async def test_a_repeated_put_adds_no_job_even_after_its_completion(client: Client, options: dict) -> None:
+    queue, key = client.queue("mail"), str(uuid4())
+    assert await queue.put("job", idempotency_key=key, **options) == 1
+    async with queue.take():
+        pass
+    assert await queue.put("job", idempotency_key=key, **options) == 1
+    with pytest.raises(BadRequest, match="idempotency_mismatch"):
+        await queue.put("job", idempotency_key=key, **options | {"delay_s": 5})
+    assert await list_jobs(queue) == []
+
+
+@pytest.mark.parametrize("either_protocol", ["fallback"], indirect=True)
+async def test_the_fallback_does_not_ignore_an_idempotency_key(client: Client) -> None:
+    with pytest.raises(BadRequest, match="idempotency key needs /v1/queues"):
+        await client.queue("mail").put("job", idempotency_key="order")
+    assert await keys(client) == []
+
+
+@pytest.mark.parametrize("either_protocol", ["requests"], indirect=True)
+def test_the_command_line_adds_a_delayed_job_once(raftkv_node) -> None:
+    def run(*words: str) -> dict:
+        result = CliRunner().invoke(cli, ["--endpoints", raftkv_node.url, "queue", *words, "-o", "json"])
+        return json.loads(result.output)
+
+    options = ("--delay=1h", f"--idempotency-key={uuid4()}", "--idempotency-ttl=1d")
+    assert [run("put", "mail", "job", *options) for _ in range(2)] == [{"id": 1}] * 2
+    assert run("list", "mail")["state"] == "delayed"

@@ -390,7 +390,7 @@ class Generator:
         return {"queue": queue, "lease": self._hex_lease(), "token": 1}
 
     def add_job(self) -> None:
-        self._set({"queue": self._queue()}, {})
+        self._set({"queue": self._queue()} | self._some(delay=TTL_S), {})
 
     def claim_job(self) -> None:
         self._call.headers = {"Idempotency-Key": str(self._serial)}

@@ -6,12 +6,18 @@ router and serve a request on the fast path.
 
 from __future__ import annotations
 
+from raftkv.api import parameters as query
 from raftkv.api.routes import codes
 from raftkv.api.routes.route import Route, write_route
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.wire.responses import JSON
 
 _QUEUE = Parameter("queue", "bytes", "Name of the queue. Required.")
+_DELAY = Parameter(
+    "delay",
+    "delay",
+    "Time until the job becomes ready, such as 30s, 5m or 12h. Requires write access to `QUEUE/taken/`.",
+)
 _CLAIM = (
     _QUEUE,
     Parameter("lease", "lease", "The `lease` of the claimed job. Required."),
@@ -25,9 +31,16 @@ ROUTES: tuple[Route, ...] = (
         "Add the request body to a queue as a job",
         {201: "The ID of the new job."},
         access="operations",
-        parameters=(_QUEUE,),
+        parameters=(_QUEUE, _DELAY, query.IDEMPOTENCY_TTL),
         body="*/*",
-        problems=(*codes.WRITE, *codes.GROW, "over_quota", "value_too_large", "not_a_number"),
+        problems=(
+            *codes.WRITE,
+            *codes.GROW,
+            "over_quota",
+            "value_too_large",
+            "not_a_number",
+            "too_many_leases",
+        ),
     ),
     write_route(
         "claim_job",

@@ -13,7 +13,18 @@ INTEGER_MIN: Final = -(1 << 63)
 INTEGER_MAX: Final = (1 << 63) - 1
 
 Kind = Literal[
-    "key", "bytes", "text", "integer", "boolean", "choice", "seconds", "ttl", "lease", "value", "glob"
+    "key",
+    "bytes",
+    "text",
+    "integer",
+    "boolean",
+    "choice",
+    "seconds",
+    "ttl",
+    "delay",
+    "lease",
+    "value",
+    "glob",
 ]
 
 _MISSING: dict[str, object] = {"boolean": False, "ttl": 0, "lease": 0}

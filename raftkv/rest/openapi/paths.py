@@ -180,7 +180,7 @@ def _schema(parameter: Parameter) -> Json:
             return {"type": "boolean"}
         case "choice":
             return {**TEXT, "enum": list(parameter.choices)}
-        case "ttl":
+        case "ttl" | "delay":
             return {**TEXT, "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s|m|h|d)?$"}
         case "lease":
             return {**TEXT, "pattern": "^[0-9A-Fa-f]{1,16}$"}

@@ -20,7 +20,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import get, users, values
 from raftkv.kv.operations.compare import CompareOperator, CompareTarget, RangeTarget
 from raftkv.kv.operations.operation import ALL_KEYS
-from raftkv.kv.operations.queues import AddJob, ClaimJob, CompleteJob, FailJob, ReleaseJob
+from raftkv.kv.operations.queues import AddDelayedJob, AddJob, ClaimJob, CompleteJob, FailJob, ReleaseJob
 from raftkv.kv.operations.tokens import HandOverTokens, Transfer, TransferTokens
 from raftkv.kv.quotas import PrefixQuota, TokenQuota
 from raftkv.kv.tokens import Grant, IdentityToken, Permission, Role, Token, User
@@ -51,7 +51,7 @@ CHOICES = {
     **dict.fromkeys(("cluster", "hashes_ranges_in", "isolates_in"), ("c1", "c1", "c2")),
     **dict.fromkeys(("prefix", "lock"), PREFIXES),
     **dict.fromkeys(("is_out_of_space", "unless_repeated"), FLAG),
-    **dict.fromkeys(("backoff_ms", "backoff_ms_max"), (0, TICK_MS, 3 * TICK_MS)),
+    **dict.fromkeys(("backoff_ms", "backoff_ms_max", "delay_ms"), (0, TICK_MS, 3 * TICK_MS)),
     "queue": (b"a", b"a", b"a/x"),
     "error": VALUES,
     "attempts_max": (0, 1, 2),
@@ -109,6 +109,7 @@ TOPICS = {
         op.SetPrefixQuota,
         op.Transaction,
     ),
+    "delayed_jobs": (AddJob, AddDelayedJob, ClaimJob, CompleteJob, op.EndLease, op.SetPrefixQuota),
     "objects": (*PUTS, op.DeleteRange, *UPLOADS, *get_args(values.ValueCommands)),
 }
 

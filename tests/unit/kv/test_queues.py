@@ -17,6 +17,7 @@ from raftkv.kv.operations.increment import NotANumber
 from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.operation import ALL_KEYS, Sizes
 from raftkv.kv.operations.queues import (
+    AddDelayedJob,
     AddJob,
     ClaimJob,
     ClaimLost,
@@ -181,6 +182,27 @@ def test_a_job_that_was_deleted_while_it_ran_leaves_no_keys(ending: type) -> Non
     assert list(queue.contents()) == [b"q/last"]
 
 
+def test_a_delay_survives_a_restart_and_is_no_attempt() -> None:
+    queue = Queue()
+    queue(AddDelayedJob(b"q", b"later", delay_ms=HOUR_MS))
+    queue(AddJob(b"q", b"now"))
+    queue.machine = reloaded(queue.machine, list(Layout)[-1])
+    assert [queue.claim(), queue.claim()] == [2, None]
+    lease = queue.machine.get(key("taken", 1)).lease
+    assert queue.machine.leases.get(lease).ttl_ms == HOUR_MS
+    queue(op.EndLease(lease))
+    assert (queue.claim(), queue.claimed.attempt) == (1, 1)
+
+
+@pytest.mark.parametrize(("keys_max", "leases_max", "fits"), [(3, 1, True), (2, 1, False), (3, 0, False)])
+def test_a_job_is_added_with_its_delay_or_not_at_all(keys_max, leases_max, fits, monkeypatch) -> None:
+    monkeypatch.setattr("raftkv.kv.operations.leases.LEASES_MAX", leases_max)
+    queue = Queue()
+    queue(op.SetPrefixQuota(b"q", PrefixQuota(keys=keys_max)))
+    assert queue(AddDelayedJob(b"q", b"", delay_ms=HOUR_MS)).failed != fits
+    assert (len(queue.contents()), queue.machine.leases.count) == ((3, 1) if fits else (0, 0))
+
+
 WORKER_READS, WORKER_WRITES = "jobs/ taken/ attempts/ errors/", "taken/ fence/ attempts/ errors/"
 
 
@@ -188,6 +210,7 @@ WORKER_READS, WORKER_WRITES = "jobs/ taken/ attempts/ errors/", "taken/ fence/ a
     ("command", "reads", "writes"),
     [
         (AddJob(b"q", b""), "last", "last jobs/"),
+        (AddDelayedJob(b"q", b""), "last", "last jobs/ taken/"),
         (ClaimJob(b"q", HOUR_MS, lease=1), WORKER_READS, WORKER_WRITES),
         (CompleteJob(b"q", 1, lease=1), WORKER_READS, f"{WORKER_WRITES} jobs/"),
         (FailJob(b"q", 1, lease=1), WORKER_READS, WORKER_WRITES),
@@ -383,6 +406,7 @@ def test_results_depend_on_neither_indexes_nor_restarts_whatever_the_keys_contai
         command = rng.choice(
             (
                 *[AddJob(name, b"job"), ClaimJob(name, HOUR_MS, **options), random_edit(rng)] * 3,
+                AddDelayedJob(name, b"job", delay_ms=HOUR_MS),
                 CompleteJob(*claims[lease], **options),
                 *[FailJob(*failure, rng.choice((0, 50)), HOUR_MS, **options)] * 2,
                 ReleaseJob(*failure, **options),
