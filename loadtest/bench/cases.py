@@ -115,7 +115,7 @@ class Program:
     """A Python program whose threads or tasks share a client. `target` is a multiple of etcd's rate."""
 
     about: str
-    operation: Literal["put", "get", "list", "lock", "watch", "queue"]
+    operation: Literal["put", "get", "busy get", "list", "lock", "watch", "queue"]
     clients: int = 1
     in_tasks: bool = False
     target: float | None = None
@@ -140,6 +140,7 @@ PYTHON_CASES: Final = (
     Program("get, 16 threads", "get", 16),
     PYTHON_BLOCKING_PUT,
     Program("blocking get", "get", target=1),
+    Program("blocking get, beside a thread that computes", "busy get", turn_s=0.8),
     Program(f"list {LISTED_KEYS:,} keys", "list", target=1),
     Program("lock and unlock", "lock", target=1),
     Program("put and deliver to a watch, 64 tasks", "watch", 64, in_tasks=True),

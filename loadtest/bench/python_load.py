@@ -88,6 +88,15 @@ def in_threads(system: System, operation: str, clients: int, until: float) -> in
         return sum(threads.map(repeat, KEYS[:clients]))
 
 
+def get_while_computing(system: System, clients: int, until: float) -> int:
+    """As in a threaded web server, another thread takes the GIL whenever the client releases it."""
+    with ThreadPoolExecutor(1) as thread:
+        count = thread.submit(in_threads, system, "get", clients, until)
+        while time.monotonic() < until:
+            pass
+        return count.result()
+
+
 def _call(system: System, operation: str, key: str) -> None:
     client = system.blocking
     match operation:
@@ -138,6 +147,10 @@ async def main(kind: str, address: str, style: str) -> None:
         operation, clients, until = order["operation"], order["clients"], began + order["seconds"]
         if operation == "watch":
             count = await write_and_watch(system, clients)
+        elif operation == "busy get":
+            thread_cpu_before_s = time.thread_time()
+            count = get_while_computing(system, clients, until)
+            cpu_before_s += time.thread_time() - thread_cpu_before_s  # The computation is not the client's.
         elif style == "tasks":
             count = await in_tasks(system, operation, clients, until)
         else:
