@@ -181,6 +181,9 @@ class Node:
     def soon(self, callback: Callable[[], None]) -> None:
         self._cluster.scheduler.after(0.0, self.owner, callback)
 
+    def after(self, delay_s: float, callback: Callable[[], None]) -> None:
+        self._cluster.scheduler.after(max(delay_s, 0.001), self.owner, callback)
+
     def fatal(self, error: Fatal) -> None:
         raise error
 

@@ -42,6 +42,7 @@ class Node:
         self.outbox: deque[tuple[str, Message]] = deque()
         self.jobs: deque[tuple[str, Callable[[], Any], Callable[[Any], None]]] = deque()
         self.later: deque[Callable[[], None]] = deque()
+        self.timers: list[tuple[float, Callable[[], None]]] = []
         self.fatals: list[Fatal] = []
         self.held_lanes: set[str] = set()
         self.journal_disk = MemoryDisk(random.Random(1))
@@ -70,12 +71,18 @@ class Node:
     def soon(self, callback: Callable[[], None]) -> None:
         self.later.append(callback)
 
+    def after(self, delay_s: float, callback: Callable[[], None]) -> None:
+        self.timers.append((self.bench.clock.now + delay_s, callback))
+
     def fatal(self, error: Fatal) -> None:
         self.fatals.append(error)
 
     def work(self) -> bool:
         """Runs everything that is due, except in held lanes. Returns whether there was anything."""
         worked = False
+        now = self.bench.clock.now
+        self.later += [callback for due, callback in self.timers if due <= now]
+        self.timers = [(due, callback) for due, callback in self.timers if due > now]
         while self.later:
             self.later.popleft()()
             worked = True
