@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Append, BadRequest, Client, Increment, SyncClient
@@ -70,7 +71,7 @@ def test_only_a_missing_feature_names_a_release(release: Release, tmp_path: Path
             unexplained = [
                 message
                 for needed, calls in FEATURES.items()
-                if release.version < needed
+                if Version(release.version) < Version(needed)
                 for call in calls
                 if f"needs raftkv {needed} or later" not in (message := refusal(call, client))
             ]
