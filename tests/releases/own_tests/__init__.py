@@ -44,7 +44,7 @@ PARTS = {
     "embedding": "embedded/node embedded/hosts embedded/forks embedded/page embedded/fixture",
     "http": "contract/http contract/bad_requests contract/byte_ranges contract/http_history "
     "contract/http_leases contract/http_watch contract/lists contract/pipelining contract/read_options "
-    "contract/write_options contract/http_queues contract/multiplex",
+    "contract/write_options contract/http_queues contract/multiplex contract/pipelined_jobs",
     "etcd": "etcd/access etcd/beside_etcd etcd/calls etcd/client_certificates etcd/gateway etcd/grpc "
     "etcd/members etcd/monitoring etcd/nodes etcd/ranges etcd/raw_requests etcd/restarts etcd/users "
     "etcd/quotas",
