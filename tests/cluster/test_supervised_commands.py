@@ -65,6 +65,18 @@ process_tree._has_proc = lambda: False
 HUNG_UP = """
 supervisor.is_in_foreground = lambda answers=iter([True]): next(answers, False)
 """
+# Adds a byte to a file whenever raftkv polls the command, looks for its processes or signals one of them.
+COUNTS_POLLS = """
+def counted(function, name):
+    def call(*arguments, **options):
+        with open(name, "a") as file:
+            file.write(".")
+        return function(*arguments, **options)
+    return call
+supervisor._Child.wait = counted(supervisor._Child.wait, "command")
+supervisor._Child.processes = counted(supervisor._Child.processes, "processes")
+supervisor._signal = counted(supervisor._signal, "sent")
+"""
 
 
 class Holder:
@@ -108,6 +120,10 @@ class Holder:
     def signal(self, number: int) -> None:
         self.read("child")
         os.kill(int(self.read("raftkv.pid")), number)
+
+    def await_polls(self, name: str) -> None:
+        before = len(self.read(name))
+        wait_until(lambda: len(self.read(name)) > before + 3, "several polls")
 
     def claims(self) -> list[str]:
         return [item.lease for item in self.client.list("name/") if item.lease]
@@ -429,9 +445,11 @@ def test_a_reload_reaches_the_server_behind_a_wrapper(holder: Holder) -> None:
     assert holder.process.wait(HANG_S) == 42
 
 
-def test_stop_children_does_not_wait_after_a_success(holder: Holder) -> None:
-    holder.start(f"{WORK} --stop-children", f"touch finish; sh child.sh & {AWAIT_CHILD}", grace_s=10 * HANG_S)
-    assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, False)
+@pytest.mark.parametrize("code", [0, 3])
+def test_stop_children_reports_what_it_stops(holder: Holder, code: int, capfd) -> None:
+    holder.start("lock --stop-children", f"sh child.sh & {AWAIT_CHILD}; exit {code}", grace_s=0)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (code, False)
+    assert "stopped the processes" in capfd.readouterr().err
 
 
 @pytest.mark.needs("root")
@@ -463,10 +481,15 @@ def test_the_signal_that_stops_a_command_does_not_end_the_wait_for_another_user(
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (143, True)
 
 
-def test_stop_children_waits_for_an_upload_but_not_for_a_logged_server(holder: Holder) -> None:
-    script = f"touch finish; sh child.sh | cat & {AWAIT_CHILD}; {LOGGER}; echo whole"
-    holder.start(f"{WORK} --stop-children", script, shell="bash", grace_s=10 * HANG_S)
-    assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
+@pytest.mark.parametrize("script", ["sh child.sh &", "echo > >(sh child.sh);"])
+def test_stop_children_waits_for_any_work_despite_a_later_signal(holder: Holder, script: str) -> None:
+    holder.start(f"{WORK} --stop-children", f"{script} {AWAIT_CHILD}", shell="bash", setup=COUNTS_POLLS)
+    holder.await_polls("processes")
+    holder.signal(signal.SIGTERM)
+    holder.await_polls("processes")
+    assert not (holder.directory / "sent").exists()
+    os.kill(int(holder.read("child")), signal.SIGKILL)
+    assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (143, [])
 
 
 def test_a_hangup_does_not_stop_the_upload_of_a_completed_job(holder: Holder) -> None:
@@ -477,10 +500,10 @@ def test_a_hangup_does_not_stop_the_upload_of_a_completed_job(holder: Holder) ->
 
 def test_stop_children_waits_for_a_reader_that_opens_a_named_pipe(holder: Holder) -> None:
     upload = "exec 3< pipe; echo > opened; text=$(cat <&3); sleep 0.5; echo $text > log"
-    script = f"touch finish; sh child.sh & {AWAIT_CHILD}; mkfifo pipe; ({upload}) & echo whole > pipe"
+    script = f"mkfifo pipe; ({upload}) & echo whole > pipe"
     script += "; until [ -e opened ]; do sleep 0.05; done"
     holder.start(f"{WORK} --stop-children", script, grace_s=10 * HANG_S)
-    assert (holder.process.wait(HANG_S), holder.child_runs(), holder.read("log")) == (0, False, "whole\n")
+    assert (holder.process.wait(HANG_S), holder.read("log")) == (0, "whole\n")
 
 
 @pytest.mark.needs("root")
@@ -490,19 +513,6 @@ def test_stop_children_waits_for_a_reader_that_it_cannot_inspect(holder: Holder)
     without_ptrace = 'exec setpriv --bounding-set -sys_ptrace --inh-caps -sys_ptrace "$@"'
     holder.start("lock --stop-children", script, shell="bash", caller=without_ptrace)
     assert (holder.process.wait(HANG_S), (holder.directory / "log").read_text()) == (0, "whole\n")
-
-
-@pytest.mark.parametrize(("has_proc", "started"), [(True, None), (False, b"a time from ps")])
-def test_a_process_that_proc_does_not_show_may_be_a_reader(monkeypatch, has_proc, started) -> None:
-    monkeypatch.setattr(process_tree, "_has_proc", lambda: has_proc)
-    unlisted = process_tree.Process(process_tree._PID_MAX, 0, 0, 0, started)
-    assert process_tree.readers_of_ended_pipes([unlisted], None) == {unlisted.pid}
-
-
-def test_stop_children_does_not_take_an_inherited_pipe_for_an_ended_input(holder: Holder) -> None:
-    script = f"touch finish; sh child.sh & {AWAIT_CHILD}"
-    holder.start("lock --stop-children", script, caller=': | "$@" 3<&0 < /dev/null', grace_s=10 * HANG_S)
-    assert (holder.process.wait(HANG_S), holder.child_runs()) == (0, False)
 
 
 @pytest.mark.parametrize(("launcher", "setup"), [("", ""), ("setsid", ""), ("", HUNG_UP)])
