@@ -43,9 +43,9 @@ class CallFailed(SyncObjException):  # type: ignore[misc]  # PySyncObj has no ty
 
     __module__ = "raftkv.objects.consumers"  # Earlier releases look there when they load its pickle.
 
-    def __init__(self, code: int | str, detail: str) -> None:
+    def __init__(self, code: int | str, detail: str | None = None) -> None:
         super().__init__(code)
-        self.detail = detail
+        self.detail = str(code) if detail is None else detail
         self.outcome: Outcome = "unknown" if code in (UNKNOWN_OUTCOME, TIMEOUT) else "not_applied"
 
     def __str__(self) -> str:
