@@ -139,8 +139,9 @@ class LockHeld(RaftkvError):
 
     code = "lock_held"
 
-    def __init__(self, message: str, *, token: int, holder: str) -> None:
+    def __init__(self, message: str, *, token: int, holder: str, cause: str | None = None) -> None:
         super().__init__(message)
+        self.cause = cause
         self.token = token
         self.holder = holder
 

@@ -675,6 +675,15 @@ def test_only_the_standby_of_a_service_ignores_reload_signals(holder, command, t
     assert holder.process.wait(HANG_S) == 128 + (signal.SIGUSR1 if survives else signal.SIGHUP)
 
 
+@pytest.mark.parametrize("command", ["lock", "elect"])
+def test_a_wait_behind_an_unrelated_key_is_explained(holder: Holder, command: str) -> None:
+    holder.client.put("name/session", "", ttl_s=600)
+    holder.start(command, "exit 42", caller='exec "$@" 2> errors')
+    wait_until(lambda: "blocked by a key under 'name/'" in holder.read("errors"), "the reason")
+    holder.client.delete("name/session")
+    assert (holder.process.wait(HANG_S), holder.read("errors").count("blocked")) == (42, 1)
+
+
 def test_a_reused_pid_is_another_process(monkeypatch: pytest.MonkeyPatch) -> None:
     def process(pid: int, parent: int, started: bytes) -> process_tree.Process:
         return process_tree.Process(pid, parent, pid, pid, started)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 import sys
 import time
@@ -87,7 +88,7 @@ def lock(
         click.echo(f"raftkv: taking the lock {name!r}. {hint}", err=True)
     claim = asynchronous_of(client).lock(name, ttl_s=ttl_s, wait_s=wait_s)
     supervisor = CommandSupervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
-    with _signals_while_waiting(command, is_service=retry_forever):
+    with _signals_while_waiting(command, is_service=retry_forever), _reporting_blockers():
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
@@ -132,7 +133,7 @@ def elect(
         return
     claim = asynchronous_of(client).election(name, value, ttl_s=ttl_s, wait_s=wait_s)
     supervisor = CommandSupervisor(command, client, ttl_s=ttl_s, stop_children=stop_children)
-    with _signals_while_waiting(command, is_service=True):
+    with _signals_while_waiting(command, is_service=True), _reporting_blockers():
         sys.exit(_hold(client, claim, supervisor, wait_s, retry_forever=retry_forever))
 
 
@@ -154,6 +155,25 @@ def _signals_while_waiting(command: tuple[str, ...], *, is_service: bool) -> Ite
             if command:  # Otherwise Ctrl-C is the normal way to end, and the calling script continues.
                 pass_on_ctrl_c()
             raise
+
+
+@contextmanager
+def _reporting_blockers() -> Iterator[None]:
+    """Prints the client's `lock_blocked` warning. The command line otherwise hides the client's log."""
+
+    def report(record: logging.LogRecord) -> bool:
+        if str(record.msg).startswith("lock_blocked ") and isinstance(record.args, tuple):
+            _, reason = record.args
+            with suppress(OSError):  # A closed stderr must not end the wait.
+                click.echo(escaped(f"raftkv: still waiting: {reason}"), err=True)
+        return True
+
+    log = logging.getLogger("raftkv.client")
+    log.addFilter(report)
+    try:
+        yield
+    finally:
+        log.removeFilter(report)
 
 
 def _hold(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 
@@ -125,3 +126,17 @@ async def test_a_waiter_outlasts_a_proxy_without_nodes_until_the_client_timeout(
     with pytest.raises(ClientError):
         await Cluster(grants=(page,) * 100).client.lock("a").__aenter__()
     assert 15 <= now_s() - began < 16
+
+
+@pytest.mark.parametrize("other_waiters", [0, 1000], ids=["short polls", "long polls"])
+@pytest.mark.parametrize(
+    ("fields", "warnings"),
+    [({"cause": "blocked_by_key"}, 1), ({"detail": "the lock is blocked by a key"}, 1), ({}, 0)],
+)
+@in_virtual_time
+async def test_only_an_unrelated_key_is_logged_and_only_once(fields, warnings, other_waiters, caplog) -> None:
+    refused = Response(409, HELD.headers, json.dumps({"code": "lock_held", **fields}).encode())
+    client = Cluster(grants=(HELD, refused, refused)).client
+    client._lock_waiters = other_waiters
+    async with client.lock("a"):
+        assert caplog.text.count("lock_blocked name='a'") == warnings
