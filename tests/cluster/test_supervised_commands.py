@@ -295,6 +295,8 @@ def counted(*arguments):
         file.write(".")
     return ask(*arguments)
 SyncClient.lock_holder = counted
+# An older node ignores the header with which a renewal asks about the key.
+coordination._renewal = lambda lease, _, build=coordination._renewal: build(lease, {})
 """
     holder.start(command, "sh child.sh", setup=setup, grace_s=0)
     wait_until(lambda: len(holder.read("checks")) > 2, "several checks")
@@ -682,6 +684,14 @@ def test_a_wait_behind_an_unrelated_key_is_explained(holder: Holder, command: st
     wait_until(lambda: "blocked by a key under 'name/'" in holder.read("errors"), "the reason")
     holder.client.delete("name/session")
     assert (holder.process.wait(HANG_S), holder.read("errors").count("blocked")) == (42, 1)
+
+
+def test_a_renewal_reveals_a_deleted_key(holder: Holder, capfd) -> None:
+    holder.start("elect", "sh child.sh", setup="supervisor.KEEPALIVES_PER_TTL = 0.01", grace_s=0)
+    holder.read("child")
+    holder.client.delete_prefix("name/")
+    assert (holder.process.wait(HANG_S), holder.child_runs(), holder.client.leases()) == (6, False, ())
+    assert "its key was deleted" in capfd.readouterr().err
 
 
 def test_a_reused_pid_is_another_process(monkeypatch: pytest.MonkeyPatch) -> None:

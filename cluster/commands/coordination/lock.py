@@ -15,7 +15,6 @@ import click
 from cluster.commands.arguments import Duration
 from cluster.commands.connection import with_client
 from cluster.commands.coordination.supervisor import (
-    KEY_DELETED,
     POLL_INTERVAL_S,
     STOP_SIGNALS,
     CommandSupervisor,
@@ -34,7 +33,7 @@ from cluster.commands.exit_codes import EXIT_CODES_HELP, EXIT_NOT_FOUND, EXIT_UN
 from cluster.commands.output import escaped, print_text
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import BadRequest, Lock, LockLost, NotFound, SyncClient
-from raftkv.client.coordination import LEASE_GONE
+from raftkv.client.coordination import KEY_DELETED, LEASE_GONE
 from raftkv.client.responses import transient
 from raftkv.client.wrappers import SyncBlock, asynchronous_of, thread_of
 

@@ -5,6 +5,8 @@ Requests that report how much time a lease has left go to the leader, which runs
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
@@ -13,7 +15,7 @@ from raftkv.api.leases import grant, revoke
 from raftkv.api.reader import Reader
 from raftkv.api.reads import name_cluster, read_barrier
 from raftkv.api.request import Request, bounded, no_body, read_body
-from raftkv.errors import NoSuchLease
+from raftkv.errors import BadRequest, NoSuchLease
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import GrantLease
 from raftkv.rest.schemas import leases as schemas
@@ -38,9 +40,22 @@ async def grant_lease(request: Request) -> Response:
 async def keep_lease(request: Request) -> Response:
     await no_body(request)
     lease = _lease_id(request)
+    token = _lock_token(request)
     permit_renewal(request, (lease,))
     ttl_ms = await request.service.leases.renew(lease, deadline=request.deadline)
-    return json_response(200, schemas.LeaseRenewed(ttl_ms=ttl_ms))
+    renewed = schemas.LeaseRenewed(ttl_ms=ttl_ms)
+    # The renewal has brought this node up to date, so this read needs no barrier.
+    if token is not None and (claimed := Reader(request).has_claim(lease, token)) is not None:
+        renewed["claimed"] = claimed
+    return json_response(200, renewed)
+
+
+def _lock_token(request: Request) -> int | None:
+    """This is a header because nodes before 0.10.0 would reject a renewal with an unknown parameter."""
+    text = request.headers.get("Raftkv-Lock-Token")
+    if text is not None and not re.fullmatch(r"[0-9]{1,20}", text):
+        raise BadRequest("header Raftkv-Lock-Token: must be a fencing token, such as 57")
+    return None if text is None else int(text)
 
 
 async def end_lease(request: Request) -> Response:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+from random import Random
 
 import pytest
 
 from raftkv.client import ClientError, LockHeld, LockLost
 from raftkv.client.responses import Response
+from tests.support.seeds import seeds
 from tests.unit.client.virtual import Attempt, Nodes, in_virtual_time, now_s, ok, refusal
 
 GONE, HELD = refusal(404, "lease_not_found"), refusal(409, "lock_held")
@@ -140,3 +142,49 @@ async def test_only_an_unrelated_key_is_logged_and_only_once(fields, warnings, o
     client._lock_waiters = other_waiters
     async with client.lock("a"):
         assert caplog.text.count("lock_blocked name='a'") == warnings
+
+
+@pytest.mark.parametrize("seed", seeds(40))
+@in_virtual_time
+async def test_only_a_definite_answer_ends_a_lock_and_it_costs_no_request(seed: int) -> None:
+    others = (ok(claimed=True), ok(), refusal(403, "forbidden"), refusal(404, "http_404"))
+    renewals = (*Random(seed).choices(others, k=seed % 10), ok(claimed=False))
+    cluster = Cluster(renewals=renewals)
+    with pytest.raises(LockLost, match="key was deleted"):
+        async with cluster.client.election("a", ttl_s=60) as lock:
+            await asyncio.sleep(600)
+    _, *sent, release = cluster.attempts
+    assert [attempt.headers["Raftkv-Lock-Token"] for attempt in sent] == ["7"] * len(renewals)
+    assert (release.method, release.at_s, lock.lost) == ("DELETE", sent[-1].at_s, True)
+    async with lock:
+        assert lock.held
+
+
+@in_virtual_time
+async def test_a_block_that_ignores_a_rejected_write_is_cancelled_when_its_renewal_is_due() -> None:
+    cluster = Cluster(grants=(ok(token=7), refusal(409, "lock_lost")))
+
+    async def lead() -> None:
+        async with cluster.client.lock("a", ttl_s=TTL_S) as lock:
+            await asyncio.sleep(1)
+            with pytest.raises(LockLost):
+                await cluster.client.put("k", "", lock=lock)
+            await asyncio.sleep(600)
+
+    with pytest.raises(LockLost, match="fenced write"):
+        await lead()
+    assert (now_s(), cluster.renewed_at(), asyncio.current_task().cancelling()) == (3, [], 0)
+
+
+@in_virtual_time
+async def test_a_late_rejection_does_not_end_the_next_block() -> None:
+    cluster = Cluster(grants=(ok(token=5), refusal(409, "lock_lost")))
+    async with cluster.client.lock("a") as lock:
+        cluster.delay_s = 2
+        write = asyncio.create_task(cluster.client.put("k", "", lock=lock))
+        await asyncio.sleep(1)
+        cluster.delay_s = 0
+    async with lock:
+        with pytest.raises(LockLost):
+            await write
+        assert lock.held

@@ -1,0 +1,66 @@
+"""A rejected fenced write ends its claim, if it proves that the claim is gone."""
+
+import pytest
+
+from raftkv.client import Client, LockLost, NotFound, Put
+
+pytestmark = pytest.mark.team("shop/")
+
+WRITES = {
+    "put": ("shop/k", ""),
+    "put_json": ("shop/k", 1),
+    "append": ("shop/k", "x"),
+    "incr": ("shop/k",),
+    "touch": ("shop/k",),
+    "delete": ("shop/k",),
+    "delete_prefix": ("shop/k",),
+    "txn": ([], [Put("shop/k", "")]),
+}
+
+
+@pytest.mark.parametrize("method", WRITES)
+async def test_only_the_successor_still_leads(client: Client, method: str, caplog) -> None:
+    first = await client.election("shop/leader", ttl_s=600).__aenter__()
+    await client.delete_prefix("shop/leader/")
+    async with client.election("shop/leader", ttl_s=600) as second:
+        with pytest.raises(LockLost):
+            await getattr(client, method)(*WRITES[method], lock=first)
+        assert (first.held, first.lost, second.held) == (False, True, True)
+    with pytest.raises(LockLost, match="fenced write"):
+        await first.__aexit__(None, None, None)
+    with pytest.raises(NotFound):
+        await client.lease(first.lease)
+    assert caplog.text.count("lock_lost name=") == 1
+
+
+async def test_the_error_of_the_write_leaves_the_block_unchanged(client: Client) -> None:
+    async def write() -> None:
+        async with client.lock("shop/lock", ttl_s=600) as lock:
+            await client.delete_prefix("shop/lock/")
+            await client.put("shop/k", "", lock=lock)
+
+    with pytest.raises(LockLost) as raised:
+        await write()
+    assert raised.value.outcome == "not_applied"
+
+
+async def test_an_older_key_that_gets_a_ttl_does_not_end_the_claim(client: Client) -> None:
+    await client.put("shop/lock/status", "idle")
+    async with client.lock("shop/lock", ttl_s=600) as lock:
+        await client.touch("shop/lock/status", ttl_s=600)
+        with pytest.raises(LockLost):
+            await client.put("shop/k", "", lock=lock)
+        assert lock.held
+
+
+async def test_a_job_is_no_longer_held(client: Client) -> None:
+    queue = client.queue("shop/mail", ttl_s=600)
+    await queue.put("")
+    block = queue.take()
+    job = await block.__aenter__()
+    await client.delete_prefix(f"{job.name}/")
+    with pytest.raises(LockLost):
+        await client.put("shop/k", "", lock=job)
+    assert not job.held
+    with pytest.raises(LockLost, match="fenced write"):
+        await block.__aexit__(None, None, None)
