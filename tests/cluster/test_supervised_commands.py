@@ -564,7 +564,7 @@ def test_finding_written_pipes_looks_only_at_open_outputs(monkeypatch) -> None:
     ) as cat:
         os.write(cat.stdin.fileno(), b"x")
         cat.stdout.read(1)  # It has finished starting.
-        found = dict(process_tree.open_pipes([cat.pid], process_tree.WRITING))
+        found = dict(process_tree.written_pipes([cat.pid]))
         assert (list(found), tried) == ([pipe_of(os.getpid(), cat.stdout.fileno())], [1, 2])
 
 
