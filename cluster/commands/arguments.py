@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import io
 import math
+import os
 import sys
 from contextlib import suppress
 from typing import Any, BinaryIO, cast
@@ -88,9 +89,11 @@ def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) ->
         try:
             return ctx.find_root().with_resource(open(text[1:], "rb"))
         except OSError as error:
+            # The text may be a password that begins with @, so it is shown only if it is evidently a path.
+            is_path = os.path.lexists(text[1:]) or os.path.isdir(os.path.dirname(text[1:]))
             raise click.BadParameter(
-                f"{text[1:]}: {error.strerror}. A leading @ refers to a file. For the literal text {text}, "
-                f"write @{text}"
+                f"{text[1:] if is_path else '@FILE'}: {error.strerror}. A leading @ refers to a file. For "
+                "literal text such as @alice, write @@alice"
             ) from None
     return io.BytesIO(text.removeprefix("@").encode(errors="surrogateescape"))
 

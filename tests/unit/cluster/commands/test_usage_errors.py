@@ -1,0 +1,55 @@
+"""A misplaced argument may be a secret, so a usage error must not copy it into a log."""
+
+import pytest
+
+from tests.unit.cluster.commands.test_cli import node, run
+
+SECRET = "Zq7xW"
+PEM = f"-----BEGIN KEY-----\n{SECRET}//{SECRET}==\n-----END KEY-----"
+
+
+def error_of(*words: str) -> str:
+    with node() as fake:
+        result = run("--endpoints", fake.url, *words)
+    assert (result.exit_code, SECRET in result.stdout + result.stderr) == (2, False), result.stderr
+    return result.stderr
+
+
+@pytest.mark.parametrize("command", ["put", "kv cas", "kv append", "queue put"])
+@pytest.mark.parametrize(
+    "value", [PEM, *(start + SECRET for start in ("-", "--", "-1", "-.", "-o", "-h", "--a "))]
+)
+def test_a_value_that_begins_with_a_dash_is_not_repeated(command, value):
+    message = error_of(*command.split(), "name", value)
+    assert "Put -- before" in message
+    assert "@FILE" in message
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        (["put", "k", "two", SECRET], "Quote a value"),
+        (["put", "k", *PEM.split()], "Put -- before"),
+        (["put", "k", "--", *PEM.split()], "unexpected extra arguments"),
+        (["put", "k", "--", PEM, "--ttl", "5s"], "Options must precede"),
+        (["put", "k", f"@{SECRET}"], "@@"),
+        (["get", "k", SECRET], "unexpected extra argument"),
+        (["get", "k", f"--password={SECRET}"], "--password"),
+        (["get", "k", "--ca-file", PEM], "several lines"),
+        (["get", "k", f"--token-file={PEM}"], "several lines"),
+        (["kv", "import", f"A=1\nB={SECRET}\n"], "several lines"),
+        ([f"put k {SECRET}"], "No such command"),
+        (["kv", PEM], "No such option"),
+    ],
+)
+def test_a_misplaced_argument_is_not_repeated(words, advice):
+    assert advice in error_of(*words)
+
+
+@pytest.mark.parametrize("option", ["--colour", "--dry_run", "-Z"])
+def test_an_unknown_option_is_named(option):
+    assert option in error_of("put", "k", "v", option)
+
+
+def test_a_missing_file_in_an_existing_directory_is_named(tmp_path):
+    assert f"{tmp_path}/missing" in error_of("put", "k", f"@{tmp_path}/missing")
