@@ -115,3 +115,25 @@ def test_a_context_never_stores_a_file_descriptor(tmp_path: Path) -> None:
             assert run(*add, f"/dev/fd/{reader}").exit_code == 2
         run("kv", "put", "k", "v")
     assert fake.requests[0].headers["authorization"] == "Bearer secret"
+
+
+@pytest.mark.parametrize("line", ["use one", "list", "list -o json", "add one --endpoints 127.0.0.1:1"])
+@pytest.mark.parametrize(
+    ("endpoints", "named", "advice"),
+    [
+        ("127.0.0.1:2", "", "unset RAFTKV_ENDPOINTS"),
+        ("ftp://", "", "unset RAFTKV_ENDPOINTS"),
+        ("", "two", "unset RAFTKV_CONTEXT"),
+        ("127.0.0.1:2", "two", "unset RAFTKV_CONTEXT RAFTKV_ENDPOINTS"),
+        ("127.0.0.1:2", "one", None),
+        ("127.0.0.1:1", "", None),
+        ("", "", None),
+    ],
+)
+def test_an_overridden_context_causes_a_warning(monkeypatch, line, endpoints, named, advice) -> None:
+    run("context", "add", "one", "--endpoints", "127.0.0.1:1")
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", endpoints)
+    monkeypatch.setenv("RAFTKV_CONTEXT", named)
+    result = run("context", *line.split())
+    assert result.exit_code == 0
+    assert f"`{advice}`" in result.stderr if advice else result.stderr == ""
