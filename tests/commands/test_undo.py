@@ -513,3 +513,12 @@ def test_one_rejected_key_does_not_keep_the_others_deleted(tmp_path, monkeypatch
         monkeypatch.setenv("RAFTKV_TOKEN", client.create_token("team", ["team"])["token"])
         done = run_text(*undo_of("del", "--prefix=a/", "--yes"))
         assert (done.returncode, "a/agent: " in done.stderr, state(client)) == (2, True, expected)
+
+
+def test_a_rejected_undo_lists_every_value_that_force_would_discard(client) -> None:
+    fill(client, 6)
+    words = undo_of("mv", "--prefix", "a/", "b/")
+    for number in (1, 2, 5):
+        client.put(f"a/{number}", "theirs")
+    message = run_text(*words).stderr
+    assert [number for number in range(6) if f"'b/{number}', moved from 'a/{number}'" in message] == [1, 2, 5]

@@ -105,6 +105,7 @@ async def _link_moves(
     """Makes the write that removes a moved value depend on the write that restores it at its source."""
     planned = {write.key: written[key_text(write.key)] for write in plan.writes}
     sources = {key_bytes(destination): key_bytes(source) for source, destination in moves}
+    endangered = []
     for key, destination in planned.items():
         if destination.current is None or (source := _source_of(key, sources)) is None:
             continue
@@ -112,12 +113,14 @@ async def _link_moves(
         if result is not None and same_content(result, destination.current):
             if source in planned:
                 plan.renames[source] = key
-        elif not force:
-            raise click.UsageError(
-                f"nothing was changed, because {key_text(key)!r} has the only copy of a moved value: its "
-                f"source {key_text(source)!r} has been written since, or is not selected. Copy the moved "
-                "values that you need, and then pass --force"
-            )
+        else:
+            endangered.append(f"\n  {key_text(key)!r}, moved from {key_text(source)!r}")
+    if endangered and not force:
+        raise click.UsageError(
+            "nothing was changed, because each of these keys has the only copy of a moved value, whose "
+            f"source has been written since or is not selected:{''.join(endangered)}\n"
+            "Copy the values that you need, and then pass --force, which discards all of them"
+        )
 
 
 def _source_of(key: Key, sources: dict[Key, Key]) -> Key | None:
