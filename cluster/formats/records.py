@@ -78,7 +78,7 @@ class Omitted(Doubt):
 
 
 class Truncated(Omitted):
-    """The end of the input is missing. If that stops the import, the error is `Damaged`."""
+    """The input lacks the end that it has announced. Only `--force` accepts it, even if no key is harmed."""
 
 
 class Unchecked(Doubt):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.embedded import Node
-from tests.cluster.commands import run_text
+from tests.cluster.commands import run_bytes, run_text
 from tests.commands.test_broken_input import (
     CONFLICT,
     POINTER,
@@ -43,7 +43,6 @@ def edit(file: Path, pattern: str, replacement: str) -> None:
 @pytest.mark.parametrize(
     ("format", "script", "cause"),
     [
-        ("ndjson", "head -n 3 in >cut; mv cut in", "truncated"),
         ("csv", "(tail -n 1 in; head -n 4 in) >sorted; mv sorted in", "above the CSV header"),
         ("dir", "rm in/z/key; echo 'path = in/z' >.gitmodules", "submodule"),
         ("dir", "git init; git add .; git update-index --skip-worktree in/z/key; rm -r in/z", "sparse"),
@@ -65,6 +64,21 @@ def test_incomplete_input_is_rejected_if_it_would_delete_a_key(client, format, s
             assert load(*options).returncode == 0
         else:
             assert_rejected(client, cause, *options)
+
+
+@pytest.mark.parametrize("options", [(), ("--partial",), ("--dry-run",), ("--prune",), ("--strict",)])
+def test_a_missing_end_line_fails_an_import_unless_it_is_forced(client, options) -> None:
+    lines = export("ndjson").read_bytes().splitlines(keepends=True)
+
+    def piped(data: bytes, *more: str) -> int:
+        return run_bytes("kv", "import", "-", "--prefix=new/", *options, *more, stdin=data).returncode
+
+    for count in range(1, len(lines)):
+        cut = b"".join(lines[:count])
+        Path("in").write_bytes(cut)
+        assert_rejected(client, "--force", *options)
+        assert (piped(cut), piped(cut, "--force"), piped(cut + b'{"_end":true}')) == (1, 0, 0)
+    assert piped(b"".join(lines)) == 0
 
 
 def test_partial_output_of_etcdctl_can_be_imported_but_not_synced(client) -> None:
