@@ -246,8 +246,18 @@ def _variable_name(key: str) -> str:
     return name if _NAME.fullmatch(name) else "_" + name
 
 
+def keys_with_escapes(entries: Sequence[Entry]) -> list[str]:
+    """Returns the keys whose values `write` must escape, which not every reader reverses."""
+    values = {entry.key: entry.value.decode() for entry in entries}
+    return [key for key, value in values.items() if _quote(value)[1:-1] != value]
+
+
 def _quote(value: str) -> str:
-    """Avoids the shell's `'\\''`, which dotenv libraries don't parse."""
-    if "'" not in value and "\\" not in value:
+    """Prefers single quotes, because readers disagree about the escapes in double quotes.
+
+    Even there, python-dotenv takes two backslashes for one, and a final one for an escape of the quote. Nor
+    do dotenv libraries parse the shell's `'\\''`.
+    """
+    if "'" not in value and "\\\\" not in value and not value.endswith("\\"):
         return f"'{value}'"
     return '"' + re.sub(r'([\\"$`])', r"\\\1", value) + '"'
