@@ -81,3 +81,32 @@ def test_an_import_uses_the_singular_on_a_terminal(client) -> None:
     rest = run_bytes("kv", "export", "--prefix=app/", "--with-end").stdout.partition(b"\n")[2]
     done = on_terminal(lambda: run_bytes("kv", "import", "-", stdin=rest))
     assert all(text in done.stderr for text in (b"1 line was", b"lacks 1 line that", b"1 key had"))
+
+
+@pytest.mark.parametrize("options", [(), ("--strict",), ("--dry-run",)])
+@pytest.mark.parametrize(
+    ("prefix", "key", "warnings"),
+    [
+        ("shop", "db", 1),
+        ("eu/v2", "db", 1),
+        ("shop/", "db", 0),
+        ("shop:", "db", 0),
+        ("shop", "/db", 0),
+        ("", "db", 0),
+    ],
+)
+def test_an_import_warns_once_if_the_prefix_merges_with_a_name(
+    client, options, prefix, key, warnings
+) -> None:
+    text = f"key,value\n{key},1\n{key}2,2\n"
+    done = run_bytes("kv", "import", "-", f"--prefix={prefix}", *options, stdin=text.encode())
+    assert (done.returncode, done.stderr.count(b"warning")) == (0, warnings)
+    assert (f"becomes '{prefix}{key}'" in done.stderr.decode()) == bool(warnings)
+    assert (prefix + key in created(client).split()) != ("--dry-run" in options)
+
+
+@pytest.mark.parametrize(("value", "warns"), [("it's", False), (r"\d$", False), ("it's $5", True)])
+def test_an_env_export_warns_of_escapes(client, value, warns) -> None:
+    client.put("app/a", value)
+    done = run_text("kv", "export", "--format=env")
+    assert (done.returncode, "'app/a'" in done.stderr) == (0, warns)

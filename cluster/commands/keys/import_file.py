@@ -33,7 +33,7 @@ from cluster.commands.keys.undo_command import UndoReport
 from cluster.commands.keys.writing import put_file, read_limits
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
-from cluster.commands.wording import report, worded
+from cluster.commands.wording import WARNING_PREFIX, report, worded
 from cluster.formats.records import Damaged, FormatError, Record, Warn
 from raftkv.client import (
     BadRequest,
@@ -87,6 +87,8 @@ class FileImport:
         self._undo_report = undo
         # The cluster's limit is fetched when a record first needs it.
         self._content_type_bytes_max: int | None = None
+        # A prefix such as "app/" or "user:" ends with a separator.
+        self._warns_of_prefix = options.prefix[-1:].isalnum()
         self._counts = Counts()
         self._progress = Progress("import")
 
@@ -380,6 +382,12 @@ class FileImport:
             for record in group:
                 if record.type_is_inferred and ";" in record.operation.get("content_type", ""):
                     record = await self._with_type_that_fits(record)
+                if self._warns_of_prefix and record.key[:1] not in ("", "/"):
+                    self._warns_of_prefix = False
+                    self._progress.report(
+                        f"{WARNING_PREFIX}{record.key!r} becomes {prefix + record.key!r}. For a folder, end "
+                        "--prefix with a slash"
+                    )
                 yield record.with_key(prefix + record.key) if prefix else record
 
     async def _with_type_that_fits(self, record: Record) -> Record:
