@@ -32,7 +32,15 @@ from cluster.commands.backups.store_options import (
 from cluster.commands.exit_codes import EXIT_NOT_FOUND, EXIT_OTHER
 from cluster.commands.keys.export import save_ndjson
 from cluster.commands.keys.selection import Keys, keys_options
-from cluster.commands.output import escaped, output_option, preview, print_json, print_table, print_text
+from cluster.commands.output import (
+    escaped,
+    no_trunc_option,
+    output_option,
+    print_json,
+    print_table,
+    print_text,
+    value_cell,
+)
 from raftkv.backup.restore.changes import Changed, Changes
 from raftkv.backup.restore.moments import NotRestorable, text_of
 from raftkv.backup.restore.recovery import History, Recovered, Target, choose_cluster, read_history
@@ -122,6 +130,7 @@ Examples:
 )
 @partial(cluster_store_option, flags=("--store",))
 @cluster_option
+@no_trunc_option
 @output_option
 def diff(
     keys: Keys, begin: Target, end: Target, store_options: StoreOptions, cluster: str, output: str
@@ -173,7 +182,7 @@ def _row(difference: Difference) -> tuple[str, ...]:
 def _preview(item: Item | None) -> str:
     if item is None:
         return ""
-    return preview(item.value) if item.reference is None else f"<{item.size} bytes>"
+    return value_cell(item.value) if item.reference is None else f"<{item.size} bytes>"
 
 
 @click.command(

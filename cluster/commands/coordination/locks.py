@@ -11,7 +11,7 @@ import click
 from cluster.commands.access.own_prefixes import own_prefixes
 from cluster.commands.arguments import Number
 from cluster.commands.connection import with_client
-from cluster.commands.output import output_option, preview, print_json, print_table
+from cluster.commands.output import no_trunc_option, output_option, print_json, print_table, value_cell
 from raftkv.client import SyncClient
 from raftkv.client.encoding import fields_of_key
 
@@ -26,6 +26,7 @@ To force the release of a lock, revoke the holder's lease with `raftkv lease end
 )
 @click.argument("prefix", required=False)
 @click.option("--limit", type=Number(1), help="Maximum number of locks to list.")
+@no_trunc_option
 @output_option
 @with_client
 def locks(prefix: str | None, limit: int | None, output: str, client: SyncClient) -> None:
@@ -51,4 +52,4 @@ def _row(lock: Mapping[str, Any]) -> list[object]:
 
 
 def _who(claim: Mapping[str, Any]) -> str:
-    return preview(claim["value"].encode()) if claim["value"] else "-"
+    return value_cell(claim["value"].encode()) if claim["value"] else "-"

@@ -21,7 +21,7 @@ from cluster.commands.keys.import_prune import import_and_prune
 from cluster.commands.keys.reverting import BulkChange
 from cluster.commands.keys.selection import Keys
 from cluster.commands.keys.undo_command import suggesting_undo
-from cluster.commands.output import output_option
+from cluster.commands.output import no_trunc_option, output_option
 from cluster.formats import ENV_DIALECTS, IMPORT_FORMATS
 from raftkv.client import Client
 
@@ -120,6 +120,7 @@ Examples:
     is_flag=True,
     help="With --prune or --from-etcd, delete extra keys without prompting for confirmation.",
 )
+@no_trunc_option
 @output_option
 @connection_options
 def import_(**given: Any) -> None:
@@ -135,6 +136,7 @@ def import_(**given: Any) -> None:
 
     Input that looks incomplete or damaged, such as a Git LFS pointer, is rejected if an existing key would be
     deleted or overwritten as a result. Otherwise it causes a warning, or is rejected if you set --strict.
+    An export that was made with --with-end must have its end line, unless you set --force.
 
     With --prune, the changes are atomic if they fit in one transaction, and keys with a TTL or lease are
     skipped. Empty or ambiguous input is rejected. Use --max-deletes and --strict to guard against input that

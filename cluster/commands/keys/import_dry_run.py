@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import click
 
 from cluster.backups.comparison import Difference
-from cluster.commands.output import PREVIEW_CHARACTERS, preview, print_json, print_table
+from cluster.commands.output import PREVIEW_CHARACTERS, print_json, print_table, value_cell
 from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64
 from raftkv.client.encoding import bytes_of, fields_of_key, fields_of_value, json_bytes, key_text
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item
@@ -155,7 +155,7 @@ def _fields(value: _Value | None) -> dict[str, Any] | None:
 def _preview(value: _Value | None) -> str:
     if value is None:
         return ""
-    return preview(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
+    return value_cell(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
 
 
 def _row(change: Change) -> tuple[str, ...]:
@@ -168,8 +168,8 @@ def _row(change: Change) -> tuple[str, ...]:
     before, after = as_text(old.data) or "", as_text(new.data) or ""
     start = _common_length(before, after) - _CONTEXT_CHARACTERS
     if start < _CONTEXT_CHARACTERS:  # The usual preview reaches the difference.
-        return kind, key, preview(old.data), preview(new.data)
-    return kind, key, *(preview(f"…{text[start:]}".encode()) for text in (before, after))
+        return kind, key, value_cell(old.data), value_cell(new.data)
+    return kind, key, *(value_cell(each.data, len(before[:start].encode())) for each in (old, new))
 
 
 def _common_length(one: str, other: str) -> int:

@@ -14,7 +14,15 @@ import click
 from cluster.commands.arguments import Number
 from cluster.commands.connection import with_client
 from cluster.commands.failures import describe
-from cluster.commands.output import large_value, output_option, preview, print_json, print_row, value_fields
+from cluster.commands.output import (
+    large_value,
+    no_trunc_option,
+    output_option,
+    print_json,
+    print_row,
+    value_cell,
+    value_fields,
+)
 from cluster.commands.retrying import Retries, retry_forever_option
 from raftkv.client import Change, Compacted, SyncClient
 from raftkv.client.encoding import fields_of_key
@@ -52,6 +60,7 @@ Examples:
 )
 @click.option("--count", type=Number(1), help="Stop after this many changes.")
 @retry_forever_option
+@no_trunc_option
 @output_option
 @with_client
 def watch(
@@ -159,4 +168,4 @@ def _change_json(change: Change) -> dict[str, Any]:
 def _summary(change: Change) -> object:
     if change.item is None:
         return change.cause
-    return large_value(change.item) if change.item.is_large else preview(change.item.value)
+    return large_value(change.item) if change.item.is_large else value_cell(change.item.value)
