@@ -61,7 +61,6 @@ async function askAndCopy(source, moves) {
     spellcheck: 'false',
     autocomplete: 'off',
     autofocus: true,
-    onfocus: () => input.setSelectionRange(input.value.length, input.value.length),
     oninput: () => {
       warning.textContent = nameWarning(input.value);
       offer.hidden = from.endsWith('/') || !input.value.endsWith('/');

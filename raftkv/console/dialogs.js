@@ -33,6 +33,7 @@ export function choose(title, content, buttons, close = 'Cancel') {
   );
   document.body.append(dialog);
   dialog.showModal();
+  placeCaret(document.activeElement);
   return promise.finally(() => dialog.remove());
 }
 
@@ -49,6 +50,12 @@ export async function submit(title, fields, buttons, send) {
     }
   }
   return null;
+}
+
+/** Typing replaces a suggested number, and continues a suggested name. Browsers would put the caret before either. */
+function placeCaret(field) {
+  if (field.type === 'number' || field.readOnly) field.select();
+  else if (field.type === 'text') field.setSelectionRange(field.value.length, field.value.length);
 }
 
 function withResolvers() {

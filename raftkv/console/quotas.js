@@ -66,6 +66,7 @@ class QuotaList extends Part {
   async edit(kind, quota = null) {
     const owner = quota ? null : await ownerField(kind);
     const fields = Object.entries(LIMITS[kind]).map(([what, label]) => limitField(what, label, quota?.[`${what}_max`]));
+    if (quota) fields[0].element.querySelector('input').autofocus = true;
     const content = [
       owner && make('label', {}, kind === 'prefix' ? 'Prefix' : 'Token', owner),
       ...fields.map(({ element }) => element),
