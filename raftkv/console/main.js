@@ -48,6 +48,7 @@ const health = document.querySelector('#health');
 const warning = document.querySelector('#warning');
 
 let subject = 'Sign in'; // what the page shows, for its title
+let shownGrants = ''; // the permissions for which the view was built, as JSON
 
 /** Identifies the cluster. Its name comes first in the title, because a narrow tab shows only the beginning. Without a
  * name, the ID tells apart clusters that take turns at one address, as through a forwarded port. */
@@ -63,6 +64,7 @@ function showCluster() {
 
 /** Shows the view that the URL names. `#/keys/app%2Fconfig` is the key app/config. */
 function show() {
+  if (!pulse.running) return;
   const [, name, ...rest] = location.hash.split('/'); // A user may type a key's slashes unencoded.
   const chosen = Object.hasOwn(VIEWS, name) && (RESTRICTED[name]?.() ?? true) ? name : 'keys';
   for (const link of document.querySelectorAll('nav a')) {
@@ -80,6 +82,7 @@ function show() {
 
 /** Shows the node's verdict on the cluster, and how many more members may fail. */
 function showHealth() {
+  if (!pulse.running) return;
   const { status, responding, throttled, loggedOut } = pulse;
   const text = warningOf(pulse);
   warning.hidden = text.length === 0;
@@ -182,19 +185,30 @@ function signIn(problem = '') {
   field.focus();
 }
 
+/** Returns to the sign-in form without reloading the page, which would discard unsaved edits. */
+function endSession() {
+  token.forget();
+  for (const dialog of document.querySelectorAll('dialog')) dialog.close();
+  warning.hidden = document.querySelector('#leave').hidden = true;
+  Object.assign(health, { className: '', title: '', textContent: '' });
+  subject = 'Sign in';
+  showCluster();
+  signIn('Your session has ended. Sign in again to continue. Any unsaved values are kept in this tab.');
+}
+
 function showPermittedLinks() {
+  shownGrants = JSON.stringify(session.grants);
   for (const [name, isPermitted] of Object.entries(RESTRICTED))
     document.querySelector(`nav [href="#/${name}"]`).hidden = !isPermitted();
 }
 
 /** Builds the view again when a role of the token has changed, but not during a dialog or a transfer. */
 function followGrants() {
-  let shown = JSON.stringify(session.grants);
   setInterval(async () => {
-    if (document.hidden || !pulse.responding) return;
+    if (document.hidden || !pulse.running || !pulse.responding) return;
     await loadSession().catch(() => null); // The pulse reports failures.
-    if (shown === JSON.stringify(session.grants) || document.querySelector('dialog, progress')) return;
-    shown = JSON.stringify(session.grants);
+    const isCurrent = shownGrants === JSON.stringify(session.grants);
+    if (isCurrent || !pulse.running || document.querySelector('dialog, progress')) return;
     showPermittedLinks();
     main.replaceChildren();
     show();
@@ -221,7 +235,6 @@ async function begin(rejection = '') {
   await pulse.start(); // The status decides how the views read.
   addEventListener('hashchange', show);
   show();
-  followGrants();
   [...Object.keys(VIEWS), 'folder', 'key', 'search'].forEach(load); // Each module defines its element.
 }
 
@@ -232,7 +245,7 @@ document.querySelector('#skip').addEventListener('click', (event) => {
 });
 pulse.addEventListener('poll', showHealth);
 pulse.addEventListener('poll', showCluster);
-pulse.addEventListener('unauthenticated', signOut);
+pulse.addEventListener('unauthenticated', endSession);
 addEventListener('unhandledrejection', (event) => {
   if (event.reason.name === 'AbortError') event.preventDefault();
   if (!(event.reason instanceof Problem)) return;
@@ -241,4 +254,5 @@ addEventListener('unhandledrejection', (event) => {
   showHealth();
 });
 showCluster();
+followGrants();
 begin();

@@ -8,22 +8,28 @@ const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 4000;
 const SCAN_REST_MS = 0.2; // for each key, so that repeated scans take a small share of the node's time
 
-/** Dispatches `poll` after each attempt. */
+/** Dispatches `poll` after each attempt. If the node rejects the token, it stops and dispatches `unauthenticated`. */
 class Pulse extends EventTarget {
   status = null; // the last /v1/status
   responding = true; // whether that is from the last attempt that the rate limit let through
   throttled = false; // whether the token's rate limit refused the last attempt
   loggedOut = false; // whether a proxy rejected it, because the user's login has expired
   since = new Date(); // the time of the last response
+  running = false; // whether a user is signed in
 
-  start() {
+  constructor() {
+    super();
     document.addEventListener('visibilitychange', () => document.hidden || this.poll());
     setInterval(() => document.hidden || this.poll(), INTERVAL_MS);
+  }
+
+  start() {
+    this.running = true;
     return this.poll();
   }
 
   async poll() {
-    if (this.polling) return;
+    if (this.polling || !this.running) return;
     this.polling = true;
     try {
       this.status = await read('/v1/status', {}, AbortSignal.timeout(TIMEOUT_MS));
@@ -35,11 +41,11 @@ class Pulse extends EventTarget {
       this.loggedOut = problem.code === 'proxy_login';
       // Any other error may be a proxy's, which answers for a dead node.
       if (!this.throttled || !this.status) this.responding = false;
-      if (problem.code === 'unauthenticated') this.dispatchEvent(new Event('unauthenticated'));
+      if (problem.code === 'unauthenticated') this.running = false;
     }
     setLeaderless(this.responding && !this.status.ready);
     this.polling = false;
-    this.dispatchEvent(new Event('poll'));
+    this.dispatchEvent(new Event(this.running ? 'poll' : 'unauthenticated'));
   }
 }
 
