@@ -2,9 +2,9 @@
 //
 // A text area can't color its text. So its text is transparent, and a highlighted copy lies exactly behind it.
 
-import { Part, make } from './elements.js';
+import { Part, button, make } from './elements.js';
 import { imageUrl } from './files.js';
-import { inspect, languageOf } from './syntax.js';
+import { inspect, languageOf, problemOffset } from './syntax.js';
 import { FORMATS, indent, isJsonType, jsonProblem, parse, print, same, textOf } from './values.js';
 
 const TYPES = ['application/json', 'text/plain', 'application/yaml', 'application/octet-stream'];
@@ -110,12 +110,23 @@ class ValueEditor extends Part {
     const language = isText ? languageOf(this.key, this.type, text) || this.detected : '';
     const syntax = inspect(language, text);
     this.warning = syntax.problem ? syntax.verdict : '';
-    this.verdict.textContent = problem || syntax.verdict;
+    const verdict = problem || syntax.verdict;
+    const goToError = () => this.moveCaret(problemOffset(language, text));
+    this.verdict.replaceChildren(
+      syntax.problem ? button(verdict, goToError, { class: 'link', title: 'Go to the error' }) : verdict,
+    );
     this.verdict.classList.toggle('bad', Boolean(problem || this.warning));
     this.highlighted.replaceChildren(syntax.nodes ?? '');
     this.indentButton.hidden = language !== 'json' || syntax.problem || this.area.readOnly;
     if (!problem) this.showImage(imageUrl(this.bytes));
     this.dispatchEvent(new Event('edit'));
+  }
+
+  /** A browser scrolls to the caret only when the field gains the focus. */
+  moveCaret(offset) {
+    this.area.blur();
+    this.area.setSelectionRange(offset, offset);
+    this.area.focus();
   }
 
   showImage(url) {

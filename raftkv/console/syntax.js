@@ -6,6 +6,8 @@ import { scanYaml } from './yaml.js';
 
 const SCANNED_MAX = 100_000; // Typing would lag in longer text.
 const JSON_TOKEN = /("(?:[^"\\\n]|\\.)*"?)(\s*:)?|-?\d[\d.eE+-]*|true|false|null/g;
+const VALID_JSON_TOKEN =
+  /([ \t\n\r]*)(?:("(?:[ !#-[\]-\uffff]|\\["\\/bfnrt]|\\u[\da-fA-F]{4})*")|([[\]{}:,])|(-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?|true|false|null))?/gy;
 
 /** Returns 'json', 'yaml' or ''. Most values have no content type, so the key's name and the text count too. */
 export function languageOf(key, type, text) {
@@ -28,6 +30,27 @@ export function inspect(language, text) {
   const { tokens, problem } = scanYaml(text);
   const verdict = problem ? `Not valid YAML. ${problem}` : 'No YAML errors found';
   return { verdict, problem: problem !== '', nodes: highlight(text, tokens) };
+}
+
+/** Returns the offset of the problem that `inspect` has reported. */
+export const problemOffset = (language, text) => (language === 'json' ? jsonOffset(text) : scanYaml(text).offset);
+
+/** Finds the first token that JSON does not allow. Many errors of `JSON.parse` have no position. */
+function jsonOffset(text) {
+  const value = ['string', 'literal', '[', '{'];
+  const closers = [];
+  let allowed = value;
+  for (const { 1: space, 2: string, 3: mark, 4: literal, index } of text.matchAll(VALID_JSON_TOKEN)) {
+    const kind = string ? (allowed.includes('name') ? 'name' : 'string') : literal ? 'literal' : mark;
+    if (!allowed.includes(kind)) return index + space.length;
+    if (kind === '[' || kind === '{') closers.push(kind === '[' ? ']' : '}');
+    else if (kind === closers.at(-1)) closers.pop();
+    const closer = closers.at(-1);
+    const member = closer === '}' ? ['name'] : value;
+    const successors = { '[': [...member, ']'], '{': [...member, '}'], ',': member, name: [':'], ':': value };
+    allowed = successors[kind] ?? (closer ? [',', closer] : []);
+  }
+  return text.length;
 }
 
 function jsonTokens(text) {

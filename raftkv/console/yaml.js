@@ -28,7 +28,7 @@ const DEPTH_MAX = 200;
 
 class YamlError extends Error {}
 
-/** Returns `tokens` as [start, end, class], and the first `problem`, or ''. */
+/** Returns `tokens` as [start, end, class], and the first `problem` with its `offset`, or ''. */
 export function scanYaml(text) {
   const scanner = new Scanner(text);
   try {
@@ -41,6 +41,7 @@ export function scanYaml(text) {
     return {
       tokens: [...scanner.tokens, [scanner.at, end < 0 ? text.length : end, 'mistake']],
       problem: `Line ${line}: ${error.message}`,
+      offset: scanner.at,
     };
   }
 }
