@@ -2,7 +2,7 @@ name: test
 
 on:
   push:
-    branches: ["**"]
+    branches: [main] # Other branches would run twice for a pull request.
   pull_request:
   workflow_call: # by release.yml
 
@@ -49,5 +49,5 @@ jobs:
         with:
           fetch-depth: 0 # tests/releases runs the earlier releases from the history
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2 # scripts/test installs Kubernetes and an S3 server with it
-      - run: scripts/test --all
+      - uses: mamba-org/setup-micromamba@v2 # for Kubernetes, an S3 server and the newest Python
+      - run: .ci/run
