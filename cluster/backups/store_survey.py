@@ -1,0 +1,112 @@
+"""Reads the facts on which `--auto-restore` decides (`raftkv/backup/restore/automatic.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.backups.branches import find_branches
+from cluster.backups.later_writes import OpenStore
+from cluster.backups.source_check import LossPolicy, SourceCheck
+from raftkv.backup.buckets.bucket import RECORD
+from raftkv.backup.layout.lineage import original_of
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.automatic import StoredCluster, Survey
+from raftkv.backup.restore.recovery import History, Lineages, Target
+from raftkv.backup.restore.restore_plan import automatic_plan
+from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup.restore.tokens import staleness_of
+from raftkv.errors import RaftkvError
+
+_LOST_MIRROR = "If the mirror is permanently lost, start the nodes without --mirror"
+
+
+def survey_store(url: str, open_store: OpenStore, *, mirror_url: str = "", instance: str = "") -> Survey:
+    """`instance` is the ID of this node's disk. Raises RaftkvError if the store can't be read."""
+    with open_store(url) as store:
+        clusters, doubts, mirror_id = _clusters_with_backups(store, instance), [], None
+        if not clusters and store.id() is None and store.bucket.load(RECORD) is not None:
+            doubts.append(f"the list of clusters in {store.url} is damaged")
+        if mirror_url:
+            try:
+                with open_store(mirror_url) as mirror:
+                    mirror_id = mirror.id()
+                    if not clusters and mirror.clusters():
+                        doubts.append(
+                            f"{store.url} has no backup, but its mirror {mirror.url} has: check that the "
+                            "backup store is mounted"
+                        )
+            except RaftkvError as error:
+                doubts.append(f"the mirror may have later writes, but can't be read: {error}. {_LOST_MIRROR}")
+        reader = _Reader(store, url, open_store, mirror_url, is_mirror_empty=mirror_id is None)
+        return Survey(store.options, tuple(map(reader.describe, clusters)), tuple(doubts))
+
+
+def _clusters_with_backups(store: BackupStore, instance: str) -> list[str]:
+    stored, lineages = store.clusters(), Lineages(store)
+    return [
+        cluster
+        for cluster in stored
+        if not any(original_of(store, each) in stored for each in lineages.of(cluster))
+        and not _is_unfinished_restore(store, cluster, instance)
+    ]
+
+
+def _is_unfinished_restore(store: BackupStore, cluster: str, instance: str) -> bool:
+    """Whether an automatic restore was interrupted while it uploaded the cluster's first snapshot, so that
+    the cluster has never run. Having no backup doesn't prove that, because the backup may have been lost."""
+    plan = automatic_plan(store.bucket, cluster)
+    if plan is None or (backup := Timeline(store, cluster)).last_index or backup.catalogue.log:
+        return False
+    is_for_this_disk = instance in dict(plan.membership.instances).values()
+    return is_for_this_disk or any(upload.state == "uploading" for upload in backup.catalogue.uploads)
+
+
+class _Reader:
+    def __init__(
+        self, store: BackupStore, url: str, open_store: OpenStore, mirror_url: str, *, is_mirror_empty: bool
+    ) -> None:
+        self._store, self._url, self._open_store = store, url, open_store
+        self._mirror_url, self._is_mirror_empty = mirror_url, is_mirror_empty
+        self._lineages = Lineages(store)
+
+    def describe(self, cluster: str) -> StoredCluster:
+        if self._lineages.successors(cluster):
+            return StoredCluster(cluster, is_replaced=True)
+        backup, doubts = History(self._store, cluster), list[str]()
+        ancestors = self._lineages.of(cluster) - {cluster}
+        branches = find_branches(self._store, cluster, ancestors, backup.last_revision, doubts.append, backup)
+        rivals = {*(branch.backup.cluster for branch in branches), *self._undecided_rivals(cluster)}
+        membership = backup.last_membership()
+        if rivals or membership is None:
+            return StoredCluster(cluster, rivals=tuple(sorted(rivals)))
+        if self._mirror_url and self._is_mirror_empty and membership.copies:
+            doubts.append(f"its mirror was not found: check that it is mounted. {_LOST_MIRROR}")
+        doubts += filter(None, (*self._strict_findings(cluster), staleness_of(backup)))
+        tokens = backup.newest_tokens()
+        return StoredCluster(
+            cluster,
+            members=membership.members,
+            needs_auth_flag=tokens.has_tokens and not tokens.state.enabled,
+            doubts=tuple(dict.fromkeys(doubts)),
+        )
+
+    def _undecided_rivals(self, cluster: str) -> Iterator[str]:
+        """Yields the branches that an automatic restore has left behind: a source that kept running, and its
+        other successors. After a manual restore, the later branch prevails, because an operator has chosen
+        it. Here nobody has, and the later one may be a staging cluster with production's settings."""
+        lineage, stored = self._lineages.of(cluster), self._store.clusters()
+        for _ in lineage:
+            if (plan := automatic_plan(self._store.bucket, cluster)) is None:
+                return
+            cluster = plan.target.cluster
+            if cluster in stored and Timeline(self._store, cluster).last_index > (plan.target.to_index or 0):
+                yield cluster
+            yield from set(self._lineages.successors(cluster)) - lineage
+
+    def _strict_findings(self, cluster: str) -> list[str]:
+        """Returns what would stop a strict restore, and what it would warn of."""
+        warnings: list[str] = []
+        policy = LossPolicy(is_strict=True, other_stores=(self._mirror_url,), warn=warnings.append)
+        check = SourceCheck(self._store, self._url, Target(cluster=cluster), lambda _: None, is_drill=False)
+        check.find_possible_losses(self._url, policy, self._open_store)
+        return [*check.losses, *warnings]

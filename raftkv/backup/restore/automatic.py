@@ -1,0 +1,113 @@
+"""Decides what members with `--auto-restore` do once all of them have proved to be empty. PURE.
+
+    the backup store                                        decision
+    has no backup, and neither has its mirror               Bootstrap
+    has one current cluster, with exactly these members     Restore
+    anything else                                           Wait
+
+A cluster is *current* unless another has replaced it, or may have writes that it is missing. Nobody watches
+an automatic restore, so whatever would be a warning or a question for an operator is a reason to wait.
+
+`cluster/backups/store_survey.py` reads the facts from the stores.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from raftkv.model import Member
+
+
+@dataclass(frozen=True, slots=True)
+class StoredCluster:
+    """What a store says about one cluster. Nothing else is read of one that `is_replaced`."""
+
+    cluster: str
+    is_replaced: bool = False  # A successor has backups in the store.
+    rivals: tuple[str, ...] = ()  # the other clusters that may have writes which this one is missing
+    members: tuple[Member, ...] = ()  # its latest members
+    needs_auth_flag: bool = False  # It has tokens, which only `--auth tokens` enforces.
+    doubts: tuple[str, ...] = ()  # why its backup may not end with its latest state
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The clusters in a store, without declared copies. `options` open that store on the command line."""
+
+    options: str
+    clusters: tuple[StoredCluster, ...] = ()
+    doubts: tuple[str, ...] = ()  # why there may be backups that are not listed
+
+
+@dataclass(frozen=True, slots=True)
+class Bootstrap:
+    """Start an empty cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """Restore the latest state of this cluster."""
+
+    cluster: str
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Stay unready, and check again. The reason ends with what resolves it."""
+
+    reason: str
+
+
+Decision = Bootstrap | Restore | Wait
+
+
+def decide(survey: Survey, members: Sequence[Member], *, requires_tokens: bool) -> Decision:
+    """`members` are the configured ones, and `requires_tokens` is whether this node has `--auth tokens`."""
+    if survey.doubts:
+        return Wait(f"{'; '.join(survey.doubts)}. {manual_restore('--from URL')}")
+    if not survey.clusters:
+        return Bootstrap()
+    latest = [each for each in survey.clusters if not each.is_replaced]
+    current = [each for each in latest if not each.rivals]
+    if len(current) != 1:
+        names = sorted({name for each in latest for name in (each.cluster, *each.rivals)})
+        return Wait(
+            f"the backup store has several clusters that may be current: {', '.join(names)}. Compare them "
+            f"with `raftkv backup status {survey.options}`, and delete those that nobody needs with `raftkv "
+            f"backup remove-cluster ID {survey.options}`. {manual_restore(f'{survey.options} --cluster ID')}"
+        )
+    [found] = current
+    manually = manual_restore(f"{survey.options} --cluster {found.cluster}")
+    if found.members and _addresses(found.members) != _addresses(members):
+        return Wait(
+            f"the backups belong to cluster {found.cluster} with the members {_addresses(found.members)}, "
+            f"but this node was started with {_addresses(members)}. If this is another deployment, set "
+            "--snapshots to a backup store of its own. Otherwise, start exactly those members, with the same "
+            f"--member list and without --join. {manually}"
+        )
+    if found.doubts or not found.members:
+        doubts = "; ".join(found.doubts) or "neither a snapshot nor its log can be read"
+        return Wait(
+            f"the backup of cluster {found.cluster} may be missing writes: {doubts}. "
+            f"{manual_restore(f'--from URL --cluster {found.cluster}')}"
+        )
+    if found.needs_auth_flag and not requires_tokens:
+        return Wait(
+            f"the backup of cluster {found.cluster} has tokens, but this node would serve every key without "
+            f"one. Start the nodes with --auth tokens (`raftkv up`: --auth). {manually}"
+        )
+    return Restore(found.cluster)
+
+
+def manual_restore(options: str) -> str:
+    """Returns the advice that resolves any wait. A waiting node has already created files in its directory,
+    and a restore overwrites nothing."""
+    return (
+        "To restore manually instead, stop the nodes, move their new data directories aside, and run `raftkv "
+        f"backup restore {options} --data-dir DIR`. On Kubernetes, run `raftkv kubernetes recover`"
+    )
+
+
+def _addresses(members: Iterable[Member]) -> str:
+    return ", ".join(sorted(f"{member.name}={member.peer}" for member in members))
