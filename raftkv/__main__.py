@@ -6,6 +6,7 @@ from importlib import import_module
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
+from types import ModuleType
 
 COMMANDS_PACKAGE = "cluster"
 # Imports create many objects and almost no garbage, so no collection should run before they are done.
@@ -13,17 +14,21 @@ _YOUNG_OBJECTS = 200_000
 
 
 def main() -> None:
-    """Runs the command line, which lives in the top-level package `cluster`.
+    gc.set_threshold(_YOUNG_OBJECTS)
+    load("cli").main(prog_name="raftkv")
+
+
+def load(module: str) -> ModuleType:
+    """Imports a module of the command line, which lives in the top-level package `cluster`.
 
     That name is common, so a user's own `cluster.py` on PYTHONPATH or in the current directory may shadow it.
     The package is therefore loaded from beside this one instead of being searched for.
     """
-    gc.set_threshold(_YOUNG_OBJECTS)
     spec = PathFinder.find_spec(COMMANDS_PACKAGE, [str(Path(__file__).parents[1])])
     if spec is not None and spec.loader is not None:
         sys.modules[COMMANDS_PACKAGE] = package = module_from_spec(spec)
         spec.loader.exec_module(package)
-    import_module(f"{COMMANDS_PACKAGE}.cli").main(prog_name="raftkv")
+    return import_module(f"{COMMANDS_PACKAGE}.{module}")
 
 
 if __name__ == "__main__":

@@ -8,6 +8,8 @@ survivors.py        counts the keys and leases that a restored cluster will have
 branches.py         finds the other clusters whose writes a restore would discard
 later_writes.py     finds the members and backups that are ahead of a surviving disk
 source_check.py     uses both to stop a restore that would discard writes
+store_survey.py     reads what `--auto-restore` must know about a store
+auto_restore.py     the process that does this for a node, and restores
 drill.py            restores into scratch nodes, and compares them with the backup
 latest.py           verifies the latest state in a store, or turns it into a snapshot
 verification.py     the result of a verification

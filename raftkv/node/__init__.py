@@ -20,6 +20,7 @@ its result to the loop as a callback. No code here needs a lock.
     drill_schedule.py      schedules test restores of the backup, which `drill.py` runs
     status.py              the member's status; `measures.py` has its metrics
     restore.py             creates the data directories of a new cluster from a backup
+    auto_restore.py        lets members that are all empty do that themselves
     salvage.py             recovers the state from a surviving disk after a majority was lost
     in_place.py            sets the old data aside, so that a recovery can reuse its directory
 

@@ -6,6 +6,7 @@
     reserve/        empty files that hold space for the two above (`journal/reserve.py`)
     witness         how far each member's log is known to have reached (`rollback_detection.py`)
     successor.json  only if this node has met a cluster that was restored from its own (`succession.py`)
+    auto-restore/   only while a restored state waits to be installed (`auto_restore.py`)
 
 A node that has lost entries or votes could break Raft's guarantees. So it does not start if the parts
 contradict each other, and it stops if its journal or its identity disappears while it runs.
@@ -14,13 +15,14 @@ contradict each other, and it stops if its journal or its identity disappears wh
 from __future__ import annotations
 
 import logging
+import shutil
 import sys
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raftkv.encryption import DiskKeys
-from raftkv.errors import Fatal
+from raftkv.errors import READMIT, Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.journal.reserve import DiskWithReserve, Reserve
@@ -28,6 +30,7 @@ from raftkv.journal.writer import data_removed
 from raftkv.model import Membership
 from raftkv.node import in_place, startup
 from raftkv.node.copies import Original, load_original
+from raftkv.node.restore import copy_snapshot
 from raftkv.node.rollback_detection import check_watermark, enforced_watermarks, load_watermarks
 from raftkv.node.succession import Verdict, load_verdict
 from raftkv.peers.forming import Persist
@@ -43,8 +46,10 @@ from raftkv.peers.identity import (
 from raftkv.raft.engine_setup import InitialState
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
+from raftkv.snapshot.loader import load_machine
 
 RESERVE_DIRECTORY = "reserve"
+STAGING_DIRECTORY = "auto-restore"
 
 log = logging.getLogger("raftkv.node")
 
@@ -65,6 +70,7 @@ class DataDirectory:
     watermarks: dict[str, int]  # the index that each disk's log has reached (`rollback_detection.py`)
     verdict: Verdict | None  # whether a restored cluster has replaced this one (`succession.py`)
     original: Original | None  # the cluster that this one is a copy of (`copies.py`)
+    keys: DiskKeys
 
     @classmethod
     def open(
@@ -114,6 +120,7 @@ class DataDirectory:
                     journal, open_snapshots, keys=keys, log_bytes_kept=log_bytes_kept, check=check
                 )
                 on_failure.callback(opened.wal.close)
+                opened = _install_restore(path, stored, opened, opened.membership, keys)
                 renewed = opened.store.renew_encryption()
             except OSError as error:
                 raise Fatal(
@@ -126,7 +133,7 @@ class DataDirectory:
             stored = reconcile(path, stored, opened.membership)
             watermarks = watermarks_for(opened.membership)
             on_failure.pop_all()
-        return cls(path, stored, opened, disk, reserve, watermarks, verdict, original)
+        return cls(path, stored, opened, disk, reserve, watermarks, verdict, original, keys)
 
     def close(self) -> None:
         self.opened.wal.close()
@@ -157,4 +164,33 @@ class DataDirectory:
         if action.joined is not None:
             self.stored = begin_join(self.path, self.stored, action.joined)
         startup.bootstrap(self.opened.wal, action.membership)
+        self.opened = _install_restore(self.path, self.stored, self.opened, action.membership, self.keys)
         self.stored = record_founding(self.path, self.stored, action.membership, action.joined)
+
+
+def _install_restore(
+    path: Path, stored: Stored, opened: InitialState, founding: Membership | None, keys: DiskKeys
+) -> InitialState:
+    """Gives an initial member of an automatically restored cluster its staged state, and clears the staging
+    directory. Raises OSError, SnapshotDamaged or Fatal.
+
+    The journal's first entry has committed the disk to that cluster, so a start after a crash comes here too.
+    The snapshot then supersedes that entry, like one from a leader.
+    """
+    staging = path / STAGING_DIRECTORY
+    is_new = stored.founding is None and stored.joined is None and opened.snapshot is None
+    if is_new and founding is not None and founding.predecessors:
+        with closing(DirectoryStore.open(staging / "snapshots", keys)) as staged:
+            manifest = next((each for each in staged.list() if each.membership == founding), None)
+            if manifest is None:
+                raise Fatal(f"the restored state in {staging} is missing: put it back, or {READMIT}")
+            copy_snapshot(staged, opened.store, manifest)
+        startup.align(opened.wal, manifest, str(path))
+        opened = replace(
+            opened,
+            machine=load_machine(opened.store, manifest.id),
+            snapshot=manifest,
+            configurations=((manifest.index, founding),),
+        )
+    shutil.rmtree(staging, ignore_errors=True)
+    return opened

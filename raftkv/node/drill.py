@@ -114,8 +114,10 @@ def _wait_for_log(store: BackupStore, expected: Manifest, sleep: Callable[[float
         sleep(POLL_INTERVAL_S)
 
 
-def _exit_when_stdin_closes() -> None:
-    sys.stdin.buffer.read()
+def exit_when_stdin_closes() -> None:
+    # A buffered read would hold a lock, on which an interpreter that exits with an exception aborts.
+    while os.read(sys.stdin.fileno(), 4096):
+        pass
     os._exit(1)
 
 
@@ -149,7 +151,7 @@ def main() -> None:
         )
         return
     resource.setrlimit(resource.RLIMIT_DATA, (allowed, allowed))
-    threading.Thread(target=_exit_when_stdin_closes, daemon=True).start()
+    threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
     problem = _run(request)
     print(" ".join(problem.split()), flush=True)  # on one line
     os._exit(0)  # don't wait for threads that are blocked on the backup store

@@ -54,6 +54,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     frame_form: int = 1
     process: Annotated[str, msgspec.Meta(max_length=64)] = ""
     has_leader: bool = False  # Releases before 0.8.0 neither send nor read this.
+    auto_restore: bool = False  # Releases before 0.10.0 neither send nor read this.
 
 
 class Rejection(msgspec.Struct, frozen=True, array_like=True):
@@ -86,6 +87,7 @@ class AdmissionState:
     reported: tuple[Membership, ...] = ()
     departing: frozenset[str] = frozenset()
     has_leader: bool = False
+    auto_restore: bool = False
 
     def hello(self, *, target: str, release: str, process: str = "") -> Hello:
         identity = self.identity
@@ -107,6 +109,7 @@ class AdmissionState:
             frame_form=frames.FORM,
             process=process,
             has_leader=self.has_leader,
+            auto_restore=self.auto_restore,
         )
 
 

@@ -30,6 +30,13 @@ disk to be the one that was added sends Found with the founding and the current 
 then begins with the founding entry, like every other, and Raft delivers the rest. With `joining`, a node only
 waits for this and takes no part in a bootstrap.
 
+With `auto_restore`, a member's Ready also says what it has found in the backup store, and the coordinator
+proceeds only if all agree. So one member with an unmounted store, or without the option, can't make the
+cluster start empty. If there is a backup, each member restores it before its Persist, the coordinator first
+(`node/auto_restore.py`). None may join with an empty log, because a majority of those could elect a leader
+without the data. That danger ends when the cluster commits a later membership, which shows that a majority
+has the data. A member that is still empty then joins like one that was added.
+
 Crashes: a member's only durable step is Persist, which is atomic, and it reveals the cluster (through
 `identity`, Found or Confirmed) only afterwards. If it restarts before that step, it is still empty and starts
 over under the same instance. If it restarts after it, it has formed.
@@ -39,7 +46,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -47,6 +54,8 @@ from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import Hello
 from raftkv.raft import protocol
+
+NO_BACKUP: Final = ""  # see `Ready`
 
 
 class _Control(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
@@ -60,9 +69,14 @@ class Probe(_Control, frozen=True, tag="a"):
 
 
 class Ready(_Control, frozen=True, tag="r"):
-    """The response to Probe from a member that is empty. It repeats the `round`."""
+    """The response to Probe from a member that is empty. It repeats the `round`.
+
+    `source` is the ID of the backup store from which the sender would restore, NO_BACKUP if it would start
+    empty, or None if it can do neither. Releases before 0.10.0 neither send nor read it.
+    """
 
     round: str
+    source: str | None = NO_BACKUP
 
 
 class Found(_Control, frozen=True, tag="f"):
@@ -136,11 +150,14 @@ class _ReceivedProbe(NamedTuple):
 class _Empty:
     """The node knows of no cluster, and so may help to bootstrap one."""
 
-    # On the coordinator: the round that was sent on each current connection, and who has responded to it.
+    # On the coordinator: the round that was sent on each current connection, and each response's source.
     rounds: dict[str, str] = field(default_factory=dict)
-    ready: set[str] = field(default_factory=set)
+    ready: dict[str, str | None] = field(default_factory=dict)
     # On the others: the latest probe. It is kept, because the connection for the response may come later.
     probe: _ReceivedProbe | None = None
+    source: str | None = None  # With `auto_restore`: the latest inspection's result, as in `Ready`.
+    offered: Membership | None = None  # a restored cluster that this node joins once it has the state too
+    staged: Membership | None = None  # the cluster whose state this node has restored
 
 
 @dataclass(slots=True)
@@ -175,7 +192,9 @@ class Forming:
         founding: Membership | None,
         generate: Callable[[], str],
         joining: bool = False,
+        auto_restore: bool = False,
     ) -> None:
+        self._auto_restore = auto_restore
         self._identity = identity
         self._joining = joining
         self._initial = tuple(sorted(initial_members, key=lambda member: member.name))
@@ -209,6 +228,48 @@ class Forming:
     def _coordinates(self) -> bool:
         return not self._joining and self._coordinator == self._identity.name
 
+    @property
+    def is_empty(self) -> bool:
+        return isinstance(self._state, _Empty)
+
+    @property
+    def connected_disks(self) -> dict[str, str]:
+        """The instance of this node and of each connected peer, by name."""
+        peers = {name: peer.instance for name, peer in self._connected.items()}
+        return {self._identity.name: self._identity.instance, **peers}
+
+    @property
+    def all_are_empty(self) -> bool:
+        """Whether every initial member is connected and has no cluster. Only then does the store matter."""
+        all_are_present = self.connected_disks.keys() == set(self._names)
+        return self.is_empty and all_are_present and not self._joining and not self._formed_peers
+
+    @property
+    def wanted_restore(self) -> Membership | None:
+        """The cluster whose state this node must restore now, after which it calls `restored`. On the
+        coordinator, its ID is empty, because the restore chooses that."""
+        state = self._state
+        if not isinstance(state, _Empty):
+            return None
+        proposed = self._proposed(state)
+        return proposed if proposed is not None and self._agreed_source(state) else state.offered
+
+    def inspected(self, source: str | None) -> tuple[Action, ...]:
+        """Handles the result of inspecting the backup store while `all_are_empty`. See `Ready`."""
+        state = self._state
+        if not isinstance(state, _Empty):
+            return ()
+        state.source = source
+        return (*self._send_ready(state), *self._found_if_all_ready(state))
+
+    def restored(self, founding: Membership) -> tuple[Action, ...]:
+        """Handles the completion of a `wanted_restore`, whose state Persist can now install."""
+        state = self._state
+        if not isinstance(state, _Empty):
+            return ()
+        state.staged = founding
+        return self._persist(founding) if founding == state.offered else self._found_if_all_ready(state)
+
     def start(self) -> tuple[Action, ...]:
         """Handles the node's start. A sole member bootstraps its cluster at once."""
         if isinstance(self._state, _Empty):
@@ -220,7 +281,7 @@ class Forming:
         state = self._state
         self._connected[peer.name] = peer
         if isinstance(state, _Empty):
-            state.ready.discard(peer.name)
+            state.ready.pop(peer.name, None)
         if peer.cluster:
             self._formed_peers.add(peer.name)
             return ()
@@ -239,7 +300,8 @@ class Forming:
         self._connected.pop(name, None)
         if isinstance(self._state, _Empty):
             self._state.rounds.pop(name, None)
-            self._state.ready.discard(name)
+            self._state.ready.pop(name, None)
+            self._state.source = None  # The store may change before all members are present again.
 
     def membership_committed(self, membership: Membership) -> tuple[Action, ...]:
         """Handles a newly committed membership, whose new members may already be connected."""
@@ -284,26 +346,51 @@ class Forming:
         """Responds to the latest probe, but only to the instance of the coordinator that sent it."""
         if state.probe is None or not self._is_connected_to(self._coordinator, state.probe.instance):
             return ()
-        return (SendControl(self._coordinator, Ready(state.probe.round)),)
+        source = self._own_source(state)
+        if source != NO_BACKUP and not self._connected[self._coordinator].auto_restore:
+            return ()  # An older release would take any Ready for consent to start empty.
+        return (SendControl(self._coordinator, Ready(state.probe.round, source)),)
+
+    def _own_source(self, state: _Empty) -> str | None:
+        return state.source if self._auto_restore else NO_BACKUP
+
+    def _agreed_source(self, state: _Empty) -> str | None:
+        own = self._own_source(state)
+        return own if all(source == own for source in state.ready.values()) else None
 
     def _receive_ready(self, state: _Empty, sender: Hello, ready: Ready) -> tuple[Action, ...]:
         """Counts a Ready only if it responds to the probe on the current connection."""
         is_current = state.rounds.get(sender.name) == ready.round
         if not is_current or not self._is_connected_to(sender.name, sender.instance):
             return ()
-        state.ready.add(sender.name)
+        state.ready[sender.name] = ready.source
         return self._found_if_all_ready(state)
 
     def _found_if_all_ready(self, state: _Empty) -> tuple[Action, ...]:
         """On the coordinator, bootstraps the cluster once all members are ready and none has one already."""
-        own = self._identity
-        all_are_ready = state.ready | {own.name} == set(self._names)
-        if not self._coordinates or not all_are_ready or self._formed_peers:
+        proposed, staged = self._proposed(state), state.staged
+        if proposed is None:
             return ()
+        all_restore = all(peer.auto_restore for peer in self._connected.values())
+        if staged is not None and staged.instances == proposed.instances and all_restore:
+            return self._persist(staged)
+        state.staged = None  # The next restore overwrites it.
+        if self._agreed_source(state) != NO_BACKUP:
+            return ()
+        return self._persist(msgspec.structs.replace(proposed, cluster=self._generate()))
+
+    def _proposed(self, state: _Empty) -> Membership | None:
+        """Returns the founding membership without an ID, if this node coordinates and all have responded."""
+        own = self._identity
+        all_are_ready = {*state.ready, own.name} == set(self._names)
+        if not self._coordinates or not all_are_ready or self._formed_peers:
+            return None
         peers = [self._connected[name] for name in state.ready]
         instances = sorted([(own.name, own.instance), *((peer.name, peer.instance) for peer in peers)])
         level = min([protocol.PROTOCOL, *(peer.protocol for peer in peers)])
-        founding = Membership(self._generate(), self._initial, tuple(instances), level=level)
+        return Membership("", self._initial, tuple(instances), level=level)
+
+    def _persist(self, founding: Membership) -> tuple[Action, ...]:
         self._state = _Persisting(founding, current=founding)
         return (Persist(founding),)
 
@@ -318,6 +405,8 @@ class Forming:
             return ()
         self._formed_peers.add(sender.name)
         match state:
+            case _Empty() if _needs_restore(founding, current):
+                state.offered = founding
             case _Empty():
                 self._state = _Persisting(founding, current)
                 return (Persist(founding, joined=None if current == founding else current),)
@@ -333,6 +422,7 @@ class Forming:
             for name in peers
             if name not in self._formed_peers
             and state.current.instance(name) == self._connected[name].instance
+            and (self._connected[name].auto_restore or not _needs_restore(state.founding, state.current))
         )
 
     def waiting_for(self, problem: Callable[[str], str]) -> tuple[str, ...]:
@@ -352,13 +442,49 @@ class Forming:
                 continue
             if name not in self._connected:
                 waits.append(f"{name}: {problem(name) or 'not connected'}")
+            elif name in self._formed_peers and self._state.offered is not None:
+                return ("its automatic restore to finish",)
             elif name in self._formed_peers:
                 waits.append(
                     f"{name}: has formed a cluster already, and should send this node its membership"
+                    + self._option_advice(name)
                 )
+            elif disagreement := self._disagreement(self._state, name):
+                waits.append(f"{name}: {disagreement}")
             elif self._coordinates and name not in self._state.ready:
                 waits.append(f"{name}: has not connected back to this node yet")
-        return tuple(waits) or (f"{self._coordinator}, the coordinator, to bootstrap the cluster",)
+        if not waits and self._own_source(self._state) is None:
+            return ("its check of the backup store",)
+        task = (
+            "restore the backup. Its log has the details" if self._state.source else "bootstrap the cluster"
+        )
+        return tuple(waits) or (f"{self._coordinator}, the coordinator, to {task}",)
+
+    def _option_advice(self, name: str) -> str:
+        if self._auto_restore or not self._connected[name].auto_restore:
+            return ""
+        return ". If that cluster is being restored, start this node with --auto-restore too"
+
+    def _disagreement(self, state: _Empty, name: str) -> str:
+        """Says how a connected, empty peer differs from this node about the backup, or returns ""."""
+        own, restores = self._own_source(state), self._connected[name].auto_restore
+        if own and not restores:
+            return (
+                "there is a backup to restore, but it runs without --auto-restore. Start every member with "
+                "that option, which needs release 0.10.0 or later"
+            )
+        if restores and not self._auto_restore and state.ready.get(name) != NO_BACKUP:
+            return "it has --auto-restore. If there is a backup, start this node with that option too"
+        if own is None or state.ready.get(name, own) == own:
+            return ""
+        if state.ready[name] is None:
+            return "its check of the backup store has not passed yet. Its log has the details"
+        return "it finds other backups than this node. Give both the same --snapshots, and mount that store"
+
+
+def _needs_restore(founding: Membership, current: Membership) -> bool:
+    """Whether an empty disk that the membership names must restore the state itself."""
+    return bool(founding.predecessors) and current == founding
 
 
 def _check_members(name: str, names: tuple[str, ...]) -> None:
