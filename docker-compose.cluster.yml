@@ -8,10 +8,11 @@
 #   --profile ceph          a Ceph cluster with one monitor and one OSD. To use it as the backup store, set
 #                           RAFTKV_SNAPSHOTS=rados://raftkv/cluster in the environment, or in .env.
 #                           To also offload large and cold values, set RAFTKV_VALUES_IN_STORE=true.
+#                           To restore from it if all nodes lose their volumes, set RAFTKV_AUTO_RESTORE=true.
 #   --profile monitoring    Prometheus at http://127.0.0.1:9090, Grafana at http://127.0.0.1:3000
 #
 # Compose reads these variables from the environment, or from .env next to this file: RAFTKV_IMAGE, RAFTKV_SNAPSHOTS,
-# RAFTKV_VALUES_IN_STORE, RAFTKV_PORT_N1, _N2, _N3, PROMETHEUS_PORT, GRAFANA_PORT.
+# RAFTKV_VALUES_IN_STORE, RAFTKV_AUTO_RESTORE, RAFTKV_PORT_N1, _N2, _N3, PROMETHEUS_PORT, GRAFANA_PORT.
 #
 # `version` and `name` are omitted so that both docker-compose 1.29 and docker compose 2 accept this file.
 
@@ -67,6 +68,7 @@ x-environment: &environment
   RAFTKV_SECRET_FILE: /run/raftkv/secret
   RAFTKV_SNAPSHOTS: ${RAFTKV_SNAPSHOTS:-}
   RAFTKV_VALUES_IN_STORE: ${RAFTKV_VALUES_IN_STORE:-}
+  RAFTKV_AUTO_RESTORE: ${RAFTKV_AUTO_RESTORE:-}
   RAFTKV_CEPH_CONF: /run/ceph-client/ceph.conf
   RAFTKV_CEPH_KEYRING: /run/ceph-client/keyring
 
@@ -96,7 +98,8 @@ services:
     volumes: ["n3:/var/lib/raftkv", "secret:/run/raftkv", "ceph-client:/run/ceph-client:ro"]
 
   # Creates the pool, user and keyring on first start. The nodes do not wait for Ceph, because an unavailable backup
-  # store does not block writes. They start uploading backups when it becomes available.
+  # store does not block writes. They start uploading backups when it becomes available. Only empty nodes with
+  # RAFTKV_AUTO_RESTORE wait for it.
   ceph:
     profiles: [ceph]
     image: ${RAFTKV_CEPH_IMAGE:-raftkv-ceph:dev}

@@ -61,7 +61,8 @@ def for_joiner(model: str, plan: DeploymentPlan, name: str) -> str:
     document = tomlkit.parse(model)
     document["name"] = name
     document["api"], document["raft"] = _listeners(plan, name)
-    document["join"] = True
+    # `join` prevents an empty bootstrap, but also an automatic restore, which needs every member.
+    document["join"] = not document.get("auto_restore", False)
     for key in PLACEMENT:
         # A plain value applies only to the model's host. A list of NAME=VALUE is valid on every host.
         if "=" not in str(document.get(key, "")):

@@ -20,7 +20,13 @@ from urllib.parse import urlsplit
 import click
 
 from cluster.commands.wording import warn
-from cluster.local.data_directory import data_dir_on_port, has_members, has_offloaded_values, own_store
+from cluster.local.data_directory import (
+    command_for,
+    data_dir_on_port,
+    has_members,
+    has_offloaded_values,
+    own_store,
+)
 from cluster.private_files import replace_private
 
 _TRIAL_STORE = "rados://raftkv/dev"  # `scripts/up --ceph` runs this store.
@@ -53,17 +59,29 @@ class _Saved(NamedTuple):
 
 
 def choose_backups(
-    data_dir: Path, *, url: str | None, key_file: Path | None, needs_store: bool, reuses_store: bool
+    data_dir: Path,
+    *,
+    url: str | None,
+    key_file: Path | None,
+    needs_store: bool,
+    reuses_store: bool,
+    restores: bool = False,
 ) -> BackupSettings | None:
-    """Completes the user's options with the saved settings. Returns None if the cluster has no store."""
-    saved, own_url = _load(data_dir, ignores_damage=not reuses_store), own_store(data_dir).as_uri()
+    """Completes the user's options with the saved settings. Returns None if the cluster has no store.
+
+    A new cluster inherits no settings from a deleted one, unless it `restores` that one automatically.
+    """
+    saved = _load(data_dir, ignores_damage=not reuses_store, outlives_members=restores)
+    own_url = own_store(data_dir).as_uri()
     if url is None and saved.current and reuses_store:
         url = saved.current.url
         if url != own_url:
             click.echo(f"Backups go to {url}, as before. --no-snapshots stops them.", err=True)
         if url == _TRIAL_STORE and "RAFTKV_CEPH_CONF" not in os.environ:
             click.echo(
-                "This command does not start Ceph. To start it too, use `scripts/up --ceph`.", err=True
+                "This command does not start Ceph. To start it too, run "
+                f"`{command_for('down', data_dir)}`, and then `scripts/up --ceph`.",
+                err=True,
             )
     if url is None and not needs_store and not has_offloaded_values(data_dir):
         return None
@@ -110,7 +128,7 @@ def _variables_for(url: str) -> dict[str, str]:
     }
 
 
-def _load(data_dir: Path, *, ignores_damage: bool) -> _Saved:
+def _load(data_dir: Path, *, ignores_damage: bool, outlives_members: bool = False) -> _Saved:
     """Reads the saved settings. A copied data directory gets no current backup store, because it must not
     write to the store of the original."""
     record, nothing = data_dir / "backups.json", _Saved(None, {})
@@ -127,7 +145,7 @@ def _load(data_dir: Path, *, ignores_damage: bool) -> _Saved:
             )
         is_original = known["data_dir"] == str(data_dir.resolve())
         current = moved.get(known["url"], known["url"] if is_original else "")
-        return _Saved(by_url.get(current), by_url) if has_members(data_dir) else nothing
+        return _Saved(by_url.get(current), by_url) if outlives_members or has_members(data_dir) else nothing
     except FileNotFoundError:
         return nothing
     except (ValueError, KeyError, TypeError) as error:
@@ -151,9 +169,9 @@ def local_store_variables(client_url: str, store_url: str) -> Mapping[str, str]:
     return saved.variables if saved and saved.url.partition("?")[0].rstrip("/") == store_url else {}
 
 
-def trial_ceph_dir(data_dir: Path) -> Path | None:
+def trial_ceph_dir(data_dir: Path, *, restores: bool = False) -> Path | None:
     """Returns the directory of the Ceph that `scripts/up --ceph` created for this cluster, if it exists."""
-    saved = _load(data_dir, ignores_damage=True).current
+    saved = _load(data_dir, ignores_damage=True, outlives_members=restores).current
     if saved is None or saved.url != _TRIAL_STORE:
         return None
     default = Path(os.environ.get("CEPH_DIR") or "raftkv-ceph", "ceph.conf")  # 0.7.0 saved no variables.
@@ -162,4 +180,4 @@ def trial_ceph_dir(data_dir: Path) -> Path | None:
 
 
 if __name__ == "__main__":  # scripts/up runs this module.
-    print(trial_ceph_dir(Path(sys.argv[1])) or "")
+    print(trial_ceph_dir(Path(sys.argv[1]), restores="--auto-restore" in sys.argv[2:]) or "")

@@ -112,12 +112,12 @@ def resolve_settings(
 ) -> ClusterSettings:
     """Saves and returns the settings to run with. An argument is None if the user did not give its flag.
 
-    Until the directory has members, the arguments override the saved settings, and are saved in turn. After
+    Until a cluster has formed there, the arguments override the saved settings, and are saved in turn. After
     that, the members have recorded their addresses, so an argument that differs raises UsageError.
     """
     record = data_dir / "up.json"
     saved = _read_settings(record) or DEFAULT_SETTINGS
-    if not has_members(data_dir):
+    if not has_members(data_dir) or (_has_never_formed(data_dir) and not nodes_in(data_dir)):
         settings = ClusterSettings(
             nodes or saved.nodes,
             base_port or saved.base_port,
@@ -199,6 +199,14 @@ def warn_of_dropped_flags(data_dir: Path, flags: set[str]) -> None:
 def has_members(data_dir: Path) -> bool:
     """Whether a node has started in the directory, or was restored into it."""
     return any(data_dir.glob("*/identity.json"))
+
+
+def _has_never_formed(data_dir: Path) -> bool:
+    """Whether all nodes are still empty, as after an automatic restore that needs other settings."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        identities = (json.loads(path.read_bytes()) for path in data_dir.glob("*/identity.json"))
+        return all(identity["founding"] is None for identity in identities)
+    return False
 
 
 def _read_settings(record: Path) -> ClusterSettings | None:

@@ -19,10 +19,14 @@ class BackupNotices:
 
     def show(self, event: str) -> None:
         """Prints the explanation in the first line with this event, if there is one."""
+        if explanation := self.find(event):
+            warn(explanation)
+
+    def find(self, event: str) -> str:
         for path in self._data_dir.glob(_LOGS):
             with suppress(OSError), path.open("rb") as log:
                 log.seek(self._offsets.get(path, 0))
                 for line in log:
                     if rest := line.decode(errors="replace").partition(event)[2].strip():
-                        warn(rest.partition(": ")[2] or rest)
-                        return
+                        return rest.partition(": ")[2] or rest
+        return ""

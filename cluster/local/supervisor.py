@@ -121,6 +121,7 @@ class NodeSupervisor:
     def _wait_ready(self) -> None:
         """Raises ClickException with the cause, after it has stopped the nodes."""
         deadline = time.monotonic() + READY_TIMEOUT_SECONDS
+        notices = BackupNotices(self._cluster.data_dir)
         while not self._announcer.is_ready:
             if self._stop.wait(START_POLL_SECONDS):
                 cause = "It was interrupted."
@@ -132,6 +133,10 @@ class NodeSupervisor:
                     "It rejects the administrator token. A restored cluster uses the tokens of the original "
                     f"cluster: copy one to {self._cluster.token_path}, and start it without --restore-from."
                 )
+            elif time.monotonic() > deadline and _is_restoring(notices):
+                deadline = time.monotonic() + READY_TIMEOUT_SECONDS
+                notices = BackupNotices(self._cluster.data_dir)
+                continue
             elif time.monotonic() > deadline:
                 cause = f"It was not ready after {READY_TIMEOUT_SECONDS:g} s. To wait longer, omit --detach."
             else:
@@ -208,6 +213,11 @@ class NodeSupervisor:
             if self._cluster.alive(name):
                 code = self._cluster.stop(name)
                 report(f"{name} stopped" + ("" if code == 0 else f" ({cause_of(code or 0)})"))
+
+
+def _is_restoring(notices: BackupNotices) -> bool:
+    """An automatic restore takes as long as its data needs, so it may continue while it makes progress."""
+    return bool(notices.find("auto_restore_progress")) and not notices.find("auto_restore_blocked")
 
 
 def _is_backup_starting(status: Mapping[str, Any] | None) -> bool:

@@ -70,6 +70,7 @@ class _InitOptions:
     hosts: tuple[str, ...]
     path: Path
     snapshots: str | None
+    auto_restore: bool
     port: int
     aliases: tuple[str, ...]
     package: Path | None
@@ -165,6 +166,11 @@ If any of these commands is interrupted, you can safely run it again."""
     "--snapshots", metavar="URL", help="Backup store: s3://, rados://, or a shared file:// directory."
 )
 @click.option(
+    "--auto-restore",
+    is_flag=True,
+    help="Restore the latest backup automatically if every host loses its data. Requires --snapshots.",
+)
+@click.option(
     "--port",
     type=Number(1024, 65534),
     default=8400,
@@ -239,7 +245,7 @@ def init(**arguments: Any) -> None:
             _change(directory, options, new)
         else:
             plan = _new_plan(options.hosts, options.port, options.snapshots, options.aliases)
-            _create(directory, plan, options.package, new)
+            _create(directory, plan, options.package, new, auto_restore=options.auto_restore)
     except (OSError, ValueError, ConfigError) as error:
         raise click.ClickException(f"{options.path}: {error}") from None
 
@@ -312,6 +318,11 @@ def _check_change(directory: ClusterDirectory, chosen: Sequence[str], host_count
     """Raises UsageError unless the options describe exactly one change of an existing cluster."""
     if _given_options(_FOR_NEW_CLUSTERS):
         raise click.UsageError("--snapshots, --port, --alias and --package apply only to a new cluster")
+    if _given_options(("auto_restore",)):
+        raise click.UsageError(
+            "--auto-restore applies only to a new cluster. For this one, add `auto_restore = true` to each "
+            "host's raftkv.toml, and install it again"
+        )
     flags = [f"--{change.replace('_', '-')}" for change in chosen]
     if len(chosen) > 1:
         raise click.UsageError(f"specify only one of {' and '.join(flags)}")
@@ -325,7 +336,16 @@ def _check_change(directory: ClusterDirectory, chosen: Sequence[str], host_count
         )
 
 
-def _create(directory: ClusterDirectory, plan: DeploymentPlan, wheel: Path | None, new: _NewHosts) -> None:
+def _create(
+    directory: ClusterDirectory,
+    plan: DeploymentPlan,
+    wheel: Path | None,
+    new: _NewHosts,
+    *,
+    auto_restore: bool,
+) -> None:
+    if auto_restore and plan.snapshots is None:
+        raise click.UsageError("--auto-restore needs a backup store: set --snapshots")
     settings = new.settings(plan.hosts)
     if directory.path.exists() and any(directory.path.iterdir()):
         raise click.UsageError(
@@ -340,6 +360,8 @@ def _create(directory: ClusterDirectory, plan: DeploymentPlan, wheel: Path | Non
         )
     directory.create(plan, wheel)
     directory.set_settings(settings)
+    if auto_restore:
+        directory.set_settings({name: {"auto_restore": True} for name in plan.hosts})
     in_use = context.save(plan)
     warn_about_size(plan)
     title = f"Wrote {directory.path}. Keep it private: it has the CA's key and your token. Install each node:"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -70,6 +71,7 @@ class _UpOptions:
     snapshots: str | None
     no_snapshots: bool
     values_in_store: bool
+    auto_restore: bool
     restore_from: str | None
     cluster: str
     copy: bool
@@ -153,6 +155,12 @@ Examples:
     is_flag=True,
     help="Enable tiered storage, which offloads large and cold values to the backup store. Uses "
     "DATA_DIR/store unless --snapshots is set.",
+)
+@click.option(
+    "--auto-restore",
+    is_flag=True,
+    help="If every node's data is missing, restore the latest state from the backup store instead of "
+    "starting an empty cluster.",
 )
 @click.option(
     "--restore-from",
@@ -243,7 +251,7 @@ def _resolve_settings(options: _UpOptions) -> ClusterSettings:
 
 def _report_running(options: _UpOptions) -> None:
     """`up --detach` succeeds if the cluster already runs with the requested options."""
-    wanted = _store_options(options.snapshots, options.backup_key_file, options.values_in_store)
+    wanted = _store_options(options.snapshots, options.backup_key_file, options)
     no_snapshots = options.no_snapshots and not options.values_in_store
     with LocalCluster(options.data_dir, **_resolve_settings(options)._asdict()) as running:
         _wait_for_running(running, [*wanted, options.serve_arguments], no_snapshots=no_snapshots)
@@ -251,6 +259,12 @@ def _report_running(options: _UpOptions) -> None:
             _warn_of_other_cluster(running)
             click.echo(f"The cluster in {options.data_dir} is already running, and all its nodes are ready.")
             Announcer(running, brief=True, detached=True).print_usage()
+            if options.after_stop:
+                warn(
+                    "this cluster was started without Ceph, so `raftkv down` will not stop Ceph. Stop it "
+                    f"afterward with: CEPH_DIR={shlex.quote(os.environ.get('CEPH_DIR', ''))} "
+                    "scripts/ceph-dev.sh stop"
+                )
 
 
 def _resolve_backups(options: _UpOptions) -> _BackupPlan:
@@ -261,7 +275,10 @@ def _resolve_backups(options: _UpOptions) -> _BackupPlan:
         key_file=options.backup_key_file,
         needs_store=options.values_in_store,
         reuses_store=not (options.no_snapshots or options.overrides_store),
+        restores=options.auto_restore,
     )
+    if chosen is None and options.auto_restore and not options.overrides_store:
+        raise click.UsageError("--auto-restore needs a backup store: set --snapshots")
     if chosen is None:
         return _BackupPlan(url=None, key_file=options.backup_key_file, variables={}, to_save=None)
     if options.serve_flags.isdisjoint({"--snapshots", "--backup-key-file"}):
@@ -309,12 +326,13 @@ def _run_cluster(
 ) -> int:
     """Runs the nodes until they are stopped, and returns the exit code."""
     data_dir = options.data_dir
-    store_options = _store_options(backups.url, backups.key_file, options.values_in_store)
+    store_options = _store_options(backups.url, backups.key_file, options)
     warn_if_auth_is_undecided(data_dir)
     warn_of_dropped_flags(data_dir, options.serve_flags.union(*store_options))
     notices = BackupNotices(data_dir)
 
     def on_ready() -> None:
+        notices.show("auto_restored")
         notices.show("store_has_other_cluster")
         # A mistyped option must not replace settings that work, so they are saved only now.
         save_flags(data_dir, options.serve_flags)
@@ -325,8 +343,8 @@ def _run_cluster(
         data_dir,
         **settings._asdict(),
         extra_args=[*chain(*store_options), *options.serve_arguments],
-        # The user's values of the first two variables may name another cluster's stores.
-        env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": "", **backups.variables},
+        # The user's values of the first three variables may be meant for another cluster.
+        env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": "", "RAFTKV_AUTO_RESTORE": "", **backups.variables},
     ) as local:
         if settings.tls:
             _renew_certificates(local.tls_dir)
@@ -358,12 +376,13 @@ def _warn_of_wrong_key(backups: BackupSettings) -> bool:
     return False
 
 
-def _store_options(url: str | None, key_file: Path | None, values_in_store: bool) -> list[tuple[str, ...]]:
+def _store_options(url: str | None, key_file: Path | None, options: _UpOptions) -> list[tuple[str, ...]]:
     """Returns the options of `raftkv serve`, each with its value. An option that is not set is empty."""
     return [
         ("--snapshots", url) if url else (),
         ("--backup-key-file", str(key_file.absolute())) if key_file else (),
-        ("--values-in-store",) if values_in_store else (),
+        ("--values-in-store",) if options.values_in_store else (),
+        ("--auto-restore",) if options.auto_restore else (),
     ]
 
 
