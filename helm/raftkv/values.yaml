@@ -156,7 +156,8 @@ peerTls:
 snapshots:
   # Backup store URL: rados://POOL/NAMESPACE, s3://BUCKET/PREFIX, or file:///PATH on a volume shared by all pods (see
   # extraVolumes). If empty, backups are disabled. With config.values_in_store, the backup store also contains
-  # offloaded values. See examples/values-in-ceph.yaml.
+  # offloaded values. See examples/values-in-ceph.yaml. With config.auto_restore, the pods restore the latest backup
+  # if all of their volumes are empty.
   url: ""
   ceph:
     # Existing Secret that contains ceph.conf and keyring, for a rados:// backup store.

@@ -38,6 +38,9 @@
 {{- if and .Values.drill.enabled (not .Values.snapshots.url) }}
 {{- fail "drill.enabled is true and snapshots.url is empty: there is no backup to restore" }}
 {{- end }}
+{{- if and .Values.config.auto_restore (not .Values.snapshots.url) }}
+{{- fail "config.auto_restore needs a backup store, and snapshots.url is empty: specify one, as in rados://raftkv/prod" }}
+{{- end }}
 {{- if and (or .Values.config.values_in_store .Values.config.mirror) (not .Values.snapshots.url) }}
 {{- fail "config.values_in_store and config.mirror need a backup store, and snapshots.url is empty: specify one, as in rados://raftkv/prod" }}
 {{- end }}

@@ -83,7 +83,8 @@ spec:
             - {name: raft, containerPort: 8401, protocol: TCP}
             - {name: ops, containerPort: 8402, protocol: TCP}
           startupProbe:
-            httpGet: {path: /startupz, port: ops, scheme: HTTP}
+            {{- /* An automatic restore can take any time, and a restart would only repeat it. */}}
+            httpGet: {path: {{ if .Values.config.auto_restore }}/livez{{ else }}/startupz{{ end }}, port: ops, scheme: HTTP}
             timeoutSeconds: 3
             {{- toYaml .Values.startupProbe | nindent 12 }}
           readinessProbe:
