@@ -145,7 +145,7 @@ class _Attempt:
         values = _store(request)
         _check_preconditions(request, self._put)
         # Verify that the backup store is reachable and is the one that the cluster uses.
-        await values.transfers.submit(values.check_identity, timeout_s=seconds_until(request.deadline))
+        await values.wait_until_writable(values.transfers, seconds_until(request.deadline))
         size = request.body.length or FIRST_RESERVED_BYTES
         async with reserve(request.service, size, deadline=request.deadline) as reserved:
             parts = Parts(self._pieces(reserved))

@@ -764,7 +764,5 @@ class StoreOperator(User):
         await asyncio.sleep(2.0)
         for place, before in zip(places, copies["stores"], strict=True):
             after = place.intact.objects
-            # A follower that is behind the stored log can't tell yet. What it uploads has a new name.
-            changed = [name for name in before | after if before.get(name) != after.get(name)]
-            if harmed := [name for name in changed if name in before or not name.startswith("values.")]:
+            if harmed := [name for name in before | after if before.get(name) != after.get(name)]:
                 raise Violation("other history", f"rolled-back nodes have changed {harmed} in {place.url}")

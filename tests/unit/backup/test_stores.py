@@ -53,6 +53,7 @@ def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
 ) -> None:
     source = Source(tmp_path)
     source.publish(8)
+    now_s = 0
     backup = Backup(
         source.store,
         CLUSTER,
@@ -62,17 +63,20 @@ def test_without_a_log_a_snapshot_from_the_future_reveals_another_history(
         interval_s=0,
         lease_s=1,
         run=run_now,
+        clock=lambda: now_s,
     )
     recorded = source.store.identify(CLUSTER, None)
     assert (backup.is_confirmed, backup.archived(), backup.log_status()) == (False, NO_END, None)
 
+    journal = [(b"", applied, TERM)]
     for _ in range(2):
-        backup.advance(Position(TERM, [], applied, 0), None, recorded)
+        now_s += 1
+        backup.advance(Position(TERM, journal, applied, 0), None, recorded)
 
     has_diverged = applied < 8
     assert (backup.is_confirmed, backup.status().state == "failing") == (not has_diverged, has_diverged)
     assert ("has entries up to 8, and this cluster's log ends at 7" in str(backup.divergence)) == has_diverged
-    backup.advance(Position(None, [], applied, 0), None, recorded)
+    backup.advance(Position(None, journal, applied, 0), None, recorded)
     assert backup.divergence is None
 
 

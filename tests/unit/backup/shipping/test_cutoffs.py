@@ -1,0 +1,170 @@
+"""A cutoff tells another history from a gap, and is recorded only when the evidence is at risk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.comparison import StoreContents
+from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.shipping.backup import Backup
+from raftkv.backup.shipping.cutoffs import CUTOFFS_MAX, GRACE_ENTRIES, GRACE_S, Cutoffs, excludes
+from raftkv.backup.shipping.position import Mark, Position
+from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Put
+from raftkv.model import Cutoff, StoreIdentity
+from raftkv.snapshot.directory import DirectoryStore
+from tests.sim.program.store import Store
+from tests.unit.leader import run_now
+from tests.unit.snapshot_samples import CLUSTER, publish
+
+STORE, MIRROR = StoreIdentity("file:///store", "a" * 32), StoreIdentity("file:///mirror", "b" * 32)
+
+
+class Node:
+    """A cluster of one member. Two of them with the same steps are in the same state, even in memory."""
+
+    def __init__(self, directory: Path, bucket: Store, interval_s: float) -> None:
+        self.store, self.interval_s = BackupStore(bucket), interval_s
+        self.identity = self.store.identify(CLUSTER, None)
+        self.local = DirectoryStore.open(directory)
+        self.machine, self.journal = Machine(), [(b"\2", 1, 0)]
+        self.now_s, self.term, self.snapshot, self.recorded = 0, 0, None, ()
+        self.restart()
+
+    def restart(self) -> None:
+        self.term, self.term_start = self.term + 1, self.journal[-1][1] + 1
+        self.journal.append((b"\1", self.term_start, self.term))
+        self.cutoffs = Cutoffs(lambda: self.now_s)
+        self.backup = Backup(
+            self.store, CLUSTER, self.local, node="n1", policy=ArchivePolicy(spacing_s=0), lease_s=1,
+            interval_s=self.interval_s, run=run_now, cutoffs=self.cutoffs, clock=lambda: self.now_s,
+        )  # fmt: skip
+
+    def write(self, count: int, *, step_ms: int = 10) -> None:
+        for _ in range(count):
+            index, time_ms, put = self.journal[-1][1] + 1, self.machine.log_time_ms + step_ms, Put(b"k", b"v")
+            self.journal.append((b"\0" + encode_entry(time_ms, [encode(put)]), index, self.term))
+            self.machine.apply(index, time_ms, put)
+            self.machine.advance(index)
+        self.snapshot = publish(self.local, self.machine, term=self.term, page_records=1000)
+
+    def run(self, seconds: int = 80) -> None:
+        for _ in range(seconds):
+            self.now_s += 1
+            applied, revision = self.journal[-1][1], self.machine.revision
+            now = Position(self.term, self.journal, applied, revision, 0, 0, self.term_start, self.recorded)
+            self.backup.advance(now, self.snapshot, self.identity)
+            self.recorded = self.cutoffs.wanted([self.identity])
+
+
+@pytest.mark.parametrize("interval_s", [1, 0], ids=["with a log", "snapshots only"])
+@pytest.mark.parametrize("rolled_back", ["nothing", "the disk", "the memory too"])
+@pytest.mark.parametrize("has_outage", [False, True])
+def test_only_a_cluster_without_a_rollback_resumes_after_a_gap(
+    tmp_path: Path, interval_s: float, rolled_back: str, has_outage: bool
+) -> None:
+    bucket = Store(STORE.url)
+    node, original = (Node(tmp_path / name, bucket, interval_s) for name in "ab")
+    node.write(3)
+    node.run()
+    if rolled_back != "nothing":
+        original.write(3)
+        original.restart()
+        original.write(20, step_ms=7)
+        original.run()
+    if rolled_back != "the memory too":
+        node.restart()
+    before, bucket.reachable = dict(bucket.intact.objects), not has_outage
+
+    for count in (1, 200, 200):
+        node.write(count)
+        node.run()
+        del node.journal[:-1]
+        node.restart()
+    bucket.reachable = True
+    node.run()
+
+    if rolled_back == "nothing":
+        assert StoreContents.read(node.store, CLUSTER).catalogue.snapshots[-1].snapshot == node.snapshot.id
+        assert (node.recorded, node.backup.status().error) == ((), "")
+    else:
+        assert bucket.intact.objects == before
+        assert (node.backup.status().diverged, node.backup.status().state) == (True, "failing")
+
+
+def position(applied: int = 10, cutoffs: tuple[Cutoff, ...] = ()) -> Position:
+    """Term 2 begins at entry 10. The log time of an entry is 100 times its index."""
+    journal = [(b"\0" + encode_entry(100 * at, []), at, 1 + (at >= 10)) for at in range(4, applied + 1)]
+    return Position(2, journal, applied, 0, term_start=10, cutoffs=cutoffs)
+
+
+def elected(now: Position) -> Cutoffs:
+    cutoffs = Cutoffs(lambda: 0)
+    cutoffs.observe(now)
+    return cutoffs
+
+
+@pytest.mark.parametrize(
+    ("end", "is_excluded"),
+    [
+        (None, False),
+        (Mark(2, 1, 200), False),
+        (Mark(9, 1, 900), False),
+        (Mark(9, 1, 0), False),
+        (Mark(9, 1, 901), True),
+        (Mark(7, 2, 700), True),
+        (Mark(10, 2, 1000), True),
+    ],
+)
+def test_a_cutoff_excludes_later_entries_and_different_recent_ones(end, is_excluded: bool) -> None:
+    assert excludes(elected(position()).of(STORE), end) == is_excluded
+
+
+@pytest.mark.parametrize("cause", ["none", "a failure", "a hung store", "writes after a restart"])
+def test_an_election_records_cutoffs_only_for_a_cause(cause: str) -> None:
+    now_s = 0.0
+    cutoffs = Cutoffs(lambda: now_s)
+    cutoffs.observe(position(10 + GRACE_ENTRIES - (cause != "writes after a restart")))
+    if cause == "a failure":
+        cutoffs.doubt(STORE)
+    now_s = GRACE_S if cause == "a hung store" else GRACE_S / 2
+
+    wanted = [(each.store, each.index) for each in cutoffs.wanted([STORE, MIRROR])]
+
+    assert wanted == ([] if cause == "none" else [(STORE, 10), (MIRROR, 10)])
+
+
+def test_nothing_is_sent_until_the_removal_of_the_record_is_committed() -> None:
+    cutoffs = elected(position(cutoffs=(Cutoff(STORE, 5),)))
+    assert cutoffs.wanted([STORE]) == (Cutoff(STORE, 5),)
+
+    cutoffs.confirm(STORE, 4)
+    assert (cutoffs.wanted([STORE]), cutoffs.admit(STORE, 10)) == ((), False)
+
+    cutoffs.observe(position())
+    assert cutoffs.admit(STORE, 10)
+
+
+def test_a_store_that_is_left_keeps_a_cutoff_after_its_last_upload() -> None:
+    cutoffs = elected(position(20))
+    cutoffs.confirm(STORE, 9)
+    assert cutoffs.admit(STORE, 20)
+
+    assert cutoffs.wanted([], left=[STORE]) == (Cutoff(STORE, 21),)
+    assert not cutoffs.admit(STORE, 21)
+
+
+def test_the_cutoff_of_a_url_passes_to_the_store_that_is_found_there() -> None:
+    named = StoreIdentity(MIRROR.url, "")
+    cutoffs = elected(position(cutoffs=(Cutoff(named, 5),)))
+    assert cutoffs.wanted([MIRROR, named]) == (Cutoff(MIRROR, 5),)
+
+
+def test_the_cutoff_of_a_store_in_use_is_never_forgotten() -> None:
+    left = [Cutoff(StoreIdentity(f"file:///{at}", str(at)), 3 + at) for at in range(CUTOFFS_MAX)]
+    cutoffs = elected(position(cutoffs=(Cutoff(STORE, 2), *left)))
+    assert set(cutoffs.wanted([STORE])) == {Cutoff(STORE, 2), *left[1:]}
