@@ -13,6 +13,7 @@ from raftkv.client import ClientError, SyncClient
 from raftkv.raft.core.quorum import majority
 
 NODE_S: Final = 5.0  # The timeout for each node. It is long enough for an election.
+HEALTHY_LEADER_S: Final = 1.0  # A leader without an alarm is asked only because alarms spread with a delay.
 
 
 class ChosenNode(NamedTuple):
@@ -36,6 +37,41 @@ def choose_node(client: SyncClient, status: Mapping[str, Any]) -> ChosenNode:
     url = max(statuses, key=lambda each: statuses[each]["applied_index"])
     # Its data has aged while the others were tried, so it is asked again.
     return ChosenNode(url, describe_staleness(client.status(url)))
+
+
+def describe_suspension(client: SyncClient, status: Mapping[str, Any]) -> str:
+    """Says why the backup may have another history than the cluster, or returns "". `status` is that of any
+    node. Revisions can't tell, because a rolled-back cluster is behind its backup, so the leader is asked."""
+    leader = status.get("leader")
+    if leader is not None and leader != status["name"]:
+        members = (each for each in status.get("members", ()) if each["name"] == leader)
+        alarms = {alarm["name"]: alarm for each in members for alarm in each.get("alarms", ())}
+        alarm = alarms.get("archive_failing") or alarms.get("log_archive_failing")
+        found = _status_of(client, status, leader, NODE_S if alarm else HEALTHY_LEADER_S)
+        if found is None and alarm:
+            return (
+                f"the leader, {leader}, reports that backups fail, and could not be asked whether the backup "
+                "has this cluster's history. Run `raftkv doctor`"
+            )
+        status = found or status
+    if not (status.get("archive") or {}).get("diverged"):
+        return ""
+    return (
+        "backups are suspended, because the backup store has another history than this cluster, as after a "
+        "rollback of its disks. The backup has none of the cluster's writes since then. Run `raftkv doctor`"
+    )
+
+
+def _status_of(
+    client: SyncClient, status: Mapping[str, Any], name: str, timeout_s: float
+) -> Mapping[str, Any] | None:
+    """Asks a peer of the node with this `status`. Behind a proxy, its URL may lead elsewhere or nowhere."""
+    for url in (peer["client_url"] for peer in status["peers"] if peer["name"] == name):
+        with suppress(ClientError):
+            found = client.status(url, timeout_s=timeout_s)
+            if (found["cluster_id"], found["name"]) == (status["cluster_id"], name):
+                return found
+    return None
 
 
 def describe_staleness(status: Mapping[str, Any]) -> str:

@@ -509,6 +509,32 @@ def test_a_strict_verify_fails_if_writes_could_not_be_archived(source, log_state
     assert (default.exit_code, default.stderr, named.exit_code) == (0, "", 0)
 
 
+@pytest.mark.parametrize("has_diverged", [False, True])
+@pytest.mark.parametrize("asked", ["the leader", "a follower", "a follower behind a proxy"])
+def test_a_backup_of_another_history_fails_a_strict_verify(source, asked: str, has_diverged: bool) -> None:
+    entry = describe_snapshot(source.publish(12))
+    reply = Reply(200, json.dumps({"snapshots": [entry], "state": "done", "result": entry}).encode())
+    archive, common = {"store": source.store.url}, {"leader": "n1", "revision": entry["revision"]}
+    is_hidden = "proxy" in asked
+
+    with node(
+        member(lambda _: reply, name="n1", archive=archive | {"diverged": has_diverged}, **common)
+    ) as n1:
+        peers = [{"name": "n1", "client_url": ""}]
+        members = [{"name": "n1", "alarms": [{"name": "archive_failing"}] * (has_diverged and is_hidden)}]
+        with node(
+            member(lambda _: reply, name="n2", archive=archive, peers=peers, members=members, **common)
+        ) as n2:
+            peers[0]["client_url"] = n2.url if is_hidden else n1.url
+            strict, default = (
+                run("backup", "verify", *words, "--endpoints", n1.url if asked == "the leader" else n2.url)
+                for words in (["--strict"], [])
+            )
+
+    assert (strict.exit_code, "history" in strict.stderr) == (int(has_diverged), has_diverged)
+    assert (default.exit_code, "history" in default.stderr) == (0, has_diverged)
+
+
 @pytest.mark.parametrize(("available_mib", "is_parallel"), [(300, True), (200, False)])
 def test_values_are_read_in_parallel_if_the_buffers_fit(monkeypatch, available_mib, is_parallel) -> None:
     limit_memory(monkeypatch, available_mib=available_mib, mib_per_step=0)
