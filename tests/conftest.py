@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
+from raftkv.access.caller import TokenBucket
 from raftkv.system.build import BUILD
 from scripts.wheel_build.environment import CACHE as COMPILED_ENVIRONMENTS
 from tests.support.authorities import single_ca_bundle
@@ -45,8 +46,10 @@ os.register_at_fork(before=gc.disable, after_in_parent=gc.enable)
 # Importing the tests creates millions of objects, and almost no garbage for the collector to find.
 gc.set_threshold(1_000_000)
 
-# Examples have no deadline, because on a shared machine it would measure the load.
-settings.register_profile("default", deadline=None, derandomize=True)
+# Examples have no time limits, because on a shared machine those would measure the load.
+settings.register_profile(
+    "default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.register_profile(
     "soak",
     deadline=None,
@@ -179,6 +182,13 @@ def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[N
         patch.setenv("LATENCY_FACTOR", "off")  # Otherwise k6 would judge the load of the other tests.
         patch.setenv(*single_ca_bundle(config))
         yield
+
+
+@pytest.fixture
+def frozen_rate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Time does not replenish a token's rate limit, so a test can count requests however slowly they run."""
+    take = TokenBucket.take
+    monkeypatch.setattr(TokenBucket, "take", lambda bucket, now: take(bucket, 0))
 
 
 @pytest.fixture

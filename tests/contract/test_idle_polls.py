@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.access.caller import TokenBucket
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
 from tests.contract.test_data_access import admin, node
@@ -23,10 +22,8 @@ THRESHOLD = "raftkv.api.request.FREE_WAIT_S_MIN"
 
 
 @pytest.fixture
-async def limited(node: Node, admin: Http, monkeypatch) -> Http:
+async def limited(node: Node, admin: Http, monkeypatch, frozen_rate_limits) -> Http:
     """Its token has one operation, which time does not replenish. It is queued for a held lock."""
-    take = TokenBucket.take
-    monkeypatch.setattr(TokenBucket, "take", lambda bucket, now: take(bucket, 0))
     monkeypatch.setattr(THRESHOLD, 1e-9)
     await admin("POST", "/v1/locks/lock", b'{"ttl": "1h"}')
     token = install_token(make_token(("read", b""), ("write", b""), rate=2), node)

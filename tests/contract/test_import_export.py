@@ -36,7 +36,9 @@ def stored(client, prefix=""):
     return {item.key.removeprefix(prefix): item.value for item in client.list(prefix)}
 
 
-@settings(max_examples=sample(12), suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=sample(12), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+)
 @given(DATA)
 def test_every_format_round_trips_through_a_node(kv, client, data):
     client.delete_prefix("", all=True)

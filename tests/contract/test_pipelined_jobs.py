@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.access.caller import TokenBucket
 from raftkv.client import Client, ClientError, Queue
 from raftkv.client.transport.connections import Connections, NoResponse
 from raftkv.config.limits import Limits
@@ -65,9 +64,9 @@ async def test_each_call_has_its_own_permission_quota_and_audit_record(tmp_path:
     assert await audit(pipelining=True) == await audit(pipelining=False) != Counter()
 
 
-async def test_each_call_counts_against_the_rate_and_a_claim_is_declined(tmp_path: Path, monkeypatch) -> None:
-    take = TokenBucket.take
-    monkeypatch.setattr(TokenBucket, "take", lambda bucket, now: take(bucket, 0))
+async def test_each_call_counts_against_the_rate_and_a_claim_is_declined(
+    tmp_path: Path, frozen_rate_limits
+) -> None:
     node = await start(tmp_path / "audit")
     headers = install_token(make_token(("read", b""), ("write", b""), rate=2), node).headers
     claim = {**ADD, "target": "/v1/queues/claim?queue=q"}

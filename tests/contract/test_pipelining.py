@@ -12,7 +12,6 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from raftkv.access.caller import TokenBucket
 from raftkv.client import BadRequest, Client
 from raftkv.client.transport import pipelining
 from raftkv.client.transport.connections import Connections
@@ -71,9 +70,9 @@ async def test_a_program_gets_the_same_results(tmp_path: Path, monkeypatch, seed
     assert await observe(pipelining=True) == await observe(pipelining=False)
 
 
-async def test_each_inner_request_counts_once_against_the_rate_limit(tmp_path: Path, monkeypatch) -> None:
-    take = TokenBucket.take
-    monkeypatch.setattr(TokenBucket, "take", lambda bucket, now: take(bucket, 0))
+async def test_each_inner_request_counts_once_against_the_rate_limit(
+    tmp_path: Path, frozen_rate_limits
+) -> None:
     node = await start(tmp_path / "audit")
     headers = install_token(make_token(("read", b""), rate=5), node).headers
     assert await statuses(node.http, **headers) == []  # An outer request that runs nothing is not free.

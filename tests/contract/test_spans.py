@@ -28,7 +28,7 @@ from raftkv.config.limits import Limits
 from raftkv.net.tls.contexts import system_context
 from tests.contract.conftest import EXTERNAL_URL, Node, start_node
 from tests.support.certificates import Certificates, authority_without_key_usage
-from tests.support.waiting import wait_until
+from tests.support.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.skipif(EXTERNAL_URL is not None, reason="needs an in-process node")
 
@@ -211,10 +211,12 @@ async def test_without_a_collector_the_context_is_propagated_unchanged(
 async def test_slow_and_failed_requests_are_logged(
     tasks_only: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node = await start_node(Limits(), requests=RequestLog(slow_s=0.5), tasks_only=tasks_only)
+    requests = RequestLog(slow_s=HANG_S)
+    node = await start_node(Limits(), requests=requests, tasks_only=tasks_only)
     try:
         assert (await node.http("PUT", "/v1/kv/secret-key", b"value")).status == 201
         assert [message for message in caplog.messages if message.startswith("request_")] == []
+        requests._slow_s = 0.5  # The next request is both slow and failed, but gets one line.
         node.consensus.hold()
         headers = {"Request-Id": "mine", "Traceparent": TRACEPARENT}
         failed = await node.http("PUT", "/v1/kv/secret-key?timeout=600ms", b"value", headers)

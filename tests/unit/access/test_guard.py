@@ -260,6 +260,7 @@ async def test_concurrent_requests_share_one_token_verification(harness: Harness
     assert (harness.verified, harness.refreshed) == (1, 0)
 
 
+@pytest.mark.usefixtures("frozen_rate_limits")
 async def test_a_change_of_other_tokens_costs_no_verification_and_resets_no_rate(harness: Harness) -> None:
     token = harness.add_token(("read", b""), rate=3)
     caller = await harness.guard.identify(bearer(token), deadline=deadline_in(60))
@@ -643,6 +644,8 @@ async def test_guessed_secrets_use_at_most_a_tenth_of_a_core(
     monkeypatch.setattr(hasher, "is_secret_of", slow)
     started = time.monotonic()
     for n in range(4):
+        if n == 3:  # The last penalty outlasts the test.
+            monkeypatch.setattr(hasher, "PENALTY_FACTOR", 1e6)
         with pytest.raises(Unauthenticated):
             await harness.guard.identify(
                 f"Bearer rkv_{attacked.record.id}_{n:040d}", deadline=deadline_in(60)
@@ -653,9 +656,8 @@ async def test_guessed_secrets_use_at_most_a_tenth_of_a_core(
     )
     await asyncio.sleep(0)
     assert await harness.guard.identify(bearer(innocent), deadline=deadline_in(60))
-    assert not waiting.done()
-    with pytest.raises(Unauthenticated):
-        await waiting
+    assert waiting.cancel()
+    await asyncio.wait([waiting])
 
 
 async def test_no_retained_state_contains_the_token(harness: Harness) -> None:

@@ -149,7 +149,7 @@ def under_prefix(model: Model, prefix: bytes) -> Model:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("prelude", [[], [KeepHistory(3, 1 << 20, 1 << 40, 0)]])
-@settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     log=st.lists(commands, min_size=1, max_size=12),
     snapshots=st.sets(st.integers(2, 14), max_size=3),
@@ -191,7 +191,7 @@ def test_diff_and_rollback_agree_with_the_model(
 
 
 @pytest.mark.slow
-@settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     log=st.lists(commands, min_size=1, max_size=12),
     snapshots=st.sets(st.integers(2, 14), max_size=3),

@@ -44,8 +44,9 @@ def run(*arguments: str, stdin: bytes | None = None) -> Result:
     return CliRunner().invoke(cli, arguments, input=stdin, catch_exceptions=False)
 
 
-def run_against(fake: FakeNode, *arguments: str, stdin: bytes | None = None) -> Result:
-    return run(*arguments, "--endpoints", fake.url, "--timeout", "1", stdin=stdin)
+def run_against(fake: FakeNode, *arguments: str, stdin: bytes | None = None, timeout: str = "100") -> Result:
+    """Pass a short `timeout` only if the command is meant to reach it."""
+    return run(*arguments, "--endpoints", fake.url, "--timeout", timeout, stdin=stdin)
 
 
 @pytest.fixture

@@ -65,7 +65,7 @@ def test_get_prints_only_the_value() -> None:
 )
 def test_exit_code_reflects_the_write_outcome(reply: Word, code: int) -> None:
     with node(reply) as fake:
-        result = run_against(fake, "kv", "put", "k", "v")
+        result = run_against(fake, "kv", "put", "k", "v", timeout="1" if code in (5, 6) else "100")
     assert result.exit_code == code
     assert result.stderr.startswith("raftkv: ")
     assert result.stdout == ""
@@ -705,5 +705,5 @@ def test_a_node_gets_as_long_for_its_status_as_the_user_asks(
 )
 def test_lock_list_says_that_it_takes_a_lock(words: list[str], hints: bool) -> None:
     with node(problem(403, "forbidden")) as fake:
-        result = run("lock", "--endpoints", fake.url, "--timeout", "1", *words)
+        result = run("lock", "--endpoints", fake.url, *words)
     assert ("raftkv kv list NAME/" in result.stderr) == hints
