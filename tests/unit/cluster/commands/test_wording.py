@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from cluster.commands.backups.status import _print_spans
 from cluster.commands.wording import quota_amount
 from cluster.diagnosis.cluster_checks import NO_BACKUPS
 from raftkv.raft.health.records import MemberRecord
@@ -155,3 +156,13 @@ def test_a_handover_does_not_prompt_a_script_that_has_a_terminal():
     assert result.exit_code == 0, result.output
     assert "no longer be revoked" in result.stderr
     assert "rate limit changes from 5 to none" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("time", "revision", "shown"),
+    [("-", 1, "the creation of the cluster"), ("-", 5, "unknown"), ("noon", 1, "noon")],
+)
+def test_a_backup_of_the_whole_log_has_a_known_start(time, revision, shown, capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    _print_spans([(time, "midnight", revision, 9)])
+    assert f"from {shown} to midnight" in capsys.readouterr().out
