@@ -90,7 +90,7 @@ class Copying(Reads, Transactions, Writes, Coordination):
         """Copies a key, including its content type. With `prefix=True`, copies all keys that begin with
         `source`.
 
-        >>> written = await client.put("staging/colour", "red")
+        >>> written = await client.put("staging/color", "red")
         >>> copied = await client.copy("staging/", "preview/", prefix=True)
         >>> copied.keys, copied.atomic
         (1, True)

@@ -43,9 +43,9 @@ class Mirrors(Mixin):
     def mirror(self, prefix: str, *, wait: bool = True) -> Mirror:
         """Returns a context manager that maintains a local copy of all keys with the given prefix.
 
-        >>> written = await client.put("app/colour", "red")
+        >>> written = await client.put("app/color", "red")
         >>> async with client.mirror("app/") as mirror:
-        ...     print(mirror.current.text("colour"))
+        ...     print(mirror.current.text("color"))
         red
 
         On entry, the context manager waits for the initial load, and raises ClientError if it does not
