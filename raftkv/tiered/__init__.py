@@ -14,6 +14,7 @@ or a reference to it, and the node that responds to a client resolves the refere
 
     objects.py         the format of an object, and blocking reads and writes that verify it
     store.py           runs those calls in bounded thread pools (`pool.py`), for the event loop
+    read_pool.py       detects blocked reads, and keeps them from starving the others
     fallback.py        reads from the mirror while the store does not respond
     cache.py           this node's cache of offloaded values
     resolver.py        replaces references with values in records, changes and results, for every read path

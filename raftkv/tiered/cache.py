@@ -18,11 +18,11 @@ from typing import Final
 from raftkv.errors import StoreUnavailable
 from raftkv.model import Reference
 from raftkv.system.clock import Deadline, seconds_until
-from raftkv.tiered.objects import Objects
+from raftkv.tiered.objects import PART_BYTES, Objects, Part
 
 Values = dict[bytes, bytes]  # by digest
 Read = asyncio.Future[Values]  # Several requests may share one, so none of them may cancel it.
-Submit = Callable[[Callable[[Objects], Values]], Read]
+Submit = Callable[[Callable[[Objects], Values], Part], Read]
 
 ENTRY_BYTES: Final = 200  # the digest, the headers of two bytes objects, and a slot of the OrderedDict
 GAP_BYTES_MAX: Final = 32 << 10  # Reading past a smaller gap is cheaper than another call to the store.
@@ -108,7 +108,7 @@ class Cache:
             raise StoreUnavailable(
                 "too many values are waiting for the backup store; try again shortly", reason="overloaded"
             )
-        read = self._submit(partial(read_by_digest, run))
+        read = self._submit(partial(read_by_digest, run), (run[0].object, run[0].offset // PART_BYTES))
         read.add_done_callback(partial(self._finished, run, keep))
         for each in run:
             self._pending[each.digest] = read

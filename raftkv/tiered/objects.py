@@ -31,6 +31,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, NoReturn, TypeVar
 
 from raftkv.backup.buckets.bucket import Bucket
+from raftkv.backup.buckets.progress import check_wanted
 from raftkv.backup.buckets.timeouts import BLOCKED, ObjectErrors, ObjectUnreadable
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable, ValueLost
 from raftkv.model import Reference
@@ -49,6 +50,7 @@ _STORED_BLOCK_BYTES: Final = BLOCK_BYTES + _CRC.size
 _PART_NAME: Final = re.compile(r"values\.([0-9a-f]{32})\.([0-9a-f]{16})\.([0-9]{1,10})", re.ASCII)
 
 T = TypeVar("T")
+Part = tuple[int, int]  # the numbers of an object and of one of its parts
 
 
 class PartName(NamedTuple):
@@ -286,6 +288,7 @@ class Copies(Objects):
         try:
             return self._from_first(read)
         except (ValueLost, StoreUnavailable):
+            check_wanted()  # The mirror may have delivered it while this read was blocked.
             for bucket in self._others():
                 with suppress(ValueLost, StoreUnavailable):
                     return read(Objects(bucket, self.cluster))

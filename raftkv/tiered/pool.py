@@ -45,21 +45,33 @@ class Pool:
         """Returns the future result of `job`, which fails with StoreUnavailable after `timeout_s`, plus the
         time that a slow link takes for `size` bytes. A job that times out or is cancelled never starts, but
         if it has started, it runs to its end."""
+        future = self._enqueue(job, timeout_s=timeout_s, size=size)
+        self._start_jobs()
+        return future
+
+    def _enqueue(
+        self, job: Callable[[Copies], T], *, timeout_s: float = CALL_S, size: int
+    ) -> asyncio.Future[T]:
         timeout_s += int(slowest_transfer_s(size))
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
         timer = loop.call_later(timeout_s, _time_out, future, timeout_s)
         future.add_done_callback(partial(self._forget, timer))
         self._queue[future] = self._bind(job)
-        self._start_jobs()
         return future
 
     def _start_jobs(self) -> None:
-        while self._idle and self._queue:
+        while self._queue and self._has_free_thread():
             future, job = self._queue.popitem(last=False)
             if not future.done():
-                thread = self._idle.pop()
-                self._run(thread, job, partial(self._finished, thread, future))
+                self._start(future, job)
+
+    def _has_free_thread(self) -> bool:
+        return bool(self._idle)
+
+    def _start(self, future: asyncio.Future[Any], job: Callable[[], Any]) -> None:
+        thread = self._idle.pop()
+        self._run(thread, job, partial(self._finished, thread, future))
 
     def _finished(self, thread: str, future: asyncio.Future[Any], result: Any) -> None:
         self._idle.append(thread)

@@ -148,7 +148,8 @@ async def _read_pieces(
     try:
         for low, high in pairwise(borders):
             job = methodcaller("read", reference.object, low, high - low)
-            reads.append(reader.submit(job, size=READS_IN_FLIGHT * (high - low)))
+            part = reference.object, low // PART_BYTES
+            reads.append(reader.submit(job, part, size=READS_IN_FLIGHT * (high - low)))
             if len(reads) == READS_IN_FLIGHT:
                 yield await reads.popleft()
         while reads:

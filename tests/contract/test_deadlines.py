@@ -104,7 +104,7 @@ async def test_a_download_keeps_its_deadline_when_it_moves_to_a_task(bucket, mon
 async def test_a_download_fails_at_its_deadline_if_the_store_hangs(bucket, monkeypatch):
     async with large_node(bucket, Limits()) as node:
         await node.http("PUT", "/v1/kv/a", LARGE)
-        monkeypatch.setattr(node.service.values.transfers, "_run", lambda thread, job, done: None)
+        monkeypatch.setattr(node.service.values.downloads.store, "_run", lambda thread, job, done: None)
         problem = (await node.http("GET", "/v1/kv/a?timeout=500ms")).json
         assert problem["code"] == "store_unavailable"
         assert "has not responded in time" in problem["detail"]

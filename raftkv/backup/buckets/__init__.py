@@ -2,6 +2,7 @@
 
 bucket.py      the interface, and wrappers that add one behaviour each
 timeouts.py    how long a request may take, and whether its failure concerns one object or the store
+progress.py    tells a slow read from a blocked one
 urls.py        opens the bucket that a URL names
 directory.py   file://, a directory that all members can write
 rados.py       rados://, a pool of Ceph

@@ -52,6 +52,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
+from raftkv.backup.buckets.progress import probed_by
 from raftkv.backup.buckets.timeouts import FACTORS, AdaptiveTimeout, long_listing
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable, without_credentials
 
@@ -171,6 +172,8 @@ class RadosBucket:
         self._connections = {
             each: Connection(self._rados, location, each * OPERATION_S, newest) for each in FACTORS
         }
+        # On any other handle, a probe's response could queue behind the read that it asks about.
+        self._probes = Connection(self._rados, location, OPERATION_S, newest)
 
     @property
     def url(self) -> str:
@@ -184,7 +187,7 @@ class RadosBucket:
         self.remove([name])
 
     def close(self) -> None:
-        for connection in self._connections.values():
+        for connection in (*self._connections.values(), self._probes):
             connection.close()
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
@@ -205,7 +208,7 @@ class RadosBucket:
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
         if size is not None:
-            with self._reading(name, size) as io:
+            with probed_by(partial(self._probe, name, offset)), self._reading(name, size) as io:
                 return bytes(io.read(name, size, offset)) if size else b""
         with self._reading(name, FIRST_READ_BYTES) as io:
             if len(start := bytes(io.read(name, FIRST_READ_BYTES, offset))) < FIRST_READ_BYTES:
@@ -217,6 +220,10 @@ class RadosBucket:
                 offset += READ_BYTES
                 parts.append(bytes(io.read(name, READ_BYTES, offset)))
             return b"".join(parts)
+
+    def _probe(self, name: str, offset: int) -> None:
+        with self._probes.io() as io, contextlib.suppress(self._rados.ObjectNotFound):
+            io.read(name, 1, offset)
 
     @contextlib.contextmanager
     def _reading(self, name: str, size: int) -> Iterator[Any]:

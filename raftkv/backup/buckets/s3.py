@@ -28,6 +28,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from enum import Enum, auto
 from functools import partial
 from http import HTTPStatus
@@ -38,6 +39,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 from raftkv.backup.buckets.bucket import CONCURRENCY, Register, run_concurrently
+from raftkv.backup.buckets.progress import read_stream
 from raftkv.backup.buckets.timeouts import AdaptiveTimeout
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
@@ -238,7 +240,8 @@ class S3Bucket:
         def get(s3: Any) -> Register | None:
             try:
                 response = s3.get_object(Bucket=self._bucket, Key=self._prefix + name, **options)
-                return Register(self._etag_of(response), response["Body"].read())
+                with closing(response["Body"]) as body:
+                    return Register(self._etag_of(response), read_stream(body.read))
             except ClientError as error:
                 match _code(error):
                     case "NoSuchKey":

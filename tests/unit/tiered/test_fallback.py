@@ -11,7 +11,7 @@ import pytest
 from raftkv.errors import StoreUnavailable, ValueLost
 from raftkv.node import store_jobs
 from raftkv.system.clock import deadline_in
-from raftkv.tiered import fallback
+from raftkv.tiered import fallback, read_pool
 from raftkv.tiered.store import READ_THREADS, ValueStore
 from raftkv.tiered.transfer import read_range
 from tests.support.waiting import TEST_HANG_S
@@ -49,9 +49,14 @@ class Reader:
         return values[reference.digest]
 
 
+def set_late_s(monkeypatch, seconds: float) -> None:
+    for module in (fallback, read_pool):
+        monkeypatch.setattr(module, "LATE_S", seconds)
+
+
 @pytest.fixture(params=["cold", "large"])
 async def node(request, tmp_path, monkeypatch) -> Reader:
-    monkeypatch.setattr(fallback, "LATE_S", TEST_HANG_S)
+    set_late_s(monkeypatch, TEST_HANG_S)
     leader = Leader(tmp_path, mirror=MIRROR)
     leader.upload(b"mirrored")
     await leader.run("mirror")
@@ -67,7 +72,7 @@ async def test_reads_leave_an_unreachable_store_and_return_to_it(node: Reader) -
 
 @pytest.mark.parametrize("hung", [OLD, MIRROR])
 async def test_a_late_read_goes_to_the_other_copy_even_if_all_threads_hang(node, hung, monkeypatch) -> None:
-    monkeypatch.setattr(fallback, "LATE_S", 0)
+    set_late_s(monkeypatch, 0)
     node.hung, node.is_unreachable = hung, hung == MIRROR
     for _ in range(2 * READ_THREADS):
         assert await node.read() == b"value"
@@ -87,7 +92,7 @@ async def test_a_value_that_a_lagging_mirror_lacks_is_unavailable_and_not_lost(n
 
 
 async def test_a_slow_store_delivers_what_the_mirror_lacks(node: Reader, monkeypatch) -> None:
-    monkeypatch.setattr(fallback, "LATE_S", 0)
+    set_late_s(monkeypatch, 0)
     node.hung = OLD
     read = asyncio.create_task(node.read(b"recent"))
     respond = await node.held.get()

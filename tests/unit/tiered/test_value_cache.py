@@ -37,7 +37,7 @@ class Store:
         self.paused = False
         self._waiting = []
 
-    def _submit(self, job):
+    def _submit(self, job, part):
         future = asyncio.get_running_loop().create_future()
         self._waiting.append((future, job(self)))
         if not self.paused:

@@ -182,7 +182,7 @@ async def test_a_result_that_is_cancelled_at_shutdown_is_dropped_quietly(caplog)
 
 async def test_a_read_that_was_cancelled_caches_nothing_and_a_value_counts_once(caplog) -> None:
     read = asyncio.get_running_loop().create_future()
-    cache = Cache(lambda _: read, 1 << 20)
+    cache = Cache(lambda *_: read, 1 << 20)
     cache.start_read(Reference(1, 0, 5, b"digest"))
     read.cancel()
     await asyncio.sleep(0)
