@@ -151,6 +151,7 @@ class WatchStream:
         self._woken = asyncio.Event()  # wakes `responses`
         self.queue = WatchQueue(service, added=self._woken)
         self._progress_requested = False  # It stays set until all watches have caught up.
+        self._has_all_requests = False  # The client has half-closed the stream.
         self._error: RaftkvError | None = None  # ends `responses` once the queue is empty
 
     def handle(self, message: WatchRequest, arrived_at: int | None = None) -> None:
@@ -173,6 +174,12 @@ class WatchStream:
         """Calls `recheck_token` as soon as the future completes, instead of at the next tick."""
         woken = self._woken  # The callback must not keep the stream alive.
         hint.add_done_callback(lambda _: woken.set())
+
+    def end_requests(self) -> None:
+        """Ends `responses` once no watch is left. Up to 0.8.5, jetcd closes a watch by cancelling it and
+        half-closing its stream, which would otherwise keep its slot for as long as the connection lasts."""
+        self._has_all_requests = True
+        self._woken.set()
 
     def end(self, error: RaftkvError) -> None:
         """Ends `responses` with the error, after what is queued."""
@@ -268,8 +275,8 @@ class WatchStream:
         self.end(error if self._wants_leader else EtcdError(STALE_MEMBER))
 
     async def responses(self) -> AsyncGenerator[bytes, None]:
-        """Yields encoded `WatchResponse` messages. It only ends with an error, because etcd's clients do not
-        resume a stream that has ended with OK.
+        """Yields encoded `WatchResponse` messages. While the stream has or can get a watch, it only ends with
+        an error, because etcd's clients do not resume a stream that has ended with OK.
 
         Raises if the node is about to stop or is cut off, a request is malformed, or the caller's token is no
         longer valid."""
@@ -290,6 +297,8 @@ class WatchStream:
                 self._resume_paused()
                 if self._progress_requested:
                     self._report_progress()
+                if self._has_all_requests and not self._specs and not self.queue:
+                    return
                 await self._woken.wait()
         except Superseded as error:
             # `permit` raises a final error if the client has lost the rights to a watch. Otherwise the stream
