@@ -227,6 +227,14 @@ def response_status(request: Request, response: Response) -> Status:
     return grpc_status(problem["code"], problem["detail"])
 
 
+def is_not_applied(response: Response) -> bool:
+    """Whether an error response promises that its write had no effect. A proxy's promises nothing."""
+    return (
+        response.content_type == PROBLEM
+        and msgspec.json.decode(response.body).get("outcome") == "not_applied"
+    )
+
+
 def render_etcd_error(request: Request, response: Response) -> Response:
     """Converts an error to the format of etcd's JSON gateway. If a follower has relayed the request, the
     error is returned unchanged, because the follower needs it to decide on a retry."""

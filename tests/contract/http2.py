@@ -115,6 +115,8 @@ class Client:
                 response.continued = True
             elif isinstance(event, ResponseReceived):
                 response.headers = dict(cast(Headers, event.headers))
+                if "grpc-status" in response.headers:  # Trailers-Only
+                    response.trailers = response.headers
             elif isinstance(event, DataReceived):
                 response.body += event.data
             elif isinstance(event, TrailersReceived):

@@ -104,7 +104,7 @@ class UnaryStream(Stream):
             try:
                 self._buffer(data)
             except RaftkvError as error:
-                self.respond(b"", (*GRPC_RESOURCE_EXHAUSTED, ("grpc-message", str(error))))
+                self.reject((*GRPC_RESOURCE_EXHAUSTED, ("grpc-message", str(error))))
                 return
             if not ends:
                 return
