@@ -21,6 +21,7 @@ here. Consistency and the outcome of writes are the job of `service/`.
     leases.py          grants and revokes leases, and acquires locks
     queues.py          waits for a job, and claims it
     token_slots.py     frees the slots of expired tokens
+    availability.py    whether connected clients should keep using this node
     published.py       chooses the redirect URL for a client behind a port mapping
     relay/             relays whole requests that need the leader, such as membership changes
     telemetry/         metrics, the request log, traces and alarms

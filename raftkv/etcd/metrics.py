@@ -15,7 +15,7 @@ from prometheus_client.samples import Sample
 
 from raftkv.api.routes import Route
 from raftkv.etcd.errors import Code
-from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
+from raftkv.etcd.methods import HEALTH_WATCH, OBSERVE, RANGE, WATCH, Method, methods
 from raftkv.etcd.services.maintenance import VERSION
 
 _ALIASES: Final = {
@@ -61,7 +61,7 @@ class EtcdMetrics:
         self._api_versions: set[str] = {"unknown"}
         self._write_routes = {(route.template, route.method) for route in routes if route.effect == "write"}
         self._grpc_types = {method.path: _grpc_type(method) for method in methods()}
-        self._grpc_types |= {WATCH: "bidi_stream", OBSERVE: "server_stream"}
+        self._grpc_types |= {WATCH: "bidi_stream", OBSERVE: "server_stream", HEALTH_WATCH: "server_stream"}
 
     def knows(self, path: str) -> bool:
         """Only known methods may be counted, or clients could create any number of labels."""
