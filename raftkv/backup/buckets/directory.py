@@ -24,7 +24,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from raftkv.backup.buckets.bucket import Register, version_of
-from raftkv.backup.buckets.progress import read_stream
+from raftkv.backup.buckets.progress import FILE_PIECE_BYTES, read_stream
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.system.sync import sync_fully
 
@@ -106,7 +106,7 @@ class DirectoryBucket:
             try:
                 with (self._objects / name).open("rb") as file:
                     file.seek(offset)
-                    return read_stream(file.read, size)
+                    return read_stream(file.read, size, FILE_PIECE_BYTES)
             except FileNotFoundError as error:
                 raise SnapshotMissing(f"there is no {name!r} in {self.url}") from error
 

@@ -20,6 +20,8 @@ from raftkv.system.threads import DaemonExecutor
 T = TypeVar("T")
 
 PIECE_BYTES: Final = 16 << 10  # Eight reads that share 1 Mbit/s each get this much in a second.
+# The kernel reads this far ahead anyway, and after each piece the thread has to wait for the GIL.
+FILE_PIECE_BYTES: Final = 128 << 10
 
 
 class Abandoned(Exception):
@@ -65,14 +67,15 @@ def check_wanted() -> None:
         raise Abandoned
 
 
-def read_stream(read: Callable[[int | None], bytes], size: int | None = None) -> bytes:
+def read_stream(
+    read: Callable[[int | None], bytes], size: int | None = None, piece_bytes: int = PIECE_BYTES
+) -> bytes:
     """Returns `read(size)` of a file-like object, in pieces if the job is monitored. Raises Abandoned."""
     if (progress := _current.get()) is None:
         return read(size)
     pieces: list[bytes] = []
-    while piece := read(PIECE_BYTES if size is None else min(size, PIECE_BYTES)):
-        if len(piece) == PIECE_BYTES:  # Otherwise it is the last one, and stopping would save nothing.
-            check_wanted()
+    while piece := read(piece_bytes if size is None else min(size, piece_bytes)):
+        check_wanted()
         progress.steps += 1
         pieces.append(piece)
         if size is not None:

@@ -8,17 +8,19 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.backup.buckets.progress import PIECE_BYTES, Abandoned, ReadProgress, read_stream
+from raftkv.backup.buckets.progress import FILE_PIECE_BYTES, Abandoned, ReadProgress, read_stream
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.tiered.objects import Copies
 from tests.unit.backup.buckets.test_rados import binding, bucket
 
 __all__ = ["binding", "bucket"]
 
-DATA = random.Random(0).randbytes(3 * PIECE_BYTES)
+DATA = random.Random(0).randbytes(3 * FILE_PIECE_BYTES)
 
 
-@pytest.mark.parametrize(("size", "steps"), [(0, 0), (5, 1), (PIECE_BYTES + 1, 2), (1 << 20, 3), (None, 3)])
+@pytest.mark.parametrize(
+    ("size", "steps"), [(0, 0), (5, 1), (FILE_PIECE_BYTES + 1, 2), (1 << 20, 3), (None, 3)]
+)
 def test_a_file_reports_each_piece(tmp_path, size, steps) -> None:
     directory, progress = open_bucket(tmp_path.as_uri(), {}), ReadProgress()
     directory.prepare()
@@ -28,7 +30,7 @@ def test_a_file_reports_each_piece(tmp_path, size, steps) -> None:
 
 
 def test_an_abandoned_read_stops_and_does_not_turn_to_the_mirror(binding, bucket) -> None:
-    progress, read, mirror = ReadProgress(), Mock(side_effect=[bytes(PIECE_BYTES)] * 9), Mock()
+    progress, read, mirror = ReadProgress(), Mock(side_effect=[bytes(FILE_PIECE_BYTES)] * 9), Mock()
     progress.is_abandoned = True
     binding.fail("read", errno.ETIMEDOUT)
     copies = Copies(bucket, "c" * 32, lambda: [mirror], on_lost=Mock())
