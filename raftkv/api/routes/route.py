@@ -71,6 +71,11 @@ class Route:
         return self.access in ADMINISTRATION and self.name not in _NOT_AUDITED
 
     @property
+    def serves_any_host(self) -> bool:
+        """Load balancers send health checks with any host name, or none. These routes reveal no data."""
+        return self.access == "open" and self.method == "GET"
+
+    @property
     def is_for_monitoring(self) -> bool:
         """Whether a client certificate without a user suffices: see `AccessControl.identify_monitor`."""
         return self.name in _MONITORING
