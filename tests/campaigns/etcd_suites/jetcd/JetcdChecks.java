@@ -15,7 +15,8 @@ import java.util.concurrent.LinkedBlockingQueue;
 /** Uses the nodes whose URLs are the arguments as jetcd's programs do. Exits with 1 at the first failure. */
 public class JetcdChecks {
     static final int PATIENCE_S = 60; // only against a hang
-    static final int WATCHES = 200;
+    // Each watch has its own stream, so the node runs out of slots unless closing a watch frees one.
+    static final int WATCHES = 10 * Integer.getInteger("slots");
     // jetcd's `watch` returns before its request is sent, so the put can leave the client first.
     static final int MISSED_MAX = WATCHES / 50;
 

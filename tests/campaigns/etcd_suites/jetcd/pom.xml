@@ -8,7 +8,7 @@
     <dependency>
       <groupId>io.etcd</groupId>
       <artifactId>jetcd-core</artifactId>
-      <version>0.8.5</version>
+      <version>${jetcd.version}</version>
     </dependency>
   </dependencies>
 </project>
