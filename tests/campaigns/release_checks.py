@@ -98,6 +98,8 @@ def checks() -> Iterator[Check]:
         # Without network namespaces, the nemesis leaves out its partitions. The queue campaign has none.
         yield Check(_name("nemesis", mode), command, "" if "--queues" in mode else "partitions: yes")
 
+    yield Check("ceph-faults", _command(campaigns["ceph-faults"]), r"restored all [1-9]\d* keys")
+
     # This suite stays in one piece because it limits the total number of skipped tests.
     yield Check("etcd-suite", _command(campaigns["etcd-suite"]), r"^raftkv: [1-9]\d* passed")
     yield Check("kubernetes-suite", _command(campaigns["kubernetes"]), "^--- PASS")

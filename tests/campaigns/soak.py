@@ -9,6 +9,7 @@
     backups      scripts/campaigns/simulate.py --backups: restores from a faulty store, without any disk
     checks       tests/campaigns/backup_checks.py: the tools for backups must agree about damaged stores
     ceph-18      scripts/campaigns/ceph: the tests that need Ceph, on Debian 13's; ceph-20 on Debian testing's
+    ceph-faults  tests/campaigns/replicated_ceph: backups and offloaded values while a replicated Ceph fails
     runbook      tests/campaigns/test_runbook*.py: disaster recovery on systemd hosts and on pods
     operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
@@ -271,6 +272,13 @@ def campaigns() -> list[Campaign]:
         ),
         Campaign(
             "ceph-20", 0.005, lambda *_: ["scripts/campaigns/ceph", "20"], overrun_s=3600, is_random=False
+        ),
+        Campaign(
+            "ceph-faults",
+            0.005,
+            lambda *_: [sys.executable, "-m", "tests.campaigns.replicated_ceph"],
+            overrun_s=3600,
+            is_random=False,
         ),
         Campaign(
             "runbook",

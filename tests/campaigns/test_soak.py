@@ -42,6 +42,7 @@ MOMENTS = [
     moment("exhaustive", "-m slow -k vote-twice"),
     moment("backups", "--seeds 1 --jobs 1"),
     moment("operator", "--collect-only", "namespaces"),  # Each seed takes minutes.
+    moment("ceph-faults", "--help"),  # Its Ceph takes a minute to start.
     moment("checks", "--seeds 1"),
     moment("load", "--seconds 2 --mib-per-second 1 --round-trip 60"),
     moment("nemesis", "--minutes 0.05", "namespaces"),
