@@ -1,5 +1,8 @@
 # Default values for the raftkv chart. values.schema.json rejects any value that is not listed here.
 # scripts/generate/chart.py generates the table in README.md from this file.
+#
+# Authentication, TLS, encryption and the backup store default to null, which leaves them disabled. Once a release uses
+# one of them, an upgrade that omits its value is rejected. To disable it, set the value to false or "".
 
 # Number of members. Three members tolerate one failure, and five tolerate two. An even number does not improve fault
 # tolerance. Scale with `helm upgrade`, never with `kubectl scale`, which does not update the cluster membership.
@@ -120,7 +123,7 @@ clusterSecret:
 
 auth:
   # Enable token authentication. If disabled, anyone who can reach the API port has full read and write access.
-  enabled: false
+  enabled: null
   # Existing Secret that contains the initial administrator token, generated with `raftkv token generate`. The pods
   # and the membership Job also use this token. If empty, the chart generates a token and preserves it.
   existingSecret: ""
@@ -133,7 +136,7 @@ auth:
 
 tls:
   # Enable TLS on the API port. Health checks and /metrics remain available on a separate plaintext port.
-  enabled: false
+  enabled: null
   # Existing Secret that contains tls.crt, tls.key and ca.crt. The certificate must be valid for the Service and pod
   # names. If empty, the chart generates a CA and a certificate that are valid for ten years.
   existingSecret: ""
@@ -141,12 +144,12 @@ tls:
   # pods are not restarted.
   renewal: ""
   # Enable mutual TLS (mTLS). Clients must present a certificate signed by the same CA.
-  clientCertificates: false
+  clientCertificates: null
 
 peerTls:
   # Enable TLS between members. Changing this value on a running cluster causes downtime until all pods have
   # restarted.
-  enabled: false
+  enabled: null
   # Existing Secret that contains tls.crt, tls.key and ca.crt. The certificate must include the name of every member,
   # in the form POD.raftkv. If empty, the chart generates a ten-year certificate for up to nine members.
   existingSecret: ""
@@ -158,7 +161,7 @@ snapshots:
   # extraVolumes). If empty, backups are disabled. With config.values_in_store, the backup store also contains
   # offloaded values. See examples/values-in-ceph.yaml. With config.auto_restore, the pods restore the latest backup
   # if all of their volumes are empty.
-  url: ""
+  url: null
   ceph:
     # Existing Secret that contains ceph.conf and keyring, for a rados:// backup store.
     existingSecret: ""
@@ -175,9 +178,9 @@ snapshots:
   encryption:
     # Existing Secret with a backup-keys entry, generated with `raftkv backup new-key`, that is used to encrypt all
     # backups. If empty, backups are not encrypted.
-    existingSecret: ""
+    existingSecret: null
     # Also encrypt the journal and snapshots on the data volumes with the backup key.
-    volumes: false
+    volumes: null
 
 restore:
   # Restore a backup into empty volumes before the cluster starts for the first time.

@@ -238,7 +238,7 @@ def test_chart_version_matches_the_release() -> None:
         ({"config": {"value_bytes_max": "9 XB"}}, "'/config/value_bytes_max': '9 XB' does not match"),
         ({"config": {"value_bytes_max": 1 << 40}}, "'/config/value_bytes_max': maximum"),
         ({"config": {"archive_interval": "often"}}, "'/config/archive_interval': 'often' does not match"),
-        ({"tls": {"enabled": "yes"}}, "'/tls/enabled': got string, want boolean"),
+        ({"tls": {"enabled": "yes"}}, "'/tls/enabled': got string, want null or boolean"),
         ({"tls": {"existingSecret": "Not A Name"}}, "'/tls/existingSecret'"),
         (
             {"snapshots": {"url": "s3://key:secret@bucket"}},
@@ -578,7 +578,7 @@ def test_an_earlier_charts_immutable_certificate_stays_and_its_renewal_is_explai
         earlier, "Secret", name
     )
     with pytest.raises(helm_python.HelmError, match=r"is immutable.*UPGRADING\.md"):
-        render({"tls": {"enabled": True, "renewal": 1}}, existing=earlier, is_upgrade=True)
+        render({**TLS, "tls": {**TLS["tls"], "renewal": 1}}, existing=earlier, is_upgrade=True)
 
 
 def test_an_install_without_an_image_says_how_to_get_one() -> None:

@@ -61,7 +61,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end -}}
 
 {{/* Addresses end in ".svc". The pods' DNS search list supplies the cluster domain. */}}
-{{- define "raftkv.scheme" -}}{{ ternary "https" "http" .Values.tls.enabled }}{{- end -}}
+{{- define "raftkv.scheme" -}}http{{ if .Values.tls.enabled }}s{{ end }}{{- end -}}
 
 {{- define "raftkv.url" -}}
 {{ include "raftkv.scheme" . }}://{{ include "raftkv.fullname" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}

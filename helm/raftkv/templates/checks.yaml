@@ -1,4 +1,5 @@
 {{- /* Checks combinations of values that the schema can't express. Renders nothing. */}}
+{{- include "raftkv.resolveProtections" . }}
 {{- with .Values.restore }}
 {{- if .enabled }}
 {{- if not .newClusterId }}

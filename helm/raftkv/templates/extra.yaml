@@ -1,3 +1,4 @@
+{{- include "raftkv.resolveProtections" . }}
 {{- range .Values.extraObjects }}
 ---
 {{ tpl (toYaml .) $ }}

@@ -1,0 +1,76 @@
+{{/* Rejects an upgrade that would turn off authentication, TLS, encryption or backups only because a value is absent.
+Helm forgets a release's values whenever an upgrade has a --set or -f of its own. These values therefore default to null,
+which can be told from an explicit false or "".
+
+It then replaces each null with that false or "", because functions such as `ternary` reject null. The templates of a
+parent chart, which Helm renders later, see the result too. Include this before passing one of the values to such a
+function. It renders nothing, and a second call does nothing. */}}
+{{- define "raftkv.resolveProtections" -}}
+{{- $values := .Values -}}
+{{- $encryption := $values.snapshots.encryption -}}
+{{- $protections := list
+  (dict "name" "auth.enabled" "in" $values.auth "off" false "setting" "--auth")
+  (dict "name" "tls.enabled" "in" $values.tls "off" false "setting" "--tls-cert")
+  (dict "name" "tls.clientCertificates" "in" $values.tls "off" false "setting" "--tls-client-ca")
+  (dict "name" "peerTls.enabled" "in" $values.peerTls "off" false "setting" "--peer-tls-cert")
+  (dict "name" "snapshots.url" "in" $values.snapshots "off" "" "setting" "RAFTKV_SNAPSHOTS")
+  (dict "name" "snapshots.encryption.existingSecret" "in" $encryption "off" "" "setting" "RAFTKV_BACKUP_KEY_FILE")
+  (dict "name" "snapshots.encryption.volumes" "in" $encryption "off" false "setting" "RAFTKV_ENCRYPT_DATA_DIR")
+-}}
+{{- $absent := list -}}
+{{- range $protections -}}
+  {{- $key := splitList "." .name | last -}}
+  {{- if kindIs "invalid" (index .in $key) -}}
+    {{- $absent = append $absent (set . "key" $key) -}}
+  {{- end -}}
+{{- end -}}
+{{- if $absent -}}
+  {{- $settings := include "raftkv.settingsToKeep" . | fromJsonArray -}}
+  {{- $names := list -}}
+  {{- $explicit := list -}}
+  {{- range $absent -}}
+    {{- if has .setting $settings -}}
+      {{- $names = append $names .name -}}
+      {{- $explicit = append $explicit (printf "%s=%s" .name (toJson .off)) -}}
+    {{- end -}}
+    {{- $_ := set .in .key .off -}}
+  {{- end -}}
+  {{- if $names -}}
+    {{- fail (printf "this upgrade omits %s, which the running release uses. Helm forgets earlier values when an upgrade has its own --set or -f. To keep them, pass your complete values file with -f, or add --reuse-values. To disable a feature deliberately, set its value explicitly: %s" (join ", " $names) (join "," $explicit)) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The names of the running nodes' flags and variables, as a JSON list. It leaves out those that extraEnv still
+provides, and those that only served a feature that is explicitly disabled. */}}
+{{- define "raftkv.settingsToKeep" -}}
+{{- $running := include "raftkv.existing" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" (include "raftkv.fullname" .)) | fromJson -}}
+{{- $names := list -}}
+{{- range dig "spec" "template" "spec" "containers" list $running -}}
+  {{- if eq .name "raftkv" -}}
+    {{- range .args -}}
+      {{- $names = append $names (splitList "=" . | first) -}}
+    {{- end -}}
+    {{- range .env -}}
+      {{- if or .value .valueFrom -}}
+        {{- $names = append $names .name -}}
+      {{- end -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- if eq (toJson .Values.tls.enabled) "false" -}}
+  {{- $names = without $names "--tls-client-ca" -}}
+{{- end -}}
+{{- $provided := list -}}
+{{- range .Values.extraEnv -}}
+  {{- $provided = append $provided .name -}}
+{{- end -}}
+{{- $disablesBackups := and (eq (toJson .Values.snapshots.url) `""`) (not (has "RAFTKV_SNAPSHOTS" $provided)) -}}
+{{- if and $disablesBackups (not (has "RAFTKV_ENCRYPT_DATA_DIR" $names)) -}}
+  {{- $names = without $names "RAFTKV_BACKUP_KEY_FILE" -}}
+{{- end -}}
+{{- range $provided -}}
+  {{- $names = without $names . -}}
+{{- end -}}
+{{- toJson $names -}}
+{{- end -}}
