@@ -25,7 +25,14 @@ extraObjects:
       secretName: kv-peer-tls
       issuerRef: {kind: ClusterIssuer, name: internal}
       usages: [server auth, client auth]
+      # All nine possible members, so that scaling does not have to wait for a new certificate.
       dnsNames:
         - '{{ include "raftkv.fullname" . }}-0.raftkv'
         - '{{ include "raftkv.fullname" . }}-1.raftkv'
         - '{{ include "raftkv.fullname" . }}-2.raftkv'
+        - '{{ include "raftkv.fullname" . }}-3.raftkv'
+        - '{{ include "raftkv.fullname" . }}-4.raftkv'
+        - '{{ include "raftkv.fullname" . }}-5.raftkv'
+        - '{{ include "raftkv.fullname" . }}-6.raftkv'
+        - '{{ include "raftkv.fullname" . }}-7.raftkv'
+        - '{{ include "raftkv.fullname" . }}-8.raftkv'
