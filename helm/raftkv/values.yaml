@@ -140,6 +140,9 @@ tls:
   # Existing Secret that contains tls.crt, tls.key and ca.crt. The certificate must be valid for the Service and pod
   # names. If empty, the chart generates a CA and a certificate that are valid for ten years.
   existingSecret: ""
+  # Additional DNS names and IP addresses for the generated certificate, such as [kv.example.org, 192.0.2.10], for
+  # clients outside Kubernetes. Changing the list renews the certificate, like tls.renewal.
+  extraNames: []
   # To renew the generated certificate, change this string, for example to the current date. The CA is unchanged, and
   # pods are not restarted.
   renewal: ""

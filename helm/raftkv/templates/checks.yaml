@@ -30,6 +30,9 @@
 {{- if and .Values.auth.enabled (not .Values.auth.inPods) .Values.persistence.replaceLost }}
 {{- fail "auth.inPods is false and persistence.replaceLost is true: a pod needs the administrator token to replace a lost member, so disable replaceLost too" }}
 {{- end }}
+{{- if and .Values.tls.enabled .Values.tls.extraNames .Values.tls.existingSecret }}
+{{- fail "tls.extraNames and tls.existingSecret are both set: the chart adds names only to a certificate that it generates, so put them in your own certificate instead" }}
+{{- end }}
 {{- if and .Values.ingress.enabled (not .Values.ingress.hosts) }}
 {{- fail "ingress.enabled is true and ingress.hosts is empty: list its host names, as in [kv.example.org]" }}
 {{- end }}

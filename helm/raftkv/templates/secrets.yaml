@@ -32,7 +32,7 @@ data:
 {{- $names = concat $names (list $name (printf "%s.%s" $name $root.Release.Namespace) (printf "%s.%s.svc" $name $root.Release.Namespace) (printf "%s.%s.svc.cluster.local" $name $root.Release.Namespace)) }}
 {{- end }}
 ---
-{{ include "raftkv.certificate" (dict "root" $root "name" (include "raftkv.tlsSecret" .) "annotations" $keep "common" $full "names" $names "renewal" .Values.tls.renewal) }}
+{{ include "raftkv.certificate" (dict "root" $root "name" (include "raftkv.tlsSecret" .) "annotations" $keep "common" $full "names" $names "extraNames" .Values.tls.extraNames "renewal" .Values.tls.renewal) }}
 {{- end }}
 {{- if and .Values.peerTls.enabled (not .Values.peerTls.existingSecret) }}
 {{- $names := list }}
@@ -42,7 +42,7 @@ data:
 ---
 {{ include "raftkv.certificate" (dict "root" $root "name" (include "raftkv.peerTlsSecret" .) "annotations" $keep "common" (printf "%s peers" $full) "names" $names "renewal" .Values.peerTls.renewal) }}
 {{- end }}
-{{- /* A certificate is renewed in place when `renewal` changes, and the nodes load it without a restart. Its Secret is
+{{- /* A certificate is renewed in place when `renewal` or `extraNames` changes, and the nodes reload it. Its Secret is
 therefore mutable: a kubelet never rereads an immutable one, and Helm can't roll it back. The CA's key has a Secret of its
 own, which no pod mounts, so a renewed certificate has the same CA. Without cluster access nothing can be renewed, and the
 certificate is immutable like the other Secrets. */}}
@@ -54,18 +54,35 @@ certificate is immutable like the other Secrets. */}}
 {{- $data := $existing.data | default dict }}
 {{- $issued := dig "metadata" "annotations" "raftkv/renewal" "" $existing }}
 {{- $renewal := include "raftkv.text" (.renewal | default $issued) }}
-{{- if or (not (index $data "tls.crt")) (ne $renewal $issued) }}
+{{- $extraNames := .extraNames | default list | uniq | sortAlpha }}
+{{- $isDue := or (not (index $data "tls.crt")) (ne $renewal $issued) }}
+{{- if or $isDue (ne (join "," $extraNames) (dig "metadata" "annotations" "raftkv/extra-names" "" $existing)) }}
 {{- if $existing.immutable }}
 {{- fail (printf "the Secret %s is immutable, because an earlier chart created it. See UPGRADING.md for how to renew its certificate" .name) }}
+{{- end }}
+{{- if and (not $isDue) (ne (get $authority "ca.crt") (get $data "ca.crt")) }}
+{{- fail (printf "tls.extraNames has changed, but the Secret %s does not contain the CA of the current certificate. Restore that Secret, or also change tls.renewal and give your clients the new ca.crt" $authorityName) }}
 {{- end }}
 {{- if not $authority }}
 {{- $generated := genCA (printf "%s CA" .common) 10950 }}
 {{- $authority = dict "ca.crt" ($generated.Cert | b64enc) "ca.key" ($generated.Key | b64enc) }}
 {{- end }}
-{{- $certificate := genSignedCert .common (list "127.0.0.1") .names 3650 (buildCustomCert (index $authority "ca.crt") (index $authority "ca.key")) }}
+{{- $names := .names }}
+{{- $addresses := list "127.0.0.1" }}
+{{- range $extraNames }}
+{{- if regexMatch "^[0-9.]+$|:" . }}
+{{- $addresses = append $addresses . }}
+{{- else }}
+{{- $names = append $names . }}
+{{- end }}
+{{- end }}
+{{- $certificate := genSignedCert .common $addresses $names 3650 (buildCustomCert (index $authority "ca.crt") (index $authority "ca.key")) }}
 {{- $data = dict "tls.crt" ($certificate.Cert | b64enc) "tls.key" ($certificate.Key | b64enc) "ca.crt" (index $authority "ca.crt") }}
 {{- end }}
 {{- $annotations := merge (ternary (dict "raftkv/renewal" $renewal) dict (ne $renewal "")) .annotations }}
+{{- with $extraNames }}
+{{- $_ := set $annotations "raftkv/extra-names" (join "," .) }}
+{{- end }}
 apiVersion: v1
 kind: Secret
 metadata: {{- include "raftkv.metadata" (dict "root" .root "name" .name "annotations" $annotations) | nindent 2 }}

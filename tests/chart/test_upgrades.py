@@ -1,0 +1,153 @@
+"""What an upgrade keeps of the running release: its protections and its CA."""
+
+from __future__ import annotations
+
+import random
+import re
+import shutil
+from pathlib import Path
+from typing import Any
+
+import helm_python
+import pytest
+import yaml
+from cryptography import x509
+
+from raftkv.config.kinds import MEMBERS_MAX
+from tests.chart.rendering import CHART, NAME, Object, objects, one, pod_of, render, secret_bytes
+from tests.support.seeds import seeds
+
+KEY, VOLUMES = "snapshots.encryption.existingSecret", "snapshots.encryption.volumes"
+ON = {
+    "auth.enabled": True,
+    "tls.enabled": True,
+    "tls.clientCertificates": True,
+    "peerTls.enabled": True,
+    "snapshots.url": "s3://backups/prod",
+    KEY: "keys",
+    VOLUMES: True,
+}
+OFF = {name: False if value is True else "" for name, value in ON.items()}
+OWN_CERTIFICATES = {
+    "tls.existingSecret": "api",
+    "peerTls.existingSecret": "peers",
+}  # Generating keys is slow.
+
+
+def nested(settings: dict[str, Any]) -> Object:
+    values: Object = {}
+    for name, value in (OWN_CERTIFICATES | settings).items():
+        *parents, key = name.split(".")
+        table = values
+        for parent in parents:
+            table = table.setdefault(parent, {})
+        table[key] = value
+    return values
+
+
+def omissions(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
+    """Returns the values for which the chart rejects the upgrade."""
+    try:
+        render(nested(new), existing=objects(nested(old)), is_upgrade=True)
+    except helm_python.HelmError as error:
+        (names,) = re.findall("omits (.*), which", str(error))
+        return set(names.split(", "))
+    return set()
+
+
+@pytest.mark.parametrize("name", ON)
+def test_a_protection_is_disabled_only_explicitly(name: str) -> None:
+    others = {each: value for each, value in ON.items() if each != name}
+    assert omissions(ON, others) == omissions(ON, others | {name: None}) == {name}
+    assert not omissions(ON, others | {name: OFF[name]})
+    assert not omissions(others, others)
+
+
+@pytest.mark.parametrize("seed", seeds(20))
+def test_a_forgetful_operator_is_told_exactly_what_would_be_lost(seed: int) -> None:
+    rng = random.Random(seed)
+    old, new = ({name: rng.choice((ON, ON, OFF))[name] for name in rng.sample(list(ON), 5)} for _ in "ab")
+    lost = {name for name in old.keys() - new.keys() if old[name]}
+    if not old.get("tls.enabled") or new.get("tls.enabled") is False:
+        lost.discard("tls.clientCertificates")
+    if new.get("snapshots.url") == "" and not old.get(VOLUMES):
+        lost.discard(KEY)
+    assert omissions(old, new) == lost
+    assert not omissions(old, new | {name: OFF[name] for name in lost})
+
+
+def test_disabling_a_feature_also_disables_what_only_serves_it() -> None:
+    assert not omissions({"tls.enabled": True, "tls.clientCertificates": True}, {"tls.enabled": False})
+    backups = {"snapshots.url": "s3://backups/prod", KEY: "keys"}
+    assert not omissions(backups, {"snapshots.url": ""})
+    assert omissions(backups | {VOLUMES: True}, {"snapshots.url": "", VOLUMES: True}) == {KEY}
+
+
+def test_a_store_in_extra_env_counts_but_one_in_a_sidecar_does_not() -> None:
+    env = [{"name": "RAFTKV_SNAPSHOTS", "valueFrom": {"secretKeyRef": {"name": "store", "key": "url"}}}]
+    assert not omissions({"extraEnv": env}, {"extraEnv": env})
+    assert omissions({"extraEnv": env}, {}) == {"snapshots.url"}
+    assert not omissions({"extraContainers": [{"name": "sidecar", "env": env}]}, {})
+
+
+def test_the_templates_of_users_never_see_null(tmp_path: Path) -> None:
+    text = '{{ ternary "https" "http" .Values.tls.enabled }}-{{ len .Values.snapshots.url }}'
+    extra = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"url": text}}
+    assert "http-0" in render({"extraObjects": [extra]})["raftkv/templates/extra.yaml"]
+
+    shutil.copytree(CHART, tmp_path / "charts/raftkv")
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: app, version: 1.0.0}")
+    (tmp_path / "templates").mkdir()
+    (tmp_path / "templates/url.yaml").write_text(text.replace(".Values", ".Values.raftkv"))
+    with helm_python.Chart.load(tmp_path) as parent:
+        assert parent.render({}, name="kv", namespace="prod")["app/templates/url.yaml"] == "http-0"
+
+
+def with_names(existing: list[Object], *names: str, **tls: str) -> list[Object]:
+    return objects({"tls": {"enabled": True, "extraNames": names, **tls}}, existing=existing)
+
+
+def test_extra_names_change_the_certificate_but_not_the_ca_or_the_pods() -> None:
+    first = with_names([])
+    authority = secret_bytes(one(first, "Secret", f"{NAME}-tls"), "ca.crt")
+
+    def names_in(manifests: list[Object]) -> set[tuple[type, str]]:
+        secret = one(manifests, "Secret", f"{NAME}-tls")
+        assert secret_bytes(secret, "ca.crt") == authority
+        certificate = x509.load_pem_x509_certificate(secret_bytes(secret, "tls.crt"))
+        certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(authority))
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return {(type(name), str(name.value)) for name in names}
+
+    hosts, addresses = ("*.example.org", "192.0.2.10.example"), ("192.0.2.10", "2001:db8::1")
+    added = {(x509.DNSName, each) for each in hosts} | {(x509.IPAddress, each) for each in addresses}
+    second = with_names(first, *hosts, *addresses)
+    assert names_in(second) == names_in(first) | added
+    assert pod_of(second) == pod_of(first)
+    assert with_names(second, *addresses, *hosts) == second
+    assert names_in(with_names(second)) == names_in(first)
+
+
+def test_extra_names_alone_never_replace_a_lost_ca() -> None:
+    existing = [each for each in with_names([]) if each["metadata"]["name"] != f"{NAME}-tls-ca"]
+    assert with_names(existing) == existing
+    with pytest.raises(helm_python.HelmError, match="does not contain the CA"):
+        with_names(existing, "kv.example")
+    assert one(with_names(existing, "kv.example", renewal="1"), "Secret", f"{NAME}-tls-ca")
+
+
+@pytest.mark.parametrize("name", ["https://kv.example", "192.0.2.10:8400", "192.0.2.300", "a,b"])
+def test_an_invalid_extra_name_is_rejected(name: str) -> None:
+    with pytest.raises(helm_python.HelmError, match=re.escape(name)):
+        with_names([], name)
+
+
+def test_extra_names_are_not_silently_ignored_for_an_own_certificate() -> None:
+    with pytest.raises(helm_python.HelmError, match="your own certificate"):
+        with_names([], "kv.example", existingSecret="api")
+
+
+def test_the_cert_manager_example_already_names_every_future_member() -> None:
+    manifests = objects(yaml.safe_load((CHART / "examples/tls.yaml").read_text()))
+    names = one(manifests, "Certificate", "kv-peer-tls")["spec"]["dnsNames"]
+    assert names == [f"{NAME}-{ordinal}.raftkv" for ordinal in range(MEMBERS_MAX)]
