@@ -16,12 +16,3 @@ annotations:
     - name: raftkv
       image: raftkv:0.10.0
       platforms: [linux/amd64, linux/arm64]
-  artifacthub.io/changes: |
-    - kind: added
-      description: Recovery from a permanent loss of quorum, using the recover values
-    - kind: fixed
-      description: Repeating a restore no longer bootstraps an empty cluster
-    - kind: fixed
-      description: Client connections are no longer refused during a scale-down
-    - kind: fixed
-      description: Support for the enabled value in a subchart, helm test --logs, and restore drills with long release names
