@@ -1,7 +1,7 @@
 // Writes through any node request a redirect to the leader, and follow it.
 import { check } from 'k6';
 import http from 'k6/http';
-import { VALUE, clear, prepare, put, seconds, under } from './cluster.js';
+import { VALUE, anyNode, clear, named, prepare, put, seconds, under } from './cluster.js';
 
 const PREFIX = 'loadtest/redirect/';
 const KEYS = 200;
@@ -24,13 +24,16 @@ const following = {
 
 export function setup() {
   prepare(PREFIX, KEYS);
+  // Raftkv-Leader has a member's advertised URL, but a redirect may lead to its published one, as with Compose.
+  const members = http.get(`${anyNode()}/v1/cluster`, named('setup')).json('members');
+  return Object.fromEntries(members.map((member) => [member.name, member.client_url]));
 }
 
-export default function () {
+export default function (advertised) {
   const response = put(`${PREFIX}${Math.floor(Math.random() * KEYS)}`, VALUE, following);
   check(response, {
     'PUT replaces': (r) => r.status === 200,
-    'the leader responded': (r) => r.url.startsWith(r.headers['Raftkv-Leader']),
+    'the leader responded': (r) => 'Raftkv-Leader' in r.headers && r.headers['Raftkv-Leader'] === advertised[r.headers['Raftkv-Served-By']],
   });
 }
 

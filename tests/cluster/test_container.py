@@ -33,11 +33,13 @@ from scripts.image_build import python
 from tests.campaigns.traffic import PatientTraffic
 from tests.documentation.walk import Walk, section
 from tests.support.docker import ROOT, Docker, running_docker
+from tests.support.needs import find_program
 from tests.support.waiting import HANG_S
 
 SIZE_BYTES_MAX = 190_000_000
 NAMES = ("n1", "n2", "n3")
 LOAD_CLIENTS = 6
+K6_SCRIPTS = re.findall(r"(?m)^\| `([a-z]+)` ", (ROOT / "docs/performance/load-testing.md").read_text())
 
 pytestmark = pytest.mark.soak  # Building the image compiles raftkv a second time.
 
@@ -546,6 +548,20 @@ async def test_cluster_survives_a_killed_paused_or_disconnected_container(compos
 def export(url: str) -> bytes:
     with urllib.request.urlopen(f"{url}/v1/export", timeout=HANG_S) as response:
         return response.read()
+
+
+@pytest.mark.needs("k6")
+@pytest.mark.parametrize("script", K6_SCRIPTS)
+def test_k6_script_passes_on_the_published_ports(compose: Compose, script: str, tmp_path: Path) -> None:
+    compose.wait_ready()
+    variables = {"URLS": ",".join(compose.urls()), "DURATION": "3s", "LATENCY_FACTOR": "off"}
+    variables |= {"RATE": "20", "CALM": "10", "SPIKE": "100"}
+    summary = tmp_path / "summary.json"
+    k6 = (str(find_program("k6")), "run", "--no-usage-report", "--address=", f"--summary-export={summary}")
+    compose.docker.shell(*k6, f"loadtest/{script}.js", extra_env=variables)
+    metrics = json.loads(summary.read_text())["metrics"]
+    assert metrics["iterations"]["count"] > 0
+    assert metrics["checks"]["fails"] == 0
 
 
 def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
