@@ -32,6 +32,7 @@
     dependencies tests/campaigns/test_dependencies.py: the oldest and newest libraries that raftkv allows
     platforms    scripts/campaigns/newcomer: the README's commands on every Python, and on newer Debians;
                  installations with pip and uv, without the lock files
+    installation tests/campaigns/test_installation.py: the installation page, on new Debian systems
     docker-build tests/campaigns/test_docker_build.py: `docker build .`, and the build that Compose runs
     planned-work tests/campaigns/planned_work: what clients notice of restarts and handovers
     siege        scripts/campaigns/siege.py: abusive low-privilege clients alongside well-behaved ones
@@ -319,6 +320,13 @@ def campaigns() -> list[Campaign]:
             "docker-build",
             0.005,
             pytest("-m", "soak", "tests/campaigns/test_docker_build.py"),
+            overrun_s=3600,
+            is_random=False,
+        ),
+        Campaign(
+            "installation",
+            0.005,
+            pytest("-m", "soak", "tests/campaigns/test_installation.py"),
             overrun_s=3600,
             is_random=False,
         ),

@@ -25,6 +25,7 @@ LONG_BUILDS = {
     "python",
     "platforms",
     "docker-build",
+    "installation",
     "ceph-18",
     "ceph-20",
     "runbook",
