@@ -29,6 +29,7 @@ from pathlib import Path
 from tests.campaigns import soak
 from tests.releases.history import RELEASES
 from tests.releases.own_tests import PARTS
+from tests.support.groups import EXIT_NOT_RUN
 
 SEEDS = 2000
 NEMESIS_MINUTES = 20
@@ -106,6 +107,11 @@ def checks() -> Iterator[Check]:
     for number, traffic in enumerate(soak.ETCD_TRAFFIC):
         yield Check(f"robustness-{traffic}", _command(campaigns["robustness"], number), evidence="")
 
+    installation = _command(campaigns["installation"])
+    yield Check("installation", installation, inputs=(*PRODUCT, "docs/getting-started/install.md"))
+    k6 = soak.pytest("-m", "soak", "tests/cluster/test_container.py", "-k", "test_k6")
+    yield Check("k6-on-compose", _command(k6), inputs=(*PRODUCT, "loadtest"))
+
     # It also installs each wheel into a new environment, and runs a cluster from there. It uses Debian's
     # current packages, because a machine behind a package cache can't reach the pinned snapshot.
     yield Check("artifacts", ["scripts/release", "--newest"], inputs=EVERYTHING)
@@ -169,6 +175,8 @@ def state(check: Check) -> str:
     result = _result(check)
     if result is None:
         return "not run"
+    if result.failure == f"exit code {EXIT_NOT_RUN}":
+        return "not run: this machine could not run some of its tests. Its log lists them"
     if result.failure:
         return f"FAILED: {result.failure}"
     # The comparison also fails if the commit no longer exists.

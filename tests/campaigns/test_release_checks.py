@@ -99,6 +99,25 @@ def test_a_check_does_not_pass_if_all_its_tests_are_skipped(run, tmp_path, monke
     assert state(suite) == expected
 
 
+@pytest.mark.parametrize(
+    ("only", "expected"), [("passes", "passed"), ("not fails", "not run"), ("test_", "FAILED")]
+)
+def test_one_test_that_could_not_run_prevents_a_pass(run, tmp_path, monkeypatch, request, only, expected):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTHONPATH", str(request.config.rootpath))
+    (tmp_path / "build/test_it.py").write_text(
+        "import pytest\ndef test_passes(): pass\ndef test_fails(): assert False\n"
+        "@pytest.mark.needs('absent-emulator')\ndef test_image(): pass"
+    )
+    (tmp_path / "build/pytest.ini").touch()
+    options = ["-p", "tests.support.groups", "--no-skips", "build/test_it.py", "-k", only]
+    suite = Check("suite", [sys.executable, "-m", "pytest", *options])
+    code, _ = run([suite])
+    assert (state(suite).partition(":")[0], code == 0) == (expected, expected == "passed")
+    log = (tmp_path / "build/release-checks/suite.log").read_text()
+    assert ("test_image (Skipped: needs absent-emulator)" in log) == (expected != "passed")
+
+
 def test_a_misspelled_name_is_rejected(run):
     with pytest.raises(SystemExit, match="2"):
         run([check("ci")], "--only", "ci", "--only", "sedes")

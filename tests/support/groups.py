@@ -6,6 +6,7 @@ pytest PATH       the same for one folder, file or test, but such a test is skip
 pytest -m soak    what the expression selects. Soak tests run in no other way
 
 With `--passed=FILE`, several runs divide the tests between them: see `PassedTests`.
+With `--no-skips`, a run that had to skip a test is not a success: see `SkippedTests`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import pytest
 from tests.support import needs, seeds
 
 TESTS = Path(__file__).parents[1]
+EXIT_NOT_RUN = 77  # the usual code for a skipped test, as in Automake
 
 # The tests in these places start processes, so they count as `slow` without a marker. The first group does
 # not even import them, because some use large packages that `scripts/test` does not install.
@@ -44,6 +46,7 @@ FIRST_GROUP_FILES = (
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run slow tests, and those that need more")
     parser.addoption("--passed", type=Path, help="leave out the tests in this file, and add those that pass")
+    parser.addoption("--no-skips", action="store_true", help=f"exit with {EXIT_NOT_RUN} if a test is skipped")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -52,6 +55,8 @@ def pytest_configure(config: pytest.Config) -> None:
     seeds.is_sampled = _is_first_group(config) and not file
     if file:
         config.pluginmanager.register(PassedTests(file))
+    if config.getoption("no_skips"):
+        config.pluginmanager.register(SkippedTests())
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -102,6 +107,19 @@ class PassedTests:
         if not hasattr(session.config, "workerinput"):  # The main process gets the reports of all workers.
             with self._file.open("a") as file:
                 file.writelines(f"{test}\n" for test, passed in self._passed.items() if passed)
+
+
+class SkippedTests:
+    """Reports skipped tests as not run, because pytest's exit code does not tell them from passed ones."""
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        reporter = session.config.pluginmanager.getplugin("terminalreporter")
+        if session.exitstatus == pytest.ExitCode.OK and reporter.stats.get("skipped"):
+            session.exitstatus = EXIT_NOT_RUN
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        for report in terminalreporter.stats.get("skipped", ()):
+            terminalreporter.write_line(f"NOT RUN: {report.nodeid} ({report.longrepr[2]})")
 
 
 def _is_first_group(config: pytest.Config) -> bool:
