@@ -27,6 +27,7 @@ from scripts.image_build.sbom import DISTRIBUTION, bill_of_materials
 ROOT = Path(__file__).parents[2]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}  # Debian's name to the kernel's
+VARIANTS = {debian.STABLE: "", debian.TESTING: "-debian-testing"}  # the suffix of a release's tag and files
 UPPER_LAYER = "raftkv"
 SBOM_PATH = "usr/share/sbom/raftkv.cdx.json"
 OWNERS = dict.fromkeys(("var/lib/raftkv", "run/raftkv", "run/ceph-client"), debian.RAFTKV_ID)
@@ -82,10 +83,12 @@ def main() -> None:
                 options.output, f"raftkv:{VERSION}", images(layers), created=created(), compressed=False
             )
         else:
-            file = options.release / f"raftkv-{VERSION}-image.tar"
-            write_image(file, f"raftkv:{VERSION}", images(layers), created=created(), compressed=True)
+            variant = VARIANTS[options.debian]
+            file = options.release / f"raftkv-{VERSION}-image{variant}.tar"
+            tag = f"raftkv:{VERSION}{variant}"
+            write_image(file, tag, images(layers), created=created(), compressed=True)
             for machine in machines:
-                sbom = options.release / f"raftkv-{VERSION}-{machine}.cdx.json"
+                sbom = options.release / f"raftkv-{VERSION}-{machine}{variant}.cdx.json"
                 shutil.copy(Path(name) / machine / UPPER_LAYER / SBOM_PATH, sbom)
 
 

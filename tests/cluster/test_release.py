@@ -24,6 +24,7 @@ import pytest
 
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
+from scripts.image_build.__main__ import VARIANTS
 from tests.documentation.walk import NODES, Walk
 from tests.support.authorities import download_environment
 
@@ -136,17 +137,18 @@ def test_client_only_install_has_few_dependencies_and_works_as_documented(
 # --- the image -------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(scope="module")
-def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module", params=VARIANTS)
+def image(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Returns the multi-architecture image file."""
     if RELEASED is None:
         directory = tmp_path_factory.mktemp("image")
         command = [sys.executable, "-m", "scripts.image_build", "--newest", "--release", str(directory)]
+        command += ["--debian", request.param]
         # Optimizing for two processors could exceed the test's timeout.
         subprocess.run(command, cwd=ROOT, env={**os.environ, "CFLAGS": "-O0"}, check=True)
     else:
         directory = ROOT / RELEASED
-    (file,) = directory.glob("raftkv-*-image.tar")
+    (file,) = directory.glob(f"raftkv-*-image{VARIANTS[request.param]}.tar")
     return file
 
 
@@ -183,13 +185,20 @@ def wait_ready(url: str) -> None:
             time.sleep(0.1)
 
 
+def emulators(machine: str) -> list[str]:
+    """Returns the emulator that this host needs for `machine`, if any."""
+    return [] if MACHINES[machine] == os.uname().machine else [f"qemu-{MACHINES[machine]}-static"]
+
+
+def python_in(root: Path, machine: str) -> list[str]:
+    """Returns the command for Python in the image's root directory, and copies the emulator there."""
+    for name in emulators(machine):
+        shutil.copy(f"/usr/bin/{name}", root)
+    return ["chroot", str(root), *(f"/{name}" for name in emulators(machine)), "/usr/bin/python3"]
+
+
 @contextmanager
 def node(root: Path, machine: str) -> Iterator[SyncClient]:
-    """Runs a node in the image's root directory, emulating a foreign processor if necessary."""
-    emulator = []
-    if MACHINES[machine] != os.uname().machine:
-        shutil.copy(f"/usr/bin/qemu-{MACHINES[machine]}-static", root / "emulator")
-        emulator = ["/emulator"]
     port = find_base_port(1)
     url = f"http://127.0.0.1:{port}"
     settings = {
@@ -200,7 +209,7 @@ def node(root: Path, machine: str) -> Iterator[SyncClient]:
         "RAFTKV_MEMBER": f"n1=127.0.0.1:{port + 1},{url}",
         "RAFTKV_DATA_DIR": "/var/lib/raftkv",
     }
-    command = ["chroot", str(root), *emulator, "/usr/bin/python3", "/usr/local/bin/raftkv", "serve"]
+    command = [*python_in(root, machine), "/usr/local/bin/raftkv", "serve"]
     with subprocess.Popen(command, env=settings | {"PATH": os.environ["PATH"]}) as process:
         try:
             wait_ready(url)
@@ -212,10 +221,13 @@ def node(root: Path, machine: str) -> Iterator[SyncClient]:
 
 
 @pytest.mark.soak
-@pytest.mark.needs("root", "qemu-aarch64-static", "aarch64-linux-gnu-gcc")
-@pytest.mark.parametrize("machine", MACHINES)
+@pytest.mark.needs("root", "aarch64-linux-gnu-gcc")
+@pytest.mark.parametrize(
+    "machine", [pytest.param(each, marks=pytest.mark.needs(*emulators(each))) for each in MACHINES]
+)
 def test_image_keeps_its_data_on_each_architecture(image: Path, machine: str, tmp_path: Path) -> None:
     unpack(image, machine, tmp_path)
+    subprocess.run([*python_in(tmp_path, machine), "-c", "import rados"], check=True)
     with node(tmp_path, machine) as client:
         assert client.status()["build"] == "compiled"
         client.put("hello", machine.encode())
