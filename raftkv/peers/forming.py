@@ -286,6 +286,8 @@ class Forming:
             self._formed_peers.add(peer.name)
             return ()
         self._formed_peers.discard(peer.name)
+        if isinstance(state, _Empty) and self._is_offer_void(state):
+            state.offered = None
         match state:
             case _Durable():
                 return self._send_found(state, [peer.name])
@@ -333,6 +335,12 @@ class Forming:
         confirmed = [SendControl(name, Confirmed(state.founding.cluster)) for name in peers]
         return (Formed(state.founding), *self._send_found(state, peers), *confirmed)
 
+    def _is_offer_void(self, state: _Empty) -> bool:
+        """Whether the members that had restored the offered cluster have lost their disks again. This node
+        would be its only member with data, whereas together they can start over."""
+        offered = state.offered
+        return offered is not None and self.all_are_empty and dict(offered.instances) != self.connected_disks
+
     def _is_connected_to(self, name: str, instance: str) -> bool:
         return name in self._connected and self._connected[name].instance == instance
 
@@ -352,6 +360,8 @@ class Forming:
         return (SendControl(self._coordinator, Ready(state.probe.round, source)),)
 
     def _own_source(self, state: _Empty) -> str | None:
+        if state.offered is not None:
+            return None  # It is about to join that cluster, so it must not agree to another.
         return state.source if self._auto_restore else NO_BACKUP
 
     def _agreed_source(self, state: _Empty) -> str | None:

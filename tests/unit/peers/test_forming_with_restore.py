@@ -84,6 +84,27 @@ def test_all_members_restore_the_same_cluster_despite_crashes(seed, count):
     assert simulation.form().predecessors
 
 
+@pytest.mark.parametrize("seed", seeds(20))
+def test_wiped_disks_never_lead_to_two_clusters(seed):
+    simulation = Restoring(seed, STORE, STORE, STORE)
+    simulation.settle(lambda _: simulation.seen)
+    for _ in range(3):
+        simulation.run(simulation.random.randrange(60), faults=True)
+        simulation.wipe(simulation.random.choice(("n1", "n1", "n2")))
+    simulation.run(1000, faults=False)  # Each step asserts that the disks hold at most one cluster.
+
+
+def test_a_second_loss_during_the_restore_starts_it_over():
+    simulation = Restoring(1, STORE, STORE)
+    while simulation.processes["n2"].forming.wanted_restore is None:
+        simulation.step(faults=False)
+    lost = simulation.disks["n1"].founding
+    simulation.wipe("n1")
+    for _ in range(500):  # The members reconnect before n2 has restored anything.
+        Simulation.step(simulation, faults=False)
+    assert simulation.form().cluster != lost.cluster
+
+
 @pytest.mark.parametrize("other", [OFF, NO_BACKUP, None, "another store"])
 @pytest.mark.parametrize("name", ["n1", "n3"])
 def test_one_member_that_disagrees_holds_up_all_until_it_is_corrected(name, other):
