@@ -8,7 +8,7 @@ from cluster.backups.branches import find_branches
 from cluster.backups.later_writes import OpenStore
 from cluster.backups.source_check import LossPolicy, SourceCheck
 from raftkv.backup.buckets.bucket import RECORD
-from raftkv.backup.layout.lineage import original_of
+from raftkv.backup.layout.lineage import automatic_fork, original_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.automatic import StoredCluster, Survey
 from raftkv.backup.restore.recovery import History, Lineages, Target
@@ -96,10 +96,10 @@ class _Reader:
         it. Here nobody has, and the later one may be a staging cluster with production's settings."""
         lineage, stored = self._lineages.of(cluster), self._store.clusters()
         for _ in lineage:
-            if (plan := automatic_plan(self._store.bucket, cluster)) is None:
+            if (fork := automatic_fork(self._store, cluster)) is None:
                 return
-            cluster = plan.target.cluster
-            if cluster in stored and Timeline(self._store, cluster).last_index > (plan.target.to_index or 0):
+            cluster = fork.cluster
+            if cluster in stored and Timeline(self._store, cluster).last_index > (fork.to_index or 0):
                 yield cluster
             yield from set(self._lineages.successors(cluster)) - lineage
 

@@ -3,6 +3,8 @@
 A cluster that was restored with `--copy` is often started with its original's settings, and then backs up to
 the same store. Without the mark, the original's restores and drills would find two clusters there, and the
 copy might even look newer.
+
+The plan of an automatic restore, `<cluster>.restore`, likewise says where a cluster has come from.
 """
 
 from __future__ import annotations
@@ -10,10 +12,37 @@ from __future__ import annotations
 import msgspec
 
 from raftkv.backup.layout.store import BackupStore
+from raftkv.errors import SnapshotDamaged, SnapshotMissing
 
 
 class _Original(msgspec.Struct, frozen=True):
     cluster: str
+
+
+class Fork(msgspec.Struct, frozen=True):
+    """The cluster that another was restored from, and the last log entry that they share."""
+
+    cluster: str
+    to_index: int | None
+
+
+class _Plan(msgspec.Struct, frozen=True):
+    """The fields of `restore_plan.RestorePlan` that concern lineage."""
+
+    target: Fork
+    is_automatic: bool = False
+
+
+def automatic_fork(store: BackupStore, cluster: str) -> Fork | None:
+    """Returns None unless `--auto-restore` has created the cluster. Raises SnapshotDamaged."""
+    name = f"{cluster}.restore"
+    try:
+        plan = msgspec.json.decode(store.bucket.read(name), type=_Plan)
+    except SnapshotMissing:
+        return None
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise SnapshotDamaged(f"{name} in {store.url} can't be read: {error}") from error
+    return plan.target if plan.is_automatic else None
 
 
 def mark_copy(store: BackupStore, cluster: str, original: str) -> None:
