@@ -204,6 +204,9 @@ class NodeStatus:
     store_move: MoveStatus | None = None
     """None unless a migration is in progress, or `--snapshots` on this node differs from the backup store
     that the cluster uses."""
+    other_clusters: tuple[str, ...] = ()
+    """IDs of the clusters in the backup store that this one does not descend from, except for its copies.
+    Updated every 10 minutes."""
     cluster_secrets: int = 1
     """Number of cluster secrets accepted. Greater than 1 during a rotation."""
     disk_key: str | None = None
