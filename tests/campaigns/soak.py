@@ -11,6 +11,7 @@
     ceph-18      scripts/campaigns/ceph: the tests that need Ceph, on Debian 13's; ceph-20 on Debian testing's
     ceph-faults  tests/campaigns/replicated_ceph: backups and offloaded values while a replicated Ceph fails
     runbook      tests/campaigns/test_runbook*.py: disaster recovery on systemd hosts and on pods
+    auto-restore tests/campaigns/test_auto_restore.py: Compose and pods lose every volume, twice in a row
     operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
@@ -316,6 +317,13 @@ def campaigns() -> list[Campaign]:
             is_random=False,
         ),
         Campaign("platforms", 0.005, platforms, overrun_s=3600, modes=len(PLATFORMS), is_random=False),
+        Campaign(
+            "auto-restore",
+            0.005,
+            pytest("-m", "soak", "tests/campaigns/test_auto_restore.py"),
+            overrun_s=3600,
+            is_random=False,
+        ),
         Campaign(
             "docker-build",
             0.005,

@@ -24,6 +24,7 @@ LONG_BUILDS = {
     "npm",
     "python",
     "platforms",
+    "auto-restore",
     "docker-build",
     "installation",
     "ceph-18",

@@ -257,3 +257,15 @@ def test_a_replaced_host_keeps_its_role(role, promoting, flags, votes, monkeypat
     result = run("init", "--replace", "kv3", "--zone", "west", *flags)
     assert client.add_member.call_args.kwargs["auto_promote"] == ("will vote" in result.stdout) == votes
     assert 'zone = "west"' in Path("raftkv-cluster/kv3/raftkv.toml").read_text()
+
+
+def test_auto_restore_includes_the_hosts_that_are_added_later() -> None:
+    assert "set --snapshots" in run("init", "--dir=prod", "--auto-restore", *THREE).output
+    assert run("init", "--dir=prod", "--auto-restore", "--snapshots=file:///mnt/b", *THREE).exit_code == 0
+    directory = ClusterDirectory(Path("prod"))
+    plan, added = directory.plan().with_host("kv4.example.com")
+    directory.write_joiner(plan, added, model=Path("prod/kv1"))
+    for name in plan.hosts:
+        settings = tomllib.loads(Path("prod", name, "raftkv.toml").read_text())
+        assert (settings["auto_restore"], settings.get("join", False)) == (True, False)
+    assert "only to a new cluster" in run("init", "--dir=prod", "--renew", "--auto-restore").output

@@ -41,10 +41,12 @@ def add_source(dependencies: Path, directory: Path) -> list[Path]:
         file.parent.mkdir()
         file.write_text(text)
     python.compile_all(root, dependencies)
+    for volume in build.OWNERS:  # Docker gives a new volume the owner of its mount point.
+        (root / volume).mkdir(parents=True)
     for path in root.rglob("*"):
         path.chmod(0o755)  # The pods do not run as root.
     layers = [dependencies.with_suffix(".tar"), root.with_suffix(".tar")]
-    write_layer(root, layers[1], owners={}, modified=0)
+    write_layer(root, layers[1], owners=build.OWNERS, modified=0)
     (node,) = build.images({build.this_machine(): layers})
     pause = Image(node.machine, {"Entrypoint": ["/usr/bin/sleep", "infinity"]}, layers[:1])
     files = [directory / "raftkv.tar", directory / "pause.tar"]
