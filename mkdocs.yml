@@ -79,6 +79,7 @@ nav:
       - deploy/kubernetes-helm.md
       - deploy/tls-and-tokens.md
       - deploy/backup-and-restore.md
+      - deploy/automatic-restore.md
       - deploy/ceph.md
       - deploy/production-checklist.md
       - Planning:
