@@ -80,6 +80,24 @@ def test_the_data_returns_after_each_loss_and_an_old_disk_stays_out(cluster, tmp
 
 
 @pytest.mark.soak
+def test_a_majority_of_old_disks_does_not_displace_the_restored_cluster(cluster, tmp_path):
+    cluster.kill_all()
+    for name, directory in cluster.node_dirs().items():
+        directory.rename(tmp_path / name)
+    cluster.start_all()
+    write(cluster, "second")
+    for name in ("n2", "n3"):
+        cluster.kill(name)
+        shutil.rmtree(cluster.node_dir(name))
+        (tmp_path / name).rename(cluster.node_dir(name))
+    cluster.start_all()
+    for name in ("n2", "n3"):
+        assert cluster.wait_stopped(name, HANG_S) == 1
+        assert "is untouched" in cluster.log_path(name).read_text()
+    assert cluster.alive("n1")
+
+
+@pytest.mark.soak
 def test_nodes_wait_until_each_mistake_is_corrected(cluster, tmp_path):
     lose_disks(cluster)
     key = (tmp_path / "key").read_text()
