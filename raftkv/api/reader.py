@@ -37,6 +37,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Get, GetRange, Put
 from raftkv.kv.operations.locks import has_own_lease
 from raftkv.kv.operations.operation import ALL_KEYS, Rights
+from raftkv.kv.operations.queues import WorkerOperation
 from raftkv.kv.prefixes import prefix_end
 from raftkv.kv.queues import JobKeys
 from raftkv.kv.record import Key, Record
@@ -399,6 +400,10 @@ class QueueView(View):
         """Registers the request as a worker of this queue. See `QueueWaiters.join`."""
         self.recheck()
         return self._request.service.queue_waiters.join(self.start[:-1], must_wake, asked_at)
+
+    def held_job(self, command: WorkerOperation) -> tuple[JobKeys, int] | None:
+        """Returns the keys and the fencing token of the job that the command's lease holds."""
+        return command.held_job(self.machine)
 
     def has_lease(self, lease: int) -> bool:
         """Whether the lease exists, which any caller may know."""

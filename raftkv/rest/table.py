@@ -55,6 +55,7 @@ def handlers(
         "add_job": queues.add_job,
         "claim_job": queues.claim_job,
         "complete_job": queues.complete_job,
+        "next_job": queues.next_job,
         "fail_job": queues.fail_job,
         "release_job": queues.release_job,
         "watch": partial(watch.watch, server),

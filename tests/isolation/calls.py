@@ -401,6 +401,10 @@ class Generator:
     def complete_job(self) -> None:
         self._set(self._running_job())
 
+    def next_job(self) -> None:
+        self._call.headers = {"Idempotency-Key": str(self._serial)}
+        self._set(self._running_job(), {"ttl": TTL_S} | self._some(lease=self._hex_lease, attempts_max=1))
+
     def fail_job(self) -> None:
         self._set(self._running_job(), self._some(error="failed", attempts_max=1, backoff_ms=0))
 

@@ -62,6 +62,16 @@ ROUTES: tuple[Route, ...] = (
         problems=(*codes.WRITE, "lock_lost"),
     ),
     write_route(
+        "next_job",
+        "POST /v1/queues/next",
+        "Complete a claimed job, and claim the next one if it is ready",
+        {200: "The job is deleted. The response has the next job, or null if none was claimed."},
+        access="operations",
+        parameters=_CLAIM,
+        body=JSON,
+        problems=(*codes.WRITE, "lock_lost"),
+    ),
+    write_route(
         "fail_job",
         "POST /v1/queues/fail",
         "Record a failed attempt, which delays the job or makes it a dead letter",

@@ -24,7 +24,7 @@ from raftkv.rest.keyspace.batch_lines import LINE_BODIES
 from raftkv.rest.keyspace.leases import LeaseBody
 from raftkv.rest.keyspace.locks import LockBody
 from raftkv.rest.keyspace.multiplex import MultiplexBody
-from raftkv.rest.keyspace.queues import ClaimJobBody, FailJobBody, ReleaseJobBody
+from raftkv.rest.keyspace.queues import ClaimJobBody, FailJobBody, NextJobBody, ReleaseJobBody
 from raftkv.rest.keyspace.transaction_body import TransactionBody
 from raftkv.rest.schemas import access, keys, leases, node, queues, quotas, snapshots
 from raftkv.wire.problems import rejection
@@ -73,6 +73,7 @@ RESPONSES: Final[dict[str, Any]] = {
     **dict.fromkeys(("release_lock", "resign"), leases.LockReleased),
     "add_job": queues.JobAdded,
     "claim_job": queues.JobClaim,
+    "next_job": queues.NextJob,
     **dict.fromkeys(("complete_job", "fail_job", "release_job"), queues.JobFinished),
     "status": AllOf((NodeStatus, node.ServiceStatus)),
     "limits": node.LimitList,
@@ -201,6 +202,7 @@ REQUESTS: Final[dict[str, RequestBody]] = {
     },
     "add_job": RequestBody(str, "a letter"),
     "claim_job": RequestBody(ClaimJobBody, {"ttl": "10s", "wait": "30s"}),
+    "next_job": RequestBody(NextJobBody, {"ttl": "10s"}),
     "fail_job": RequestBody(FailJobBody, {"error": "no such address"}),
     "release_job": RequestBody(ReleaseJobBody, {"error": ""}),
     "put_key": RequestBody(str, "world"),

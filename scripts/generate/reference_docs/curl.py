@@ -133,7 +133,7 @@ _EXAMPLES = dict(
         _of("claim_job", query="queue=mail", setup=_ADD_JOB),
         *(
             _of(f"{how}_job", query="queue=mail&$CLAIM", setup=_CLAIM_JOB)
-            for how in ("complete", "fail", "release")
+            for how in ("complete", "next", "fail", "release")
         ),
         _of("watch", query="key=hello&initial=true", options="--no-buffer", note="Press Ctrl-C to stop."),
         _of("get_history", query="key=hello&limit=10"),

@@ -1,0 +1,105 @@
+"""`Queue.work` in both clients."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from raftkv.client import Client, Job, SyncClient
+from raftkv.client.queue_protocol import QueueRequests
+from raftkv.client.synchronous import SyncQueue
+from tests.embedded.test_queues import HOUR_S, either_protocol, list_jobs  # noqa: F401 (a fixture)
+
+pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("patient_take")]
+
+
+@pytest.fixture
+def queue(raftkv_node, team_run) -> Iterator[SyncQueue]:
+    with SyncClient(None if team_run else raftkv_node.url, timeout_s=100) as client:
+        yield client.queue("mail", ttl_s=HOUR_S, backoff_s=HOUR_S)
+
+
+def states(queue: SyncQueue) -> list[tuple[int, str, int]]:
+    return [(job.id, job.state, job.attempts) for job in queue.jobs()]
+
+
+@pytest.mark.usefixtures("either_protocol")
+async def test_a_worker_continues_after_failed_and_lost_jobs(client: Client, caplog) -> None:
+    queue, stop, seen = client.queue("mail", ttl_s=HOUR_S, attempts_max=1), asyncio.Event(), []
+    values = [b"first", b"", b"\xff" * 100_000, b"fail", b"lose", b"stop", b"left"]
+    for value in values:
+        await queue.put(value)
+
+    async def handle(job: Job) -> None:
+        await client.put("mail/sent", "", lock=job)
+        seen.append(job.value)
+        if job.value == b"fail":
+            raise ValueError("no address")
+        if job.value == b"lose":
+            await queue.delete(job.id)
+        if job.value == b"stop":
+            stop.set()
+
+    await queue.work(handle, stop=stop)
+    assert seen == values[:-1]
+    assert [(job.id, job.state, job.attempts) for job in await list_jobs(queue)] == [
+        (7, "ready", 0),
+        (4, "dead", 1),
+    ]
+    assert "ValueError: no address" in caplog.text
+
+
+def test_a_blocking_handler_runs_on_the_calling_thread(queue: SyncQueue) -> None:
+    stop, threads = threading.Event(), []
+    for value in ("1", "not a number", "3", "4", "5"):
+        queue.put(value)
+
+    def handle(job: Job) -> None:
+        threads.append(threading.current_thread())
+        if int(job.value) == 4:
+            stop.set()
+
+    queue.work(handle, stop=stop)
+    assert threads == [threading.current_thread()] * 4
+    assert states(queue) == [(2, "delayed", 1), (5, "ready", 0)]
+
+
+def test_an_exit_in_the_handler_returns_the_job(queue: SyncQueue) -> None:
+    queue.put("job")
+    with pytest.raises(SystemExit):
+        queue.work(lambda _: sys.exit())
+    assert states(queue) == [(1, "ready", 1)]
+
+
+def test_an_interrupt_between_two_jobs_costs_no_attempt(queue: SyncQueue, monkeypatch) -> None:
+    complete_and_claim = QueueRequests.complete_and_claim
+
+    async def interrupted(*arguments) -> None:
+        assert await complete_and_claim(*arguments)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        await asyncio.Future()
+
+    monkeypatch.setattr(QueueRequests, "complete_and_claim", interrupted)
+    monkeypatch.setattr("raftkv.client.queues.CANCELLED_S", 100)
+    for value in "12":
+        queue.put(value)
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            queue.work(lambda _: None)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert states(queue) == [(2, "ready", 0)]
+
+
+@pytest.mark.parametrize("handler", [None, lambda _: asyncio.sleep(0), lambda job: (yield job)])
+def test_a_handler_that_would_not_run_completes_no_job(queue: SyncQueue, handler) -> None:
+    queue.put("job")
+    with pytest.raises(TypeError, match="handler"):
+        queue.work(handler)
+    assert states(queue) == [(1, "ready", 0)]
