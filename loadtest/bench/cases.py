@@ -148,7 +148,7 @@ PYTHON_CASES: Final = (
 )
 
 
-QueueStep = Literal["add", "drain", "one at a time"]
+QueueStep = Literal["add", "drain", "work", "one at a time"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,13 +169,15 @@ class QueueLoad:
 QUEUE_CASES: Final = (
     QueueLoad("add, 1 producer", "add", 1),
     QueueLoad("add, 16 producers", "add", 16, target=0.7),
-    QueueLoad("drain, 1 worker", "drain", 1),
-    QueueLoad("drain, 16 workers", "drain", 16, target=0.7),
-    QueueLoad("drain, 64 workers", "drain", 64, target=0.7),
+    QueueLoad("drain with take, 1 worker", "drain", 1),
+    QueueLoad("drain with take, 16 workers", "drain", 16, target=0.7),
+    QueueLoad("drain with take, 64 workers", "drain", 64, target=0.7),
+    QueueLoad("drain with work, 1 worker", "work", 1),
+    QueueLoad("drain with work, 16 workers", "work", 16),
     QueueLoad("one job at a time, 1 worker", "one at a time", 1),
     QueueLoad("one job at a time, 64 workers", "one at a time", 64),
     QueueLoad("add, 16 tasks on one client", "add", 16, shares_client=True),
-    QueueLoad("drain, 16 tasks on one client", "drain", 16, shares_client=True),
+    QueueLoad("drain with take, 16 tasks on one client", "drain", 16, shares_client=True),
 )
 
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
 
 from cluster.local import LocalCluster, find_base_port
@@ -38,13 +39,15 @@ BUFFERED_BYTES_MAX = 256 << 20
 UNFINISHED_LINES, UNFINISHED_LINE_BYTES = 100, 4_000_000
 RESTART_KEYS = {100: 1_000_000, VALUE_BYTES: 20_000}  # by the size of a value
 JOURNAL_SHARE = 0.8  # of the keys that can be overwritten before the next snapshot is due
+DELAYED_JOBS = 10_000
+READY_JOBS, JOB_ROUNDS = 300, 7
 
 AMPLIFICATION_MAX = 3.5
 CPU_RATIO_MAX = 1.2
 MEMORY_RATIO_MAX = 1.0
 RESTART_RATIO_MAX = 8.0
 
-PARTS = ("writes", "restart", "small-values", "large-values", "batch-lines")
+PARTS = ("writes", "restart", "small-values", "large-values", "batch-lines", "delayed-jobs")
 
 
 class Row(NamedTuple):
@@ -62,6 +65,7 @@ def run(directory: Path, parts: Sequence[str], *, quick: bool) -> int:
         "small-values": memory_peaks(directory, 10),  # memory runs out before the quota does
         "large-values": memory_peaks(directory, VALUE_BYTES),
         "batch-lines": unfinished_lines(directory),
+        "delayed-jobs": delayed_jobs(directory),
     }
     rows = [row for part in parts for row in measurements[part]]
     cells = [(row.title, f"{row.measured:.2f}", f"{row.limit}") for row in rows]
@@ -209,6 +213,31 @@ def unfinished_lines(directory: Path) -> Iterator[Row]:
             (take_peak_bytes(pid) - before) / BUFFERED_BYTES_MAX,
             1.0,
         )
+
+
+def delayed_jobs(directory: Path) -> Iterator[Row]:
+    """Compares two nodes in alternation, because the delays' leases could slow down every queue of a node."""
+    with running(directory, nodes=1) as plain, running(directory, nodes=1) as loaded:
+        with SyncClient(loaded.api_urls()) as client, ThreadPoolExecutor(8 * CLIENTS) as pool:
+            queue = client.queue("jobs")
+            list(pool.map(lambda _: queue.put("delayed", delay_s=86_400), range(DELAYED_JOBS)))
+        rounds = [(job_costs(plain), job_costs(loaded)) for _ in range(JOB_ROUNDS)]
+    for index, cost in enumerate(("CPU time", "duration")):
+        ratio = median(behind[index] / alone[index] for alone, behind in rounds)
+        yield Row(f"{cost} of a job behind {DELAYED_JOBS:,} delayed ones / alone", ratio, CPU_RATIO_MAX)
+
+
+def job_costs(cluster: LocalCluster) -> tuple[float, float]:
+    """Adds and runs jobs one at a time. Returns the node's CPU time and the duration, in seconds."""
+    pids = [pid_of(cluster, name) for name in cluster.names]
+    with SyncClient(cluster.api_urls()) as client:
+        queue, cpu_s, began = client.queue("jobs"), cpu_seconds(pids), time.monotonic()
+        for _ in range(READY_JOBS):
+            queue.put("ready")
+            with queue.take() as job:
+                if job.value != b"ready":
+                    raise RuntimeError("a delayed job was delivered early")
+        return cpu_seconds(pids) - cpu_s, time.monotonic() - began
 
 
 def put_batches(cluster: LocalCluster, name: str, value_bytes: int, keys_max: int) -> int:

@@ -1,7 +1,8 @@
 """Work queues from Python, beside a NATS JetStream work queue that also syncs every write.
 
 Each producer and worker has its own client, unless the case shares one. All run in this process. A worker
-takes one job at a time, and waits until its completion is acknowledged.
+takes one job at a time, and waits until its completion is acknowledged. The step `work` drains the queue with
+`Queue.work` instead of `take`. NATS has no such distinction.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from loadtest.bench.cases import VALUE_BYTES, QueueStep
 from loadtest.bench.clusters import Cluster, Nats, Raftkv, running
-from raftkv.client import Client, Put
+from raftkv.client import Client, Job, Put
 
 JOB: Final = b"j" * VALUE_BYTES
 JOBS: Final = 256  # in one turn
@@ -34,6 +35,7 @@ _NAMES: Final = (f"queue{number}" for number in itertools.count())
 class Calls(NamedTuple):
     add: Callable[[], Awaitable[object]]
     process: Callable[[], Awaitable[object]]
+    work: Callable[[int], Awaitable[None]] | None = None  # processes this many jobs
 
 
 class Turn(NamedTuple):
@@ -85,6 +87,12 @@ async def turn(
             await call()
             finished.put_nowait(None)
 
+    async def run_share(calls: Calls) -> None:
+        if case == "work" and calls.work is not None:
+            await calls.work(JOBS // clients)
+        else:
+            await repeat(calls.add if case == "add" else calls.process, JOBS // clients)
+
     async def one_at_a_time(count: int) -> None:
         for _ in range(count):
             await producer.add()
@@ -99,15 +107,13 @@ async def turn(
         if case == "one at a time":
             workers = [group.create_task(repeat(each.process, JOBS + clients)) for each in others]
             await one_at_a_time(clients)  # This opens the connections.
-        elif case == "drain":
+        elif case in ("drain", "work"):
             await asyncio.gather(*(producer.add() for _ in range(JOBS)))
         cpu_before_s, began = sum(cluster.cpu_seconds()), time.monotonic()
         if workers:
             await one_at_a_time(JOBS)
         else:
-            await asyncio.gather(
-                *(repeat(each.add if case == "add" else each.process, JOBS // clients) for each in others)
-            )
+            await asyncio.gather(*map(run_share, others))
         result = Turn(
             JOBS / (time.monotonic() - began), 1000 * (sum(cluster.cpu_seconds()) - cpu_before_s) / JOBS
         )
@@ -128,7 +134,18 @@ async def _raftkv(address: str, name: str, _is_first: bool, tasks: int) -> Async
             async with queue.take() as job:
                 assert job.value == JOB
 
-        yield [Calls(lambda: queue.put(JOB), process)] * tasks
+        async def work(count: int) -> None:
+            stop, values = asyncio.Event(), []
+
+            async def handle(job: Job) -> None:
+                values.append(job.value)
+                if len(values) == count:
+                    stop.set()
+
+            await queue.work(handle, stop=stop)
+            assert values == [JOB] * count
+
+        yield [Calls(lambda: queue.put(JOB), process, work)] * tasks
 
 
 @asynccontextmanager
