@@ -128,6 +128,9 @@ class QueueCampaign:
         return self._admin.status()["values"]["store_bytes"]
 
     def _restore(self) -> None:
+        """The producer of 0.7.0 is stopped meanwhile. It allocates an ID and writes the job in two requests,
+        so if a restore undoes only the first, its next job gets the same ID and overwrites that one."""
+        self.kill(f"produce{self._older.level}")
         cluster, since = self._cluster, time.monotonic()
         self._admin.create_snapshot()
         for name in cluster.names:
@@ -138,6 +141,7 @@ class QueueCampaign:
         TODAY.raftkv("restore", f"--from={store}", f"--snapshots={store}", *location)
         self._rolled_back = (since, time.monotonic())
         cluster.start_all()
+        self._start("produce", self._older)
 
     def _check_wakeups(self) -> None:
         def ready() -> set[tuple[int, int]]:
@@ -159,7 +163,7 @@ class QueueCampaign:
                 for each in self._events()
                 if each.at > since and each.kind in ("added", "completed")
             }
-            workers = [*self._named(f"work{TODAY.level}"), *self._named("work_in_tasks")]
+            workers = [*self._named(f"work{TODAY.level}"), *self._named("work_in_")]
             return done >= {*self._named("produce"), *workers}
 
         wait_until(has_progressed, "progress of every client")
@@ -177,6 +181,7 @@ class QueueCampaign:
     def _start_workers(self) -> None:
         self._start("work", self._older, TODAY)
         self._start("work_in_tasks", TODAY)
+        self._start("work_in_loop", TODAY)
 
     def _start(self, role: str, *builds: Build) -> None:
         for build in builds:

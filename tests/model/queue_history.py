@@ -6,7 +6,9 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import NamedTuple
 
+from tests.model.checker import CLOCK_RATE_MAX
 from tests.model.history import Violation
+from tests.model.queue_clients import DELAY_S
 
 
 class Event(NamedTuple):
@@ -21,7 +23,7 @@ def check_drained(events: list[Event], dead: list[str], rolled_back: tuple[float
     acknowledged within `rolled_back`."""
     since, until = rolled_back
     by_job: defaultdict[str, list[Event]] = defaultdict(list)
-    for event in events:
+    for event in sorted(events):
         by_job[event.job].append(event)
     for job, own in by_job.items():
         seen = Counter(event.kind for event in own)
@@ -30,6 +32,13 @@ def check_drained(events: list[Event], dead: list[str], rolled_back: tuple[float
             raise Violation("wrong job", f"nobody has added what a worker received: {own}")
         if durable["completed"] + dead.count(job) > 1:
             raise Violation("completed twice", f"{own}, and {dead.count(job)} dead letters")
+        if seen["duplicated"] and (own[-1].at < since or until < own[0].at):
+            raise Violation("added twice", f"a repeated put has returned another ID: {own}")
+        due_at = max(
+            (each.at + DELAY_S / CLOCK_RATE_MAX for each in own if each.kind == "delaying"), default=0.0
+        )
+        if any(each.kind == "started" and each.at < due_at for each in own):
+            raise Violation("started early", f"it was delayed until {due_at:.3f}: {own}")
         if durable["added"] and job not in dead and seen["completing"] == seen["lost"]:
             raise Violation("job lost", f"no attempt can have completed it: {own}")
 

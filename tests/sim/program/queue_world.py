@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from raftkv.client import Client, ClientError, Queue
+from raftkv.client.queue_protocol import QueueRequests
 from raftkv.client.responses import BadRequest, Problem
 from raftkv.config.limits import Limits
 from raftkv.kv.operations import queues as commands
@@ -25,7 +26,7 @@ from raftkv.model import Item
 from raftkv.service import queue_waiters
 from raftkv.tiered.offload import Marks
 from tests.model.history import Violation
-from tests.model.queue_clients import QUEUE, TTL_S, name_of, produce, work, work_in_tasks
+from tests.model.queue_clients import QUEUE, TTL_S, name_of, produce, work, work_in_loop, work_in_tasks
 from tests.model.queue_history import Event, check_drained, check_idle
 from tests.sim.mutants import Edit, read_sources
 from tests.sim.program.node import API_PORT
@@ -65,6 +66,9 @@ class QueueWorld(World):
 
     def run(self) -> None:
         self._start_nodes()
+        self._administer(
+            lambda client: client.queue("later").put("", delay_s=86_400, idempotency_key="later")
+        )
         self._start("producer", produce)
         self._start_workers()
         self._expect("a completed job", lambda: self.counts["completed"])
@@ -90,6 +94,9 @@ class QueueWorld(World):
         dead = [name_of(job.value) async for job in client.queue(QUEUE).jobs("dead")]
         self.counts["dead letter"] += len(dead)
         check_drained(self._events, dead, self._rolled_back)
+        later = [(job.state, job.attempts) async for job in client.queue("later").jobs()]
+        if later != [("delayed", 0)]:
+            raise Violation("delay lost", f"a job that was delayed for a day is {later}")
 
     def _check_wakeups(self) -> None:
         for _ in range(4):
@@ -161,7 +168,7 @@ class QueueWorld(World):
             node.start()
 
     def _start_workers(self) -> None:
-        for role in (work, work, work_in_tasks):
+        for role in (work, work_in_loop, work_in_tasks):
             self._start("worker", role)
 
     def _start(self, kind: str, role: Callable[..., Awaitable[None]]) -> None:
@@ -249,6 +256,16 @@ MUTANTS = (
         "lost-claim-completes",
         "a worker that has lost its claim is told that it has completed the job",
         (Edit(commands._FinishJob, "apply", "return ClaimLost()", 'return JobFinished(0, "completed")'),),
+    ),
+    Mutant(
+        "delay-is-ignored",
+        "a delayed job is ready immediately",
+        (Edit(QueueRequests, "add", "if delay_s:", "if False:"),),
+    ),
+    Mutant(
+        "put-drops-its-key",
+        "a repeated put adds another job",
+        (Edit(QueueRequests, "add", "idempotency_key=idempotency_key", "idempotency_key=None"),),
     ),
     Mutant(
         "dead-letter-vanishes",
