@@ -694,6 +694,72 @@ def test_a_renewal_reveals_a_deleted_key(holder: Holder, capfd) -> None:
     assert "its key was deleted" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("code", "left"), [(0, [(2, 0, "")]), (3, [(1, 1, "CommandFailed: exit code 3"), (2, 0, "")])]
+)
+def test_a_draining_worker_records_its_result_and_claims_no_more(holder: Holder, code, left) -> None:
+    queue = holder.client.queue("name")
+    queue.put("")
+    script = f"echo $$ > child; until [ -e finish ]; do sleep 0.05; done; exit {code}"
+    setup = f"{COUNTS_POLLS}coordination._renewal = counted(coordination._renewal, 'renewals')"
+    holder.start("queue work --drain 1h --retry-forever", script, setup=setup, grace_s=0)
+    holder.signal(signal.SIGTERM)
+    holder.await_polls("command")
+    holder.await_polls("renewals")
+    (holder.directory / "finish").touch()
+    assert (holder.process.wait(HANG_S), (holder.directory / "sent").exists()) == (0, False)
+    assert [(job.id, job.attempts, job.error) for job in queue.jobs()] == left
+
+
+@pytest.mark.parametrize(
+    ("duration", "numbers"),
+    [("1ms", [signal.SIGTERM]), ("1h", [signal.SIGTERM, signal.SIGTERM]), ("1h", [signal.SIGHUP])],
+)
+def test_an_overdue_drain_or_another_signal_interrupts_the_job(holder: Holder, duration, numbers) -> None:
+    holder.start(f"queue work --drain {duration}", "touch finish; exec sh child.sh", setup=COUNTS_POLLS)
+    for number in numbers:
+        holder.await_polls("command")
+        holder.signal(number)
+    assert (holder.process.wait(HANG_S), holder.child_runs()) == (128 + numbers[-1], False)
+    assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == [("ready", 1)]
+
+
+def test_an_idle_worker_needs_no_time_to_drain(holder: Holder) -> None:
+    setup = f"{COUNTS_POLLS}queues.QueueRequests.claim = counted(queues.QueueRequests.claim, 'claims')"
+    holder.start("queue work --drain 1h", "true", setup=setup)
+    wait_until(lambda: len(holder.read("claims")) > 1, "the next claim")
+    holder.process.terminate()
+    assert (holder.process.wait(HANG_S), holder.claims()) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("step", "fails", "left"),
+    [
+        ("_JobLease.accept", False, [("ready", 0)]),
+        ("QueueRequests.complete", False, []),
+        ("QueueRequests.complete", True, [("ready", 1)]),
+    ],
+)
+def test_a_drain_may_begin_during_a_claim_or_a_completion(holder: Holder, step, fails, left) -> None:
+    setup = f"""
+import signal, threading, time
+from cluster.commands.coordination.drain import Drain
+drains = []
+Drain.take = lambda self, queue, take=Drain.take: drains.append(self) or take(self, queue)
+async def signaled(*arguments, step=queues.{step}):
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    while not drains[0].is_set():
+        time.sleep(0.01)
+    if {fails}:
+        raise queues.Unavailable("down")
+    return await step(*arguments)
+queues.{step} = signaled
+"""
+    holder.start("queue work --drain 1h --retry-forever", "true", setup=setup)
+    assert bool(holder.process.wait(HANG_S)) == fails
+    assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == left
+
+
 def test_a_reused_pid_is_another_process(monkeypatch: pytest.MonkeyPatch) -> None:
     def process(pid: int, parent: int, started: bytes) -> process_tree.Process:
         return process_tree.Process(pid, parent, pid, pid, started)
