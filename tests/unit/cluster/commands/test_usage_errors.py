@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.cluster.commands.test_cli import node, run
+from tests.unit.cluster.commands.running import node, run
 
 SECRET = "Zq7xW"
 PEM = f"-----BEGIN KEY-----\n{SECRET}//{SECRET}==\n-----END KEY-----"
