@@ -80,12 +80,14 @@ class Cutoffs:
         self._untouched = _Target(Cutoff(StoreIdentity("", ""), 0), 0.0)  # any store at the start of the term
         self._targets: dict[str, _Target] = {}
         self._recorded: tuple[Cutoff, ...] = ()
+        self._listed: tuple[StoreIdentity, ...] = ()
         self._has_confirmed = False  # any store, since the node started
 
     def observe(self, now: Position) -> None:
         """Call this on every tick."""
         with self._lock:
             self._recorded, self._leads, self.last_index = now.cutoffs, now.term is not None, now.last_index
+            self._listed = () if now.stores is None else now.stores.written
             if now.term is None:
                 return
             if now.term != self.term:
@@ -176,8 +178,10 @@ class Cutoffs:
         return (self._targets.get(store.id) or self._targets.get(store.url) or self._untouched).cutoff
 
     def _record_of(self, store: StoreIdentity) -> Cutoff | None:
+        """A record for a URL says nothing about a listed store, which has been written under another."""
+        is_listed = any(each.id == store.id for each in self._listed)
         by_key = {_key(each.store): each for each in self._recorded}
-        return by_key.get(store.id) or by_key.get(store.url)
+        return by_key.get(store.id) or (None if is_listed else by_key.get(store.url))
 
     def _lowest(self, store: StoreIdentity) -> Cutoff | None:
         own = self._own(store)

@@ -57,7 +57,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(reservations.Reservation, "cover", "self._service.leadership.level", "5"),
             Edit(offload.Offloader, "_pack", "ttl_ms, self._store.level", "ttl_ms, 5"),
             Edit(store.ValueStore, "check_identity", "self.check_history()", "pass"),
-            Edit(store.ValueStore, "wait_until_writable", "not self.may_delete()", "False"),
+            Edit(store.ValueStore, "wait_until_writable", "not backup.was_confirmed", "False"),
         ),
         episode="old_disks",
         seed=7,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout.store import BackupStore
@@ -15,7 +16,7 @@ from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
-from raftkv.model import Cutoff, StoreIdentity
+from raftkv.model import Cutoff, StoreIdentity, StoreList
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.program.store import Store
 from tests.unit.leader import run_now
@@ -162,6 +163,16 @@ def test_the_cutoff_of_a_url_passes_to_the_store_that_is_found_there() -> None:
     named = StoreIdentity(MIRROR.url, "")
     cutoffs = elected(position(cutoffs=(Cutoff(named, 5),)))
     assert cutoffs.wanted([MIRROR, named]) == (Cutoff(MIRROR, 5),)
+
+
+def test_the_cutoff_of_a_url_does_not_hold_for_a_listed_store_with_two_urls() -> None:
+    alias = StoreIdentity("file:///alias", STORE.id)
+    now = position(cutoffs=(Cutoff(StoreIdentity(alias.url, ""), 5),))
+    cutoffs = elected(replace(now, stores=StoreList(STORE)))
+    assert not excludes(cutoffs.of(alias), Mark(9, 1, 900))
+
+    cutoffs.confirm(alias, 9)
+    assert cutoffs.admit(alias, 10)
 
 
 def test_the_cutoff_of_a_store_in_use_is_never_forgotten() -> None:
