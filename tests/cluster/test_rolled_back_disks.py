@@ -1,0 +1,77 @@
+"""A real node whose disk was rolled back keeps the later history in its backup store."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+from click.testing import CliRunner, Result
+
+from cluster.cli import cli
+from tests.cluster.advice import operating
+from tests.support.waiting import wait_until
+
+SHORT_JOURNAL = ("--archive-backlog-bytes-max", 0, "--snapshot-log-bytes-max", "64KiB")
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    with operating(tmp_path, "--snapshots", store.as_uri()) as operator, operator.client() as client:
+        cluster = operator.cluster
+
+        def backup(*words: str) -> Result:
+            return CliRunner().invoke(cli, ["backup", *words, "--endpoints", cluster.api_url("n1")])
+
+        def restart(*flags: object) -> None:
+            cluster.flags["n1"] = (*flags, *SHORT_JOURNAL)
+            operator.restart()
+
+        client.create_snapshot()
+        cluster.stop("n1")
+        shutil.copytree(cluster.node_dir("n1"), tmp_path / "copy")
+        operator.restart()
+        client.put("later", "write")
+        client.create_snapshot()
+        cluster.stop("n1")
+        shutil.rmtree(cluster.node_dir("n1"))
+        (tmp_path / "copy").rename(cluster.node_dir("n1"))
+        before = files_in(store)
+
+        restart()
+        for _ in range(80):
+            client.put("filler", os.urandom(5_000))
+        client.create_snapshot()
+        restart("--snapshots", store.as_uri())
+
+        operator.sees("log_archive_failing", "set --snapshots and any --mirror to new, empty locations")
+        verified = backup("verify", "--strict")
+        assert (verified.exit_code, "another history" in verified.stderr) == (1, True)
+        downloaded = backup("download", "latest", str(tmp_path / "download"), "-o", "json")
+        assert "another history" in json.loads(downloaded.stdout)["stale"]
+
+        restart("--snapshots", (tmp_path / "empty").as_uri())
+        wait_until(lambda: cluster.status("n1")["archive"]["uploads"])
+        operator.finds_all_well()
+        assert backup("verify", "--strict").exit_code == 0
+        assert files_in(store) == before
+
+
+def test_a_node_that_stops_right_after_an_outage_uploads_its_last_writes(tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    with operating(tmp_path, "--snapshots", store.as_uri()) as operator, operator.client() as client:
+        client.create_snapshot()
+        store.rename(tmp_path / "away")
+        operator.restart()
+        operator.sees_logged("n1", "Cutoff(")
+        client.put("last", "write")
+        (tmp_path / "away").rename(store)
+
+        operator.cluster.stop("n1")
+
+        assert '"last"' in operator.run("backup", "export", "--from", store.as_uri())
