@@ -13,6 +13,7 @@ With --program, all of `raftkv serve` and its clients do (tests/sim/program).
     simulate.py --program --stores        move, lose, fill and damage the store and its mirror
     simulate.py --program --slow          keep links, disks and name lookups slow for the whole run
     simulate.py --program --recovery      recover a cluster or copy it, and bring its old machines back
+    simulate.py --program --histories     roll back or wipe all disks, during store outages and elections
     simulate.py --program --retries       repeat writes for days, through crashes and a restore
     simulate.py --program --queues        run a work queue through faults, a full quota and a restore
     simulate.py --program --sites         priorities, a distant voter, demotions, and rehearsed recoveries
@@ -85,6 +86,8 @@ def _program_kind(options: argparse.Namespace) -> str:
         return "slow-read-lease" if options.read_lease else "slow"
     if options.sites:
         return "sites"
+    if options.histories:
+        return "histories"
     if options.queues:
         return "queues"
     if options.retries:
@@ -99,6 +102,8 @@ def _mutants(kind: str) -> Sequence[Mutant]:
         from tests.sim.program.store_mutants import MUTANTS
     elif kind == "sites":
         from tests.sim.program.sites_world import MUTANTS
+    elif kind == "histories":
+        from tests.sim.program.history_world import MUTANTS
     elif kind == "queues":
         from tests.sim.program.queue_world import MUTANTS
     elif kind == "retries":
@@ -133,6 +138,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--slow", action="store_true", help="with --program: slowness that never heals")
     parser.add_argument("--recovery", action="store_true", help="with --program: old machines return")
     parser.add_argument("--sites", action="store_true", help="with --program: placement and rehearsals")
+    parser.add_argument("--histories", action="store_true", help="with --program: rolled-back disks")
     parser.add_argument("--queues", action="store_true", help="with --program: work queues")
     parser.add_argument("--retries", action="store_true", help="with --program: long-lived idempotency keys")
     parser.add_argument("--scenario", metavar="NAME", help="with --program: only seeds of this scenario")
@@ -187,6 +193,10 @@ def _kind(name: str) -> Callable[[int, int, Callable[[str], None] | None], objec
             from tests.sim.program.sites_world import run_sites
 
             return run_sites
+        case "histories":
+            from tests.sim.program.history_world import run_histories
+
+            return run_histories
         case "queues":
             from tests.sim.program.queue_world import run_queues
 

@@ -89,6 +89,7 @@ SIMULATIONS = (
     ("--read-lease",),
     ("--program", "--stores"),
     ("--program", "--recovery"),
+    ("--program", "--histories"),
     ("--program", "--sites"),
     ("--program", "--retries"),
     ("--program", "--queues"),

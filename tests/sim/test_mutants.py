@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.sim import mutants
+from tests.sim.program import history_world, queue_world, recovery_world, retry_world, sites_world
 from tests.sim.program import mutants as program_mutants
-from tests.sim.program import queue_world, recovery_world, retry_world, sites_world
 
 ALL = (
     *mutants.MUTANTS,
     *program_mutants.MUTANTS,
+    *history_world.MUTANTS,
     *queue_world.MUTANTS,
     *recovery_world.MUTANTS,
     *retry_world.MUTANTS,

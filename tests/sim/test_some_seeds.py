@@ -18,12 +18,14 @@ SEEDS = {
     "--program": 3,
     "--program --stores": 1,
     "--program --recovery": 2,
+    "--program --histories": 4,
 }
 MARKS = {
     "--large-state": (pytest.mark.slow, pytest.mark.interpreted),  # It patches the engine.
     "--read-lease": pytest.mark.slow,
     "--program --stores": pytest.mark.slow,
     "--program --recovery": pytest.mark.slow,
+    "--program --histories": pytest.mark.slow,
 }
 
 
