@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -374,8 +374,10 @@ async def test_a_shutdown_without_log_archiving_warns_of_later_writes(tmp_path, 
     leader.apply(Put(b"late", b"")) if backup == "behind" else leader.append_no_op()
     leader.buckets[OLD].reachable = backup != "unreachable"
     settings = NodeSettings("n1", tmp_path, ALONE, (), ("", 0), archive_interval_s=0)
-    core = Mock(leading=False, committed_membership=leader.membership)
-    follower = Mock(core=core, machine=leader.machine, membership=leader.membership)
+    membership, index = leader.membership, leader.machine.applied_index
+    core = Mock(leading=False, membership=membership, committed_membership=membership, last_applied=index)
+    wal = MagicMock(**{"__getitem__.return_value": (b"", index, 1), "memory.tail_start.return_value": 0})
+    follower = Mock(core=core, wal=wal, machine=leader.machine, membership=membership)
     jobs = store_jobs.StoreJobs(settings, leader.store(OLD), Executors(), lambda: follower)
 
     await jobs.flush(follower, Mock(), asyncio.get_running_loop().time() + 600, after=asyncio.sleep(0))
