@@ -192,6 +192,15 @@ def test_the_planted_bugs_of_long_lived_keys_are_found() -> None:
 
 
 @pytest.mark.soak
+def test_the_planted_bugs_of_the_history_check_are_found() -> None:
+    result = simulate("--program", "--histories", "--mutant", "all")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.count("(other history: ") + result.stdout.count("(invented state: ") == 3
+    assert "(no progress: waiting for the backups to resume" in result.stdout
+
+
+@pytest.mark.soak
 def test_the_planted_bugs_of_a_recovery_are_found() -> None:
     result = simulate("--program", "--recovery", "--mutant", "all")
 
