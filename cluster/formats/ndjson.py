@@ -22,7 +22,16 @@ from typing import Any
 import msgspec
 
 from cluster.formats import other_stores
-from cluster.formats.records import Damaged, FormatError, NoChecksum, Record, Truncated, Warn, decode_base64
+from cluster.formats.records import (
+    Damaged,
+    FormatError,
+    MissingEnd,
+    NoChecksum,
+    Record,
+    Truncated,
+    Warn,
+    decode_base64,
+)
 from raftkv.client.encoding import fields_of_key, key_bytes, key_of, key_text
 from raftkv.system.phrases import counted, phrase
 
@@ -70,6 +79,8 @@ class Parser:
         self._warn = warn
         self._line = 0  # The number of the last line that was read, counted from 1.
         self._keys_with_consul_flags = 0
+        # `sort` and `tac` move an edited end line above the record that announces it.
+        self._has_early_end_line = False
         # These describe the records since the last end line. An end line is expected only after records
         # that come from an export, since nobody computes a checksum for a file that was written by hand.
         self._count = 0
@@ -119,7 +130,8 @@ class Parser:
             self._warn(phrase("Consul's flags are not imported; ", keys, " some"))
         if self._requires_end_line:
             problem = "the export is truncated or filtered: it was made with --with-end, but has no end line"
-            self._warn(Truncated(f"{problem}; if that is intended, append the line {_UNCHECKED_END}"))
+            doubt = Truncated if self._has_early_end_line else MissingEnd
+            self._warn(doubt(f"{problem}; if that is intended, append the line {_UNCHECKED_END}"))
         elif self._expects_end_line:
             self._warn(
                 NoChecksum("the export was made without --with-end or is truncated, so it can't be verified")
@@ -158,6 +170,8 @@ class Parser:
             raise Damaged(
                 f"the checksum differs from the one in {location}, so the file is damaged; {advice}"
             )
+        if "sha256" not in end and not self._requires_end_line:
+            self._has_early_end_line = True
         self._count, self._checksum, self._expects_end_line = 0, hashlib.sha256(), False
         self._requires_end_line = False
 

@@ -78,6 +78,10 @@ class Omitted(Doubt):
 
 
 class Truncated(Omitted):
+    """The end of the input may be missing. If that stops the import, the error is `Damaged`."""
+
+
+class MissingEnd(Truncated):
     """The input lacks the end that it has announced. Only `--force` accepts it, even if no key is harmed."""
 
 

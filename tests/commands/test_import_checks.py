@@ -81,6 +81,19 @@ def test_a_missing_end_line_fails_an_import_unless_it_is_forced(client, options)
     assert piped(b"".join(lines)) == 0
 
 
+def test_an_export_that_was_sorted_with_its_edited_end_line_is_imported(client) -> None:
+    *records, end = export("ndjson").read_bytes().splitlines(keepends=True)
+    edited = [*records, b'{"_end":true}\n']
+    empty = run_bytes("kv", "export", "--prefix=none/", "--with-end").stdout
+
+    def piped(lines: list[bytes], *options: str) -> int:
+        return run_bytes("kv", "import", "-", "--prefix=new/", *options, stdin=b"".join(lines)).returncode
+
+    assert (piped(sorted(edited)), piped(sorted(edited), "--strict")) == (0, 1)
+    for complete in ([*records, end], edited, [empty]):
+        assert piped([*complete, records[0]]) == 1
+
+
 def test_partial_output_of_etcdctl_can_be_imported_but_not_synced(client) -> None:
     Path("in").write_text('{"header":{},"kvs":[{"key":"bW9kZQ==","mod_revision":2}],"count":1}')
     client.delete_prefix("app/")
