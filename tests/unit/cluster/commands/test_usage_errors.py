@@ -6,6 +6,7 @@ from tests.unit.cluster.commands.running import node, run
 
 SECRET = "Zq7xW"
 PEM = f"-----BEGIN KEY-----\n{SECRET}//{SECRET}==\n-----END KEY-----"
+TOKEN = f"rkv_01234567_{SECRET * 8}"
 
 
 def error_of(*words: str) -> str:
@@ -38,6 +39,9 @@ def test_a_value_that_begins_with_a_dash_is_not_repeated(command, value):
         (["get", "k", "--ca-file", PEM], "several lines"),
         (["get", "k", f"--token-file={PEM}"], "several lines"),
         (["kv", "import", f"A=1\nB={SECRET}\n"], "several lines"),
+        (["get", "k", "--token-file", TOKEN], "rkv_01234567_"),
+        (["kv", "import", f'{{"password": "{SECRET}"}}'], "JSON text"),
+        (["kv", "txn", f'{{"then":[{{"key":"k","value":"{SECRET}"}}]}}'], "JSON text"),
         ([f"put k {SECRET}"], "No such command"),
         (["kv", PEM], "No such option"),
     ],
@@ -53,3 +57,9 @@ def test_an_unknown_option_is_named(option):
 
 def test_a_missing_file_in_an_existing_directory_is_named(tmp_path):
     assert f"{tmp_path}/missing" in error_of("put", "k", f"@{tmp_path}/missing")
+
+
+@pytest.mark.parametrize("content", [TOKEN, PEM])
+def test_content_in_a_variable_for_a_file_is_not_repeated(monkeypatch, content):
+    monkeypatch.setenv("RAFTKV_TOKEN_FILE", content)
+    assert "cannot be read" in error_of("get", "k")
