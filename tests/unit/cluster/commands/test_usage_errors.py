@@ -63,3 +63,8 @@ def test_a_missing_file_in_an_existing_directory_is_named(tmp_path):
 def test_content_in_a_variable_for_a_file_is_not_repeated(monkeypatch, content):
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", content)
     assert "cannot be read" in error_of("get", "k")
+
+
+@pytest.mark.parametrize("option", ["-o=json", "-oJSON"])
+def test_an_invalid_attached_value_gets_the_choices(option):
+    assert "`-o json`" in error_of("kv", "list", option)
