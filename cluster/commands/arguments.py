@@ -7,6 +7,7 @@ from __future__ import annotations
 import io
 import math
 import os
+import re
 import sys
 from contextlib import suppress
 from typing import Any, BinaryIO, cast
@@ -14,6 +15,9 @@ from typing import Any, BinaryIO, cast
 import click
 
 from raftkv.config.durations import Unit, format_duration, parse_duration
+
+# Matches `/run/key`, `./key`, `~/key` and `conf/app.json`.
+_PATH = re.compile(r"(~|\.{0,2})/[\w./-]+|[\w./-]*\.[a-z]{2,4}")
 
 
 class Number(click.IntRange):
@@ -90,9 +94,10 @@ def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) ->
             return ctx.find_root().with_resource(open(text[1:], "rb"))
         except OSError as error:
             # The text may be a password that begins with @, so it is shown only if it is evidently a path.
-            is_path = os.path.lexists(text[1:]) or os.path.isdir(os.path.dirname(text[1:]))
+            name = text[1:]
+            is_path = _PATH.fullmatch(name) or os.path.lexists(name) or os.path.isdir(os.path.dirname(name))
             raise click.BadParameter(
-                f"{text[1:] if is_path else '@FILE'}: {error.strerror}. A leading @ refers to a file. For "
+                f"{name if is_path else '@FILE'}: {error.strerror}. A leading @ refers to a file. For "
                 "literal text such as @alice, write @@alice"
             ) from None
     return io.BytesIO(text.removeprefix("@").encode(errors="surrogateescape"))

@@ -34,6 +34,7 @@ def test_a_value_that_begins_with_a_dash_is_not_repeated(command, value):
         (["put", "k", "--", *PEM.split()], "unexpected extra arguments"),
         (["put", "k", "--", PEM, "--ttl", "5s"], "Options must precede"),
         (["put", "k", f"@{SECRET}"], "@@"),
+        (["put", "k", f"@a/{SECRET}.{SECRET}"], "@@"),
         (["get", "k", SECRET], "unexpected extra argument"),
         (["get", "k", f"--password={SECRET}"], "--password"),
         (["get", "k", "--ca-file", PEM], "several lines"),
@@ -68,3 +69,8 @@ def test_content_in_a_variable_for_a_file_is_not_repeated(monkeypatch, content):
 @pytest.mark.parametrize("option", ["-o=json", "-oJSON"])
 def test_an_invalid_attached_value_gets_the_choices(option):
     assert "`-o json`" in error_of("kv", "list", option)
+
+
+@pytest.mark.parametrize("path", ["confg.json", "no/app.yaml", "~/key", "./no/key", "/not/mounted/key"])
+def test_a_missing_file_is_named_if_it_has_the_form_of_a_path(path):
+    assert f"{path}: No such file" in error_of("put", "k", f"@{path}")
