@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 import uvloop
 
+from raftkv.access.redaction import redacted
 from raftkv.config.load import Config
 from raftkv.errors import ConfigError, Fatal, SnapshotDamaged
 from raftkv.http.listeners import raise_open_files_limit
@@ -155,9 +156,10 @@ def exit_at_once(config: Config, error: Fatal) -> None:
 
 def _report(config: Config, error: Fatal | SnapshotDamaged, code: int) -> int:
     log.error("node_stopped code=%s %s", error.code, error)
+    message = redacted(str(error))
     if config.log_format == "text":  # a JSON log must contain only JSON
-        print_line(sys.stderr, f"raftkv serve: {error}")
-    notify(f"STATUS={error}")
+        print_line(sys.stderr, f"raftkv serve: {message}")
+    notify(f"STATUS={message}")
     return code
 
 

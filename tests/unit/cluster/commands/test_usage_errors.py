@@ -1,7 +1,11 @@
 """A misplaced argument may be a secret, so a usage error must not copy it into a log."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from raftkv.errors import ConfigError
+from raftkv.server.main import _report
 from tests.unit.cluster.commands.running import node, run
 
 SECRET = "Zq7xW"
@@ -74,3 +78,16 @@ def test_an_invalid_attached_value_gets_the_choices(option):
 @pytest.mark.parametrize("path", ["confg.json", "no/app.yaml", "~/key", "./no/key", "/not/mounted/key"])
 def test_a_missing_file_is_named_if_it_has_the_form_of_a_path(path):
     assert f"{path}: No such file" in error_of("put", "k", f"@{path}")
+
+
+@pytest.mark.parametrize("content", [TOKEN, PEM.replace("KEY", "PRIVATE KEY")])
+def test_serve_does_not_repeat_content_in_place_of_a_file(content):
+    result = run("serve", "--check", "--secret-file", content)
+    assert "cannot be read" in result.stderr
+    assert SECRET not in result.stderr
+
+
+def test_a_node_that_stops_does_not_repeat_a_private_key(capfd):
+    error = ConfigError(f"--tls-key {PEM.replace('KEY', 'PRIVATE KEY')}: cannot be read")
+    _report(SimpleNamespace(log_format="text"), error, 2)
+    assert "raftkv serve: --tls-key [redacted]: cannot be read" in capfd.readouterr().err
