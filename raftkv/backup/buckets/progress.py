@@ -61,6 +61,10 @@ class ReadProgress:
 _current: Final[ContextVar[ReadProgress | None]] = ContextVar("read_progress", default=None)
 
 
+def is_monitored() -> bool:
+    return _current.get() is not None
+
+
 def check_wanted() -> None:
     """Raises Abandoned if this thread's job should transfer no more."""
     if (progress := _current.get()) is not None and progress.is_abandoned:

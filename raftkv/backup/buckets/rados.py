@@ -45,6 +45,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -52,9 +53,10 @@ from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from raftkv.backup.buckets.bucket import Register, run_concurrently, version_of
-from raftkv.backup.buckets.progress import probed_by
-from raftkv.backup.buckets.timeouts import FACTORS, AdaptiveTimeout, long_listing
+from raftkv.backup.buckets.progress import is_monitored, probed_by
+from raftkv.backup.buckets.timeouts import FACTORS, MEASURED_BYTES_MIN, AdaptiveTimeout, long_listing
 from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable, without_credentials
+from raftkv.system.threads import DaemonExecutor
 
 log = logging.getLogger("raftkv.backup")
 
@@ -91,6 +93,7 @@ OPTIONS: Final = {
 }
 OPERATION_S: Final = 15.0  # the timeout of a small request to an OSD; Ceph's default is infinite
 CONNECT_S: Final = 17.0  # two attempts and the request for the monitors between them, plus a margin
+FIRST_PROBE_S: Final = 0.5  # Reads wait no longer for it, since it hangs if its object is blocked.
 _KEY_IN_URL: Final = re.compile(r":A[\w+/%=]{39,}@")  # A Ceph key has at least 28 bytes, in base64.
 
 
@@ -174,6 +177,7 @@ class RadosBucket:
         }
         # On any other handle, a probe's response could queue behind the read that it asks about.
         self._probes = Connection(self._rados, location, OPERATION_S, newest)
+        self._first_probe: Future[None] | None = None
 
     @property
     def url(self) -> str:
@@ -208,6 +212,8 @@ class RadosBucket:
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
         if size is not None:
+            if size >= MEASURED_BYTES_MIN and is_monitored():
+                self._prepare_probes(name)
             with probed_by(partial(self._probe, name, offset)), self._reading(name, size) as io:
                 return bytes(io.read(name, size, offset)) if size else b""
         with self._reading(name, FIRST_READ_BYTES) as io:
@@ -220,6 +226,13 @@ class RadosBucket:
                 offset += READ_BYTES
                 parts.append(bytes(io.read(name, READ_BYTES, offset)))
             return b"".join(parts)
+
+    def _prepare_probes(self, name: str) -> None:
+        """Connecting takes many round trips. Once a read fills a slow link, they would take so long that it
+        seems blocked. It does no harm if two threads both send a first probe."""
+        if self._first_probe is None:
+            self._first_probe = DaemonExecutor(1, "raftkv-rados-probe").submit(self._probe, name, 0)
+        wait([self._first_probe], FIRST_PROBE_S)
 
     def _probe(self, name: str, offset: int) -> None:
         with self._probes.io() as io, contextlib.suppress(self._rados.ObjectNotFound):

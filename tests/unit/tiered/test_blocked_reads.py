@@ -119,3 +119,11 @@ async def test_threads_are_bounded_and_the_mirror_serves_beyond_them() -> None:
 @in_virtual_time
 async def test_a_read_that_trickles_until_its_timeout_goes_to_the_mirror() -> None:
     assert await read(Store("store", pieces=1000), Store("mirror"), 1) == "mirror"
+
+
+@in_virtual_time
+async def test_a_silent_read_whose_probes_succeed_stays_with_the_store(monkeypatch) -> None:
+    monkeypatch.setattr(progress.ReadProgress, "start_probe", lambda self: self._run_probe(lambda: None))
+    store, mirror = Store("store", blocked=[1]), Store("mirror")
+    asyncio.get_running_loop().call_later(5 * LATE_S, store.blocked.clear)
+    assert (await read(store, mirror, 1), mirror.asked) == ("store", [])

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import random
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 
+from raftkv.backup.buckets import rados
 from raftkv.backup.buckets.progress import FILE_PIECE_BYTES, Abandoned, ReadProgress, read_stream
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.tiered.objects import Copies
@@ -52,6 +54,19 @@ def test_a_read_from_ceph_progresses_while_its_object_answers_probes(binding, bu
         steps_during_read.append(progress.steps)
 
     binding.before = during_read
-    assert progress.run(lambda: bucket.read("a", 0, len(DATA))) == DATA
+    assert progress.run(lambda: bucket.read("a", 0, 9)) == DATA[:9]
     assert steps_during_read == [0 if is_blocked else 1]
     assert len(binding.handles) == 2, "a probe must not queue behind the read"
+
+
+@pytest.mark.parametrize(
+    ("is_monitored", "size", "probes"), [(True, len(DATA), 1), (True, 9, 0), (False, len(DATA), 0)]
+)
+def test_probes_connect_before_the_first_large_read(bucket, monkeypatch, is_monitored, size, probes) -> None:
+    monkeypatch.setattr(rados, "FIRST_PROBE_S", None)
+    monkeypatch.setattr(bucket, "_probe", probe := Mock(side_effect=OSError))
+    bucket.write([("a", DATA)])
+    read = partial(bucket.read, "a", 0, size)
+    for _ in range(2):
+        assert (ReadProgress().run(read) if is_monitored else read()) == DATA[:size]
+    assert probe.call_count == probes
