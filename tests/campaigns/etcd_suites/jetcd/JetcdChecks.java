@@ -15,8 +15,7 @@ import java.util.concurrent.LinkedBlockingQueue;
 /** Uses the nodes whose URLs are the arguments as jetcd's programs do. Exits with 1 at the first failure. */
 public class JetcdChecks {
     static final int PATIENCE_S = 60; // only against a hang
-    // Each watch has its own stream, so the node runs out of slots unless closing a watch frees one.
-    static final int WATCHES = 10 * Integer.getInteger("slots");
+    static final int WATCHES = 200;
     // jetcd's `watch` returns before its request is sent, so the put can leave the client first.
     static final int MISSED_MAX = WATCHES / 50;
 
@@ -24,7 +23,11 @@ public class JetcdChecks {
         try {
             for (String url : urls) {
                 try (Client client = Client.builder().endpoints(url).build()) {
-                    aWatchReportsTheNextPut(client, url + "/watch/");
+                    closedWatchesFreeTheirSlots(client, bytes(url + "/closed"));
+                    // 0.7 sets a stream's handler after sending its request, and can lose the first responses.
+                    if (!System.getProperty("version").startsWith("0.7.")) {
+                        aWatchReportsTheNextPut(client, url + "/watch/");
+                    }
                     aLockPassesToItsWaiter(client, bytes(url + "/lock"));
                     anObserverSeesEachLeader(client, bytes(url + "/election"));
                 }
@@ -35,6 +38,24 @@ public class JetcdChecks {
             System.exit(1);
         }
         System.exit(0); // jetcd's threads would keep the process alive.
+    }
+
+    static void closedWatchesFreeTheirSlots(Client client, ByteSequence key) throws Exception {
+        int watches = 10 * Integer.getInteger("slots");
+        for (int number = 0; number < watches; number++) {
+            BlockingQueue<Object> seen = new LinkedBlockingQueue<>();
+            Watch.Listener listener = Watch.listener(
+                response -> seen.add("event"), (Throwable error) -> seen.add(error));
+            try (Watch.Watcher watcher = client.getWatchClient().watch(key, listener)) {
+                long deadline = System.nanoTime() + SECONDS.toNanos(PATIENCE_S);
+                while (seen.isEmpty() && System.nanoTime() < deadline) {
+                    await(client.getKVClient().put(key, key));
+                }
+                expect("event", seen.poll());
+            }
+        }
+        await(client.getLeaseClient().keepAliveOnce(lease(client)));
+        System.out.printf("%d watches were opened and closed%n", watches);
     }
 
     static void aWatchReportsTheNextPut(Client client, String prefix) throws Exception {

@@ -40,5 +40,6 @@ def _check(directory: Path, version: str) -> int:
     ):
         cluster.start_all()
         cluster.wait_ready()
-        java = ["java", f"-Dslots={SLOTS}", "--class-path", classpath, str(HERE / "JetcdChecks.java")]
+        properties = [f"-Dslots={SLOTS}", f"-Dversion={version}"]
+        java = ["java", *properties, "--class-path", classpath, str(HERE / "JetcdChecks.java")]
         return subprocess.run([*java, *cluster.api_urls()], check=False).returncode
