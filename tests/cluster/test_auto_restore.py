@@ -9,7 +9,9 @@ import sys
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
+from cluster.local.data_directory import resolve_settings
 from raftkv.client import SyncClient
+from raftkv.peers.identity import load_or_create
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 LARGE = b"large" * 20_000
@@ -169,3 +171,28 @@ def test_up_restores_only_on_request_and_doctor_names_the_ignored_backup(tmp_pat
         assert raftkv("kv", "get", "hello", endpoint) == "world"
     finally:
         raftkv("down")
+
+
+@pytest.mark.soak
+def test_a_learner_that_misses_the_restore_gets_the_data_from_the_leader(cluster):
+    wait_settled(cluster)
+    with connect(cluster) as client:
+        client.demote_member("n3")
+    write(cluster, "second")
+    lose_disks(cluster)
+    cluster.start_all()
+    wait_until(lambda: "node_formed" in cluster.log_path("n1").read_text())
+    cluster.kill("n3")
+    cluster.wait_ready(("n1", "n2"), HANG_S)
+    cluster.start("n3")
+    with connect(cluster) as client:
+        assert client.cluster()["members"][-1]["role"] == "learner"
+    with SyncClient(cluster.api_url("n3"), token=cluster.token, timeout_s=100) as client:
+        assert client.get("second").value == LARGE
+
+
+def test_up_accepts_other_settings_while_no_cluster_has_formed(tmp_path):
+    resolve_settings(tmp_path, nodes=1, base_port=None)
+    load_or_create(tmp_path / "n1", "n1")
+    settings = resolve_settings(tmp_path, nodes=3, base_port=None, auth=True)
+    assert (settings.nodes, settings.auth) == (3, True)
