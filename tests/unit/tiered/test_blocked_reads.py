@@ -127,3 +127,12 @@ async def test_a_silent_read_whose_probes_succeed_stays_with_the_store(monkeypat
     store, mirror = Store("store", blocked=[1]), Store("mirror")
     asyncio.get_running_loop().call_later(5 * LATE_S, store.blocked.clear)
     assert (await read(store, mirror, 1), mirror.asked) == ("store", [])
+
+
+@in_virtual_time
+async def test_a_late_read_keeps_its_place_at_the_mirror_when_a_stalled_store_gets_threads() -> None:
+    store, mirror = Store("store", blocked=range(1, 16)), Store("mirror")
+    # The first reads succeed, so that the next ones stall after the rest have queued at the mirror.
+    reads = [read(store, mirror, number) for number in (*[0] * THREADS, *range(1, 16))]
+    results = await asyncio.wait_for(asyncio.gather(*reads), 2 * LATE_S - PIECE_S)
+    assert set(results[THREADS:]) == {"mirror"}
