@@ -31,7 +31,7 @@ pytestmark = [
 @pytest.fixture(params=["bookworm", "trixie"])
 def shell(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[[str], None]]:
     """Runs a script in a new login shell, in the checkout once it exists. `/origin` is the repository."""
-    system, apt = tmp_path / "system", tmp_path / "apt.conf"
+    system, apt = tmp_path / request.param, tmp_path / "apt.conf"
     policy = subprocess.check_output(["apt-config", "dump", "Acquire::Check-Valid-Until"], text=True)
     apt.write_text(f'{policy}APT::Get::Assume-Yes "true";\nAPT::Install-Recommends "false";\n')
     options = ["--quiet", "--variant=minbase", "--dpkgopt=force-unsafe-io", f"--aptopt={apt}"]
