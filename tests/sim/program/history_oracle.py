@@ -1,7 +1,8 @@
 """The oracle of `history_world.py`. It replays what the nodes commit, and judges the stores by that.
 
 - Every restore gives a state that existed, in one history or another.
-- A restore point that a store has offered stays the same until it leaves the backup window.
+- A restore point that a store has offered stays the same until it leaves the backup window. Without a log,
+  snapshots are thinned out, as `docs/reference/backup.md` says.
 - A store that has writes which were rolled back does not change at all.
 """
 
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from raftkv.backup.comparison import StoreContents
@@ -85,6 +87,8 @@ class HistoryOracle:
         self.offers = [(place, state) for place, state in self.offers if self._existed_at[state] > oldest_s]
         for place, state in self.offers and (self.offers[0], rng.choice(self.offers)):
             store = _store_at(place)
+            if self._is_thinned_out(store, state):
+                continue
             try:
                 machine = History(store, state.cluster).state(Target(to_index=state.index)).machine
                 for reference in filter(None, map(record.reference, items_of(machine)[1])):
@@ -94,6 +98,16 @@ class HistoryOracle:
             if machine.state_hash != state.hash:
                 raise Violation("lost", f"{place.url} now restores another state at entry {state.index}")
             self._world.counts["restored state"] += 1
+
+    def _is_thinned_out(self, store: BackupStore, state: State) -> bool:
+        """Whether the snapshot is gone, and its neighbours are at most an eighth of their age apart."""
+        snapshots = store.catalogue(state.cluster).snapshots
+        for before, after in () if self._world.plot.has_log else pairwise(snapshots):
+            if before.index < state.index < after.index:
+                age_s = (self._world.scheduler.now - self._existed_at[state]) * CLOCK_RATE_MAX
+                spacing_s = (after.log_time_ms - before.log_time_ms) / 1000
+                return spacing_s <= (age_s + spacing_s) / 8
+        return False
 
     def check_frozen(self) -> None:
         for place, before in self.frozen.items():
