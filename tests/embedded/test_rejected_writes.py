@@ -26,8 +26,7 @@ async def test_only_the_successor_still_leads(client: Client, method: str, caplo
         with pytest.raises(LockLost):
             await getattr(client, method)(*WRITES[method], lock=first)
         assert (first.held, first.lost, second.held) == (False, True, True)
-    with pytest.raises(LockLost, match="fenced write"):
-        await first.__aexit__(None, None, None)
+    await first.__aexit__(None, None, None)  # The block has handled the loss, so this raises nothing.
     with pytest.raises(NotFound):
         await client.lease(first.lease)
     assert caplog.text.count("lock_lost name=") == 1

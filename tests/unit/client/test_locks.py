@@ -177,6 +177,18 @@ async def test_a_block_that_ignores_a_rejected_write_is_cancelled_when_its_renew
 
 
 @in_virtual_time
+async def test_an_error_long_after_a_rejected_write_still_becomes_lock_lost() -> None:
+    cluster = Cluster(grants=(ok(token=7), refusal(409, "lock_lost")))
+    lock = await cluster.client.lock("a", ttl_s=TTL_S).__aenter__()
+    with pytest.raises(LockLost):
+        await cluster.client.put("k", "", lock=lock)
+    with pytest.raises(asyncio.CancelledError):
+        await asyncio.sleep(600)
+    with pytest.raises(LockLost, match="fenced write"):
+        await lock.__aexit__(ValueError, ValueError(), None)
+
+
+@in_virtual_time
 async def test_a_late_rejection_does_not_end_the_next_block() -> None:
     cluster = Cluster(grants=(ok(token=5), refusal(409, "lock_lost")))
     async with cluster.client.lock("a") as lock:
