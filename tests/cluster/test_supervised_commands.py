@@ -724,6 +724,16 @@ def test_an_overdue_drain_or_another_signal_interrupts_the_job(holder: Holder, d
     assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == [("ready", 1)]
 
 
+def test_a_signal_to_the_group_of_a_draining_worker_spares_its_job(holder: Holder) -> None:
+    script = "trap 'exit 0' TERM; echo $$ > child; until [ -e finish ]; do sleep 0.05; done; touch done"
+    holder.start("queue work --drain 1h", script)
+    holder.read("child")
+    os.killpg(holder.process.pid, signal.SIGTERM)
+    (holder.directory / "finish").touch()
+    assert (holder.process.wait(HANG_S), (holder.directory / "done").exists()) == (0, True)
+    assert list(holder.client.queue("name").jobs()) == []
+
+
 def test_an_idle_worker_needs_no_time_to_drain(holder: Holder) -> None:
     setup = f"{COUNTS_POLLS}queues.QueueRequests.claim = counted(queues.QueueRequests.claim, 'claims')"
     holder.start("queue work --drain 1h", "true", setup=setup)
