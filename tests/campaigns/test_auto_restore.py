@@ -15,6 +15,7 @@ from itertools import count
 import pytest
 
 from cluster.certificate_authority import LOCAL_HOSTS, make_all
+from cluster.local.nodes import get
 from raftkv.access.secret import new_token
 from raftkv.client import ClientError, SyncClient
 from raftkv.client.credentials import tls_context
@@ -61,6 +62,7 @@ def test_compose_comes_back_twice(docker, images, tmp_path):
             clusters, kept = set(), []
             for losses in range(3):
                 signal.alarm(STEP_S)  # replaces the timeout of conftest.py
+                wait_until(lambda: all(get(f"{url}/readyz", tls=tls).status == 200 for url in urls))
                 for key in kept:
                     assert client.get(key).value == key.encode()
                 client.put("ready", b"")
