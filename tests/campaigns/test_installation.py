@@ -77,7 +77,7 @@ def test_each_installation_works_and_keeps_its_backup_stores_in_an_upgrade(
         inline = set(re.findall(f"`({re.escape(words)}[^`]*)`", PAGE))
         (text,) = {block for block in BLOCKS if words in block} or inline
         remaining.discard(text)
-        shell("\n".join([before, text.replace("REPOSITORY", "file:///origin"), then]))
+        shell("\n".join([before, text.replace("REPOSITORY", "file://localhost/origin"), then]))
 
     def imports(modules: str) -> str:
         return f'"$(dirname "$(realpath "$(command -v raftkv)")")/python" -I -c "import {modules}"'
