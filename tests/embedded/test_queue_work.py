@@ -69,6 +69,18 @@ def test_a_blocking_handler_runs_on_the_calling_thread(queue: SyncQueue) -> None
     assert states(queue) == [(2, "delayed", 1), (5, "ready", 0)]
 
 
+def test_a_cancellation_within_a_blocking_handler_fails_only_its_job(queue: SyncQueue) -> None:
+    stop = threading.Event()
+    queue.put("job")
+
+    def handle(_: Job) -> None:
+        stop.set()
+        raise asyncio.CancelledError
+
+    queue.work(handle, stop=stop)
+    assert states(queue) == [(1, "delayed", 1)]
+
+
 def test_an_exit_in_the_handler_returns_the_job(queue: SyncQueue) -> None:
     queue.put("job")
     with pytest.raises(SystemExit):
