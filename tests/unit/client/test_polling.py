@@ -37,13 +37,14 @@ def test_only_a_busy_loop_skips_a_poll(monkeypatch, elapsed_s, timeout, polls):
 
 def test_the_default_loop_is_throttled(monkeypatch):
     default = asyncio.SelectorEventLoop()
+    default.set_debug(False)
     monkeypatch.setattr(asyncio, "new_event_loop", lambda: default)
     with closing(loop_thread._new_loop()) as loop:
         assert isinstance(loop._selector, loop_thread._ThrottledSelector)
     assert default.is_closed()
 
 
-@pytest.mark.parametrize("choice", ["class", "exception_handler", "task_factory"])
+@pytest.mark.parametrize("choice", ["class", "exception_handler", "task_factory", "debug"])
 def test_the_loop_of_a_custom_policy_is_kept(monkeypatch, choice):
     class Custom(asyncio.SelectorEventLoop):
         pass
@@ -51,5 +52,11 @@ def test_the_loop_of_a_custom_policy_is_kept(monkeypatch, choice):
     with closing(Custom() if choice == "class" else asyncio.SelectorEventLoop()) as chosen:
         if choice != "class":
             getattr(chosen, f"set_{choice}")(print)
+        monkeypatch.setattr(asyncio, "new_event_loop", lambda: chosen)
+        assert loop_thread._new_loop() is chosen
+
+
+def test_the_selector_of_a_custom_policy_is_kept(monkeypatch):
+    with closing(asyncio.SelectorEventLoop(selectors.SelectSelector())) as chosen:
         monkeypatch.setattr(asyncio, "new_event_loop", lambda: chosen)
         assert loop_thread._new_loop() is chosen
