@@ -8,6 +8,7 @@ With --program, all of `raftkv serve` and its clients do (tests/sim/program).
     simulate.py --seed 4711 --trace       run one seed, and print every event
     simulate.py --members                 add and remove members, and wipe their disks
     simulate.py --read-lease              use leader leases for reads, with accurate clocks
+    simulate.py --busy-writers            make leaders delay their commits, and interrupt those delays
     simulate.py --large-state             make the state far larger than the log in memory
     simulate.py --program                 run the whole program, including HTTP and clients
     simulate.py --program --stores        move, lose, fill and damage the store and its mirror
@@ -144,6 +145,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--scenario", metavar="NAME", help="with --program: only seeds of this scenario")
     parser.add_argument("--members", action="store_true", help="add, promote, remove and wipe members")
     parser.add_argument("--read-lease", action="store_true", help="use leader leases for reads")
+    parser.add_argument("--busy-writers", action="store_true", help="make leaders delay their commits")
     parser.add_argument("--large-state", action="store_true", help="let the state outgrow the log in memory")
     parser.add_argument("--backups", action="store_true", help="restore from a store that also has faults")
     parser.add_argument("--mutant", metavar="NAME", help="plant this bug; `all` plants each in turn")
@@ -177,6 +179,10 @@ def _kind(name: str) -> Callable[[int, int, Callable[[str], None] | None], objec
             from tests.sim.read_lease import run_read_lease
 
             return run_read_lease
+        case "busy-writers":
+            from tests.sim.busy_writers import run_busy_writers
+
+            return run_busy_writers
         case "large-state":
             from tests.sim.large_state import run_large_state
 
@@ -230,6 +236,7 @@ def _results(
         _program_kind(options): options.program,
         "members": options.members or (mutant is not None and mutant.members),
         "read-lease": options.read_lease or (mutant is not None and mutant.read_lease),
+        "busy-writers": options.busy_writers,
         "large-state": options.large_state,
         "backups": options.backups or (mutant is not None and mutant.backups),
     }

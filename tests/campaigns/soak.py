@@ -87,6 +87,7 @@ SIMULATIONS = (
     ("--members", "--nodes", "5"),
     ("--program", "--nodes", "5"),
     ("--read-lease",),
+    ("--busy-writers",),
     ("--program", "--stores"),
     ("--program", "--recovery"),
     ("--program", "--histories"),

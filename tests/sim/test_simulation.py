@@ -52,6 +52,13 @@ def test_no_read_under_a_lease_is_stale() -> None:
     assert re.search(r"[1-9]\d* reads under a lease", result.stdout)
 
 
+def test_no_commit_delay_stalls_or_loses_a_write() -> None:
+    result = simulate("--busy-writers", "--seeds", "4")
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search(r"[1-9]\d* faults during a delay", result.stdout)
+
+
 def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None:
     result = simulate("--large-state", "--seeds", "15")
 
