@@ -55,9 +55,14 @@ def test_a_misplaced_argument_is_not_repeated(words, advice):
     assert advice in error_of(*words)
 
 
-@pytest.mark.parametrize("option", ["--colour", "--dry_run", "-Z"])
+@pytest.mark.parametrize("option", ["--colour", "--dry_run", "--dryRun", "--Prefix", "--TTL", "-Z"])
 def test_an_unknown_option_is_named(option):
     assert option in error_of("put", "k", "v", option)
+
+
+@pytest.mark.parametrize("value", ["--kQZxwRtB", "--myPassw0rd", "-correctHorse"])
+def test_other_text_in_mixed_case_is_not_named(value):
+    assert value not in error_of("put", "k", value)
 
 
 def test_a_missing_file_in_an_existing_directory_is_named(tmp_path):
