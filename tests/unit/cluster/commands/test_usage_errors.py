@@ -45,6 +45,8 @@ def test_a_value_that_begins_with_a_dash_is_not_repeated(command, value):
         (["get", "k", f"--token-file={PEM}"], "several lines"),
         (["kv", "import", f"A=1\nB={SECRET}\n"], "several lines"),
         (["get", "k", "--token-file", TOKEN], "rkv_01234567_"),
+        (["get", "k", "--token-file", f"eyJhbGciOiJSUzI1.eyJzdWIi.{SECRET}"], "cannot be read"),
+        (["get", "k", "--ca-file", PEM.replace("KEY", "PRIVATE KEY").replace("\n", " ")], "cannot be read"),
         (["kv", "import", f'{{"password": "{SECRET}"}}'], "JSON text"),
         (["kv", "txn", f'{{"then":[{{"key":"k","value":"{SECRET}"}}]}}'], "JSON text"),
         ([f"put k {SECRET}"], "No such command"),
