@@ -233,9 +233,9 @@ class Problem(msgspec.Struct, omit_defaults=True):
     0 if it does not exist. `oldest_revision` is the oldest that can still be read. `token` is the fencing
     token of the lock's holder, or 0 if it is free, and `holder` is the holder's value. `quota` names the
     quota that the request would have exceeded. `cause` refines `code`: it is `blocked_by_key` if an unrelated
-    key blocks a lock, `response_too_large` if a transaction would return too much data, `value_unreadable` if
-    the backup store serves other values, and `idempotency_full` if there is no space for another idempotency
-    key.
+    key blocks a lock, `too_many_keys` if a lock has too many keys to find its holder, `response_too_large` if
+    a transaction would return too much data, `value_unreadable` if the backup store serves other values, and
+    `idempotency_full` if there is no space for another idempotency key.
     """
 
     type: str

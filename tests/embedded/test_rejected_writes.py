@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.client import Client, LockLost, NotFound, Put
+from raftkv.kv.leases import LOCK_KEYS_MAX
 
 pytestmark = pytest.mark.team("shop/")
 
@@ -50,6 +51,20 @@ async def test_an_older_key_that_gets_a_ttl_does_not_end_the_claim(client: Clien
         with pytest.raises(LockLost):
             await client.put("shop/k", "", lock=lock)
         assert lock.held
+
+
+async def test_too_many_keys_under_the_name_do_not_end_the_claim(client: Client) -> None:
+    async with client.lock("shop/lock", ttl_s=600) as lock:
+        for i in range(LOCK_KEYS_MAX // 100):
+            await client.txn(success=[Put(f"shop/lock/{i}/{j}", "") for j in range(100)])
+        for method, arguments in WRITES.items():
+            with pytest.raises(LockLost, match="fewer keys"):
+                await getattr(client, method)(*arguments, lock=lock)
+        assert lock.held
+        await client.delete(f"shop/lock/{lock.lease}")  # This leaves exactly the limit.
+        with pytest.raises(LockLost, match="nobody holds it"):
+            await client.put("shop/k", "", lock=lock)
+        assert not lock.held
 
 
 async def test_a_job_is_no_longer_held(client: Client) -> None:
