@@ -46,7 +46,7 @@ from raftkv.kv.usage import leased_in
 from raftkv.model import Item
 from raftkv.service import lock_queue
 from raftkv.service.lock_list import LockSearch
-from raftkv.service.lock_queue import Holders, QueueEntry, lease_has_claim
+from raftkv.service.lock_queue import Holders, QueueEntry
 from raftkv.service.queue_waiters import Worker
 from raftkv.service.reads import past, scans
 from raftkv.service.reads.scans import Fold, Selection
@@ -119,11 +119,14 @@ class Reader:
         entry = self._request.service.machine.leases.get(lease)
         return None if entry is None else entry.ttl_ms
 
-    def has_claim(self, lease: int, token: int) -> bool | None:
-        """Returns whether the lease has a lock's key with this fencing token, or None if that is unknown.
-        Raises like `lease`."""
-        self.lease(lease)
-        return lease_has_claim(self._request.service.machine, lease, token)
+    def is_claim(self, key: Key, token: int) -> bool | None:
+        """Returns whether the key is a lock's claim with this fencing token, or None if the caller may not
+        write it, and so can't have made it."""
+        request = self._request
+        request.recheck_rights()
+        if not request.caller.may("write", key):
+            return None
+        return lock_queue.is_claim(request.service.machine, key, token)
 
     def lease(self, lease: int) -> Lease | None:
         """Returns the lease, or None if it does not exist. Raises Forbidden if it has keys, the caller has

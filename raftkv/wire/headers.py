@@ -48,6 +48,7 @@ HEADERS = {
         "Raftkv-Acknowledged",
         "Raftkv-Forwarded-By",
         "Raftkv-Heartbeat",
+        "Raftkv-Lock-Name",
         "Raftkv-Lock-Token",
         "Raftkv-Predecessors",
         "Raftkv-Route",

@@ -136,7 +136,7 @@ ROUTES: tuple[Route, ...] = (
         {200: "The new time to live of the lease."},
         access="operations",
         keyed=False,
-        headers=("Raftkv-Lock-Token",),
+        headers=("Raftkv-Lock-Name", "Raftkv-Lock-Token"),
         problems=("lease_not_found",),
     ),
     *_locks("locks", "lock", take="take_lock", get="get_lock", release="release_lock"),

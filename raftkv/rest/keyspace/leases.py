@@ -19,7 +19,8 @@ from raftkv.errors import BadRequest, NoSuchLease
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import GrantLease
 from raftkv.rest.schemas import leases as schemas
-from raftkv.wire.parsing import lease_of, parse_ttl_ms
+from raftkv.service.lock_queue import lock_prefix
+from raftkv.wire.parsing import decoded, lease_of, parse_ttl_ms
 from raftkv.wire.responses import Response, json_response, key_lists
 
 
@@ -40,22 +41,26 @@ async def grant_lease(request: Request) -> Response:
 async def keep_lease(request: Request) -> Response:
     await no_body(request)
     lease = _lease_id(request)
-    token = _lock_token(request)
+    claim = _claim_to_check(request, lease)
     permit_renewal(request, (lease,))
     ttl_ms = await request.service.leases.renew(lease, deadline=request.deadline)
     renewed = schemas.LeaseRenewed(ttl_ms=ttl_ms)
     # The renewal has brought this node up to date, so this read needs no barrier.
-    if token is not None and (claimed := Reader(request).has_claim(lease, token)) is not None:
+    if claim is not None and (claimed := Reader(request).is_claim(*claim)) is not None:
         renewed["claimed"] = claimed
     return json_response(200, renewed)
 
 
-def _lock_token(request: Request) -> int | None:
-    """This is a header because nodes before 0.10.0 would reject a renewal with an unknown parameter."""
-    text = request.headers.get("Raftkv-Lock-Token")
-    if text is not None and not re.fullmatch(r"[0-9]{1,20}", text):
+def _claim_to_check(request: Request, lease: int) -> tuple[bytes, int] | None:
+    """Returns the claim's key and fencing token. They come from headers because nodes before 0.10.0 would
+    reject a renewal with an unknown parameter. A proxy that drops one of them must not fail the renewal."""
+    name, token = request.headers.get("Raftkv-Lock-Name"), request.headers.get("Raftkv-Lock-Token")
+    if token is not None and not re.fullmatch(r"[0-9]{1,20}", token):
         raise BadRequest("header Raftkv-Lock-Token: must be a fencing token, such as 57")
-    return None if text is None else int(text)
+    if not name or not token:
+        return None
+    prefix = lock_prefix(decoded(name.encode(errors="surrogateescape"), "header Raftkv-Lock-Name"))
+    return prefix + b"%x" % lease, int(token)
 
 
 async def end_lease(request: Request) -> Response:

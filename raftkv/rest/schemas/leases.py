@@ -17,10 +17,10 @@ TtlMs = Annotated[Count, doc("Time after which the lease expires unless it is re
 
 
 class LeaseRenewed(TypedDict):
-    """`claimed` answers `Raftkv-Lock-Token`. It may be omitted if the lease has more than 1,000 keys."""
+    """`claimed` answers `Raftkv-Lock-Name` and `Raftkv-Lock-Token`, if the caller may write that lock."""
 
     ttl_ms: TtlMs
-    claimed: NotRequired[Annotated[bool, doc("Whether the lease still has the lock's key.", True)]]
+    claimed: NotRequired[Annotated[bool, doc("Whether the lock's key still exists and has a lease.", True)]]
 
 
 class LeaseGranted(TypedDict):

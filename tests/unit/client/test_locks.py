@@ -155,6 +155,7 @@ async def test_only_a_definite_answer_ends_a_lock_and_it_costs_no_request(seed: 
             await asyncio.sleep(600)
     _, *sent, release = cluster.attempts
     assert [attempt.headers["Raftkv-Lock-Token"] for attempt in sent] == ["7"] * len(renewals)
+    assert sent[0].headers["Raftkv-Lock-Name"] == "a"
     assert (release.method, release.at_s, lock.lost) == ("DELETE", sent[-1].at_s, True)
     async with lock:
         assert lock.held
