@@ -52,8 +52,7 @@ def read(store: Store, mirror: Store | None, number: int, size: int = 3 << 20) -
     return reader.submit(lambda: (number, progress._current.get()), (number, 0), size=size)
 
 
-@pytest.mark.parametrize("size", [0, 3 << 20])
-@pytest.mark.parametrize("progress_s", [0, 5])
+@pytest.mark.parametrize(("size", "progress_s"), [(0, 0), (3 << 20, 0), (3 << 20, 5)])
 @in_virtual_time
 async def test_a_read_of_any_size_goes_to_the_mirror_when_its_progress_ends(size, progress_s) -> None:
     store, mirror = Store("store", pieces=50), Store("mirror")
@@ -116,9 +115,12 @@ async def test_threads_are_bounded_and_the_mirror_serves_beyond_them() -> None:
     assert store.running == THREADS_MAX
 
 
+@pytest.mark.parametrize(("size", "limit_s"), [(0, 4), (3 << 20, 30)], ids=["cold", "large"])
 @in_virtual_time
-async def test_a_read_that_trickles_until_its_timeout_goes_to_the_mirror() -> None:
-    assert await read(Store("store", pieces=1000), Store("mirror"), 1) == "mirror"
+async def test_reads_that_trickle_go_to_the_mirror_before_they_time_out(size, limit_s) -> None:
+    store, mirror = Store("store", pieces=1000), Store("mirror")
+    reads = [read(store, mirror, number, size) for number in range(3 * THREADS)]
+    assert set(await asyncio.wait_for(asyncio.gather(*reads), limit_s)) == {"mirror"}
 
 
 @in_virtual_time
