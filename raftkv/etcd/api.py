@@ -5,7 +5,7 @@ from functools import partial
 from raftkv.api.router import OtherApi
 from raftkv.api.routes import ROUTES
 from raftkv.etcd import errors, probes
-from raftkv.etcd.methods import BLOCKING, KEEP_ALIVE
+from raftkv.etcd.methods import BLOCKING, HEALTH_WATCH, KEEP_ALIVE
 from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.etcd.transport import gateway
 from raftkv.etcd.transport.grpc import Server, UnaryCalls, open_keepalive
@@ -20,8 +20,7 @@ def etcd_api() -> OtherApi:
     def grpc(server: Server) -> Grpc:
         calls = UnaryCalls(server, metrics)
         keepalive = partial(open_keepalive, calls, server.pipeline.router.by_path(KEEP_ALIVE))
-        return Grpc(
-            calls.handlers(), StreamingCalls(calls, server.pipeline).serve, BLOCKING, {KEEP_ALIVE: keepalive}
-        )
+        serve = StreamingCalls(calls, server.pipeline).serve
+        return Grpc(calls.handlers(), serve, BLOCKING, {KEEP_ALIVE: keepalive}, HEALTH_WATCH)
 
     return OtherApi(handlers, errors.render_etcd_error, grpc, metrics.derive)

@@ -63,6 +63,7 @@ class Grpc:
     blocking: frozenset[str] = frozenset()  # the paths that wait for another client, as locks and watches do
     # By path: called when the stream opens. It may pass the stream on to `serve` at any time.
     lazy: Mapping[str, Callable[[LazyStream], None]] = field(default_factory=lambda: MappingProxyType({}))
+    health_watch: str | None = None  # the path of the call that a client may keep open on every connection
 
 
 class UnaryServer(BodyServer, Protocol):
