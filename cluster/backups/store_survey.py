@@ -99,7 +99,7 @@ class _Reader:
             if (fork := automatic_fork(self._store, cluster)) is None:
                 return
             cluster = fork.cluster
-            if cluster in stored and Timeline(self._store, cluster).last_index > (fork.to_index or 0):
+            if cluster in stored and Timeline(self._store, cluster).continues_after(fork):
                 yield cluster
             yield from set(self._lineages.successors(cluster)) - lineage
 

@@ -20,8 +20,14 @@ class _Original(msgspec.Struct, frozen=True):
 
 
 class Fork(msgspec.Struct, frozen=True):
-    """The cluster that another was restored from, and the last log entry that they share."""
+    """The cluster that another was restored from, with its last log entry and heartbeat at that time."""
 
+    cluster: str
+    index: int
+    as_of_ms: int
+
+
+class _Target(msgspec.Struct, frozen=True):
     cluster: str
     to_index: int | None
 
@@ -29,8 +35,9 @@ class Fork(msgspec.Struct, frozen=True):
 class _Plan(msgspec.Struct, frozen=True):
     """The fields of `restore_plan.RestorePlan` that concern lineage."""
 
-    target: Fork
+    target: _Target
     is_automatic: bool = False
+    source_as_of_ms: int = 0
 
 
 def automatic_fork(store: BackupStore, cluster: str) -> Fork | None:
@@ -42,7 +49,9 @@ def automatic_fork(store: BackupStore, cluster: str) -> Fork | None:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise SnapshotDamaged(f"{name} in {store.url} can't be read: {error}") from error
-    return plan.target if plan.is_automatic else None
+    if not plan.is_automatic:
+        return None
+    return Fork(plan.target.cluster, plan.target.to_index or 0, plan.source_as_of_ms)
 
 
 def mark_copy(store: BackupStore, cluster: str, original: str) -> None:

@@ -19,6 +19,7 @@ from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout import ranges
 from raftkv.backup.layout.catalogue import Chain, Section
 from raftkv.backup.layout.damage import Extent
+from raftkv.backup.layout.lineage import Fork
 from raftkv.backup.layout.ranges import TimeBounds
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -57,6 +58,11 @@ class Timeline:
     def as_of_ms(self) -> int:
         """The time up to which the stored log is complete, or 0 if unknown."""
         return 0 if self.newest is None else self.newest.range.head.as_of_ms
+
+    def continues_after(self, fork: Fork) -> bool:
+        """Whether this cluster has run since another was restored from it. An idle leader adds no entries,
+        but it still sends heartbeats."""
+        return self.last_index > fork.index or self.as_of_ms > fork.as_of_ms
 
     @property
     def last_revision(self) -> int:
