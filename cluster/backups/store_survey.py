@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from cluster.backups.branches import find_branches
 from cluster.backups.later_writes import OpenStore
 from cluster.backups.source_check import LossPolicy, SourceCheck
-from raftkv.backup.buckets.bucket import RECORD
+from raftkv.backup.buckets.bucket import RECORD, layers_of
+from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.lineage import automatic_fork, original_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.automatic import StoredCluster, Survey
@@ -35,10 +36,21 @@ def survey_store(url: str, open_store: OpenStore, *, mirror_url: str = "", insta
                             f"{store.url} has no backup, but its mirror {mirror.url} has: check that the "
                             "backup store is mounted"
                         )
+                    elif not clusters:
+                        _check_mounted(mirror)
             except RaftkvError as error:
                 doubts.append(f"the mirror may have later writes, but can't be read: {error}. {_LOST_MIRROR}")
+        if not clusters and not doubts:
+            _check_mounted(store)
         reader = _Reader(store, url, open_store, mirror_url, is_mirror_empty=mirror_id is None)
         return Survey(store.options, tuple(map(reader.describe, clusters)), tuple(doubts))
+
+
+def _check_mounted(store: BackupStore) -> None:
+    """A missing pool or bucket fails every read, whereas an unmounted directory reads as empty."""
+    *_, bucket = layers_of(store.bucket)
+    if isinstance(bucket, DirectoryBucket) and store.id() is None:
+        bucket.check_mounted()
 
 
 def _clusters_with_backups(store: BackupStore, instance: str) -> list[str]:

@@ -73,6 +73,26 @@ class DirectoryBucket:
             _sync_directory(self._root)
             _sync_directory(self._root.parent)
 
+    def check_mounted(self) -> None:
+        """Raises StoreUnavailable if a location without a store may only be unmounted.
+
+        A missing directory alone says nothing, because a new cluster creates it. But a bare mount point is
+        empty, and usually belongs to root.
+        """
+        with self._translate_errors():
+            existing = next(each for each in (self._root, *self._root.parents) if each.exists()).resolve()
+            if not os.access(existing, os.W_OK):
+                problem = "is not writable"
+            elif not (self._root.exists() or existing.is_mount() or any(existing.iterdir())):
+                problem = "is empty and has no file system mounted"
+            else:
+                return
+        raise StoreUnavailable(
+            f"backup store not found at {self.url}, and {existing} {problem}. Mount the store. If it is new, "
+            f"create {self._root}, and make it writable for the node's user",
+            reason="io",
+        )
+
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
         with self._translate_errors():
             for name, data in objects:
