@@ -445,7 +445,10 @@ class Forming:
         if isinstance(self._state, _Persisting):
             return ("its own disk, to write the membership",)
         if self._joining:
-            return (f"a cluster that it is added to (raftkv member add {self._identity.name} …)",)
+            wait = f"a cluster that it is added to (raftkv member add {self._identity.name} …)"
+            if self._auto_restore:
+                wait += ". If every member has lost its data, --auto-restore needs all to run without --join"
+            return (wait,)
         waits = []
         for name in self._names:
             if name == self._identity.name:

@@ -75,7 +75,9 @@ def decide(survey: Survey, members: Sequence[Member], *, requires_tokens: bool) 
         return Wait(
             f"the backup store has several clusters that may be current: {', '.join(names)}. Compare them "
             f"with `raftkv backup status {survey.options}`, and delete those that nobody needs with `raftkv "
-            f"backup remove-cluster ID {survey.options}`. {manual_restore(f'{survey.options} --cluster ID')}"
+            f"backup remove-cluster ID {survey.options}`, and likewise in any mirror. That is possible an "
+            "hour after a cluster has stopped. "
+            f"{manual_restore(f'{survey.options} --cluster ID')}"
         )
     [found] = current
     manually = manual_restore(f"{survey.options} --cluster {found.cluster}")
@@ -105,7 +107,8 @@ def manual_restore(options: str) -> str:
     and a restore overwrites nothing."""
     return (
         "To restore manually instead, stop the nodes, move their new data directories aside, and run `raftkv "
-        f"backup restore {options} --data-dir DIR`. On Kubernetes, run `raftkv kubernetes recover`"
+        f"backup restore {options} --data-dir DIR` with the nodes' --member and --snapshots options. Then "
+        "give each node its subdirectory of DIR. On Kubernetes, run `raftkv kubernetes recover`"
     )
 
 

@@ -133,3 +133,12 @@ def test_a_late_member_needs_no_restore_once_a_majority_has_committed():
     assert late.receive(sender, Found(founding)) == ()
     later = replace(founding, term=2, index=9)
     assert late.receive(sender, Found(founding, later)) == (Persist(founding, joined=later),)
+
+
+@pytest.mark.parametrize("auto_restore", [False, True])
+def test_a_joining_member_says_that_it_prevents_the_restore(auto_restore):
+    identity = Identity("n3", "3" * 32, "")
+    forming = Forming(
+        identity, members(3), founding=None, generate=str, joining=True, auto_restore=auto_restore
+    )
+    assert ("without --join" in forming.waiting_for(str)[0]) == auto_restore
