@@ -76,20 +76,16 @@ class DirectoryBucket:
     def check_mounted(self) -> None:
         """Raises StoreUnavailable if a location without a store may only be unmounted.
 
-        A missing directory alone says nothing, because a new cluster creates it. But a bare mount point is
-        empty, and usually belongs to root.
+        A missing or empty directory says nothing, because a new store looks the same. But one that the node
+        can't write to, such as a bare mount point that belongs to root, can't be its new store.
         """
         with self._translate_errors():
             existing = next(each for each in (self._root, *self._root.parents) if each.exists()).resolve()
-            if not os.access(existing, os.W_OK):
-                problem = "is not writable"
-            elif not (self._root.exists() or existing.is_mount() or any(existing.iterdir())):
-                problem = "is empty and has no file system mounted"
-            else:
+            if os.access(existing, os.W_OK):
                 return
         raise StoreUnavailable(
-            f"backup store not found at {self.url}, and {existing} {problem}. Mount the store. If it is new, "
-            f"create {self._root}, and make it writable for the node's user",
+            f"backup store not found at {self.url}, and {existing} is not writable. Mount the store. "
+            f"If it is new, create {self._root}, and make it writable for the node's user",
             reason="io",
         )
 
