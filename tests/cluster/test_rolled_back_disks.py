@@ -7,6 +7,7 @@ import os
 import shutil
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
@@ -62,16 +63,26 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         assert files_in(store) == before
 
 
-def test_a_node_that_stops_right_after_an_outage_uploads_its_last_writes(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("nodes", "order"), [(1, "together"), (3, "together"), (3, "leader last")])
+def test_a_cluster_that_stops_right_after_an_outage_uploads_its_last_writes(
+    tmp_path: Path, nodes: int, order: str
+) -> None:
     store = tmp_path / "store"
-    with operating(tmp_path, "--snapshots", store.as_uri()) as operator, operator.client() as client:
-        client.create_snapshot()
-        store.rename(tmp_path / "away")
-        operator.restart()
-        operator.sees_logged("n1", "Cutoff(")
-        client.put("last", "write")
+    with operating(tmp_path, "--snapshots", store.as_uri(), nodes=nodes) as operator:
+        cluster = operator.cluster
+        with operator.client() as client:
+            client.create_snapshot()
+            store.rename(tmp_path / "away")
+            client.put("last", "write")
+        # By then, the cutoff is recorded, and the leader's next attempt is far off.
+        wait_until(lambda: cluster.status(cluster.wait_leader())["log_archive"]["failures_in_row"] >= 5)
+        names = cluster.stopping_order()
         (tmp_path / "away").rename(store)
 
-        operator.cluster.stop("n1")
+        for name in names:
+            cluster.terminate(name)
+            if order == "leader last":
+                cluster.wait_stopped(name)
 
+        assert list(map(cluster.wait_stopped, names)) == [0] * nodes
         assert '"last"' in operator.run("backup", "export", "--from", store.as_uri())
