@@ -162,6 +162,15 @@ async def test_only_a_definite_answer_ends_a_lock_and_it_costs_no_request(seed: 
 
 
 @in_virtual_time
+async def test_a_name_that_exceeds_the_header_limit_is_left_out_of_renewals() -> None:
+    cluster = Cluster(renewals=(refusal(431, "headers_too_large"),))
+    async with cluster.client.lock("a", ttl_s=TTL_S):
+        await asyncio.sleep(7)
+    assert cluster.renewed_at() == [3, 3.1, 6.1]
+    assert [attempt.at_s for attempt in cluster.attempts if "Raftkv-Lock-Name" in attempt.headers] == [3]
+
+
+@in_virtual_time
 async def test_a_block_that_ignores_a_rejected_write_is_cancelled_when_its_renewal_is_due() -> None:
     cluster = Cluster(grants=(ok(token=7), refusal(409, "lock_lost")))
 
