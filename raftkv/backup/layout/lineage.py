@@ -9,6 +9,8 @@ The plan of an automatic restore, `<cluster>.restore`, likewise says where a clu
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
 from raftkv.backup.layout.store import BackupStore
@@ -52,6 +54,15 @@ def automatic_fork(store: BackupStore, cluster: str) -> Fork | None:
     if not plan.is_automatic:
         return None
     return Fork(plan.target.cluster, plan.target.to_index or 0, plan.source_as_of_ms)
+
+
+def copy_fork(origin: BackupStore, copy: BackupStore, cluster: str) -> None:
+    """Copies the plan of an automatic restore. Without it, the cluster would pass for an operator's choice,
+    and prevail over a source that kept running. An unreadable plan must not hold up the backups."""
+    name = f"{cluster}.restore"
+    with suppress(SnapshotMissing, SnapshotDamaged):
+        if automatic_fork(origin.with_object_errors(), cluster) and not copy.guarded.has(name):
+            copy.guarded.rewrite(name, origin.guarded.read(name))
 
 
 def mark_copy(store: BackupStore, cluster: str, original: str) -> None:
