@@ -90,6 +90,31 @@ def test_a_store_in_extra_env_counts_but_one_in_a_sidecar_does_not() -> None:
     assert not omissions({"extraContainers": [{"name": "sidecar", "env": env}]}, {})
 
 
+@pytest.mark.parametrize(
+    ("name", "variable", "value"),
+    [
+        ("auth.enabled", "RAFTKV_AUTH", "tokens"),
+        ("tls.enabled", "RAFTKV_TLS_CERT", "/own/tls.crt"),
+        ("tls.clientCertificates", "RAFTKV_TLS_CLIENT_CA", "/own/ca.crt"),
+        ("peerTls.enabled", "RAFTKV_PEER_TLS_CERT", "/own/peer.crt"),
+        (KEY, "RAFTKV_BACKUP_KEY", "key"),
+        (KEY, "RAFTKV_BACKUP_KEY_FILE", "/own/keys"),
+        (VOLUMES, "RAFTKV_ENCRYPT_DATA_DIR", "true"),
+    ],
+)
+def test_a_variable_in_extra_env_is_equivalent_to_its_value(name: str, variable: str, value: str) -> None:
+    others = {each: ON[each] for each in ON if each != name}
+    with_variable = others | {"extraEnv": [{"name": variable, "value": value}]}
+    assert omissions(with_variable, others) == {name}
+    assert not omissions(with_variable, others | {name: OFF[name]})
+    assert not omissions(ON, with_variable)
+
+
+def test_a_variable_that_enables_nothing_can_be_removed() -> None:
+    off = {"RAFTKV_AUTH": "off", "RAFTKV_ENCRYPT_DATA_DIR": "false", "RAFTKV_SNAPSHOTS": ""}
+    assert not omissions({"extraEnv": [{"name": name, "value": value} for name, value in off.items()]}, {})
+
+
 def test_the_templates_of_users_never_see_null(tmp_path: Path) -> None:
     text = '{{ ternary "https" "http" .Values.tls.enabled }}-{{ len .Values.snapshots.url }}'
     extra = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"url": text}}

@@ -9,12 +9,12 @@ function. It renders nothing, and a second call does nothing. */}}
 {{- $values := .Values -}}
 {{- $encryption := $values.snapshots.encryption -}}
 {{- $protections := list
-  (dict "name" "auth.enabled" "in" $values.auth "off" false "setting" "--auth")
-  (dict "name" "tls.enabled" "in" $values.tls "off" false "setting" "--tls-cert")
-  (dict "name" "tls.clientCertificates" "in" $values.tls "off" false "setting" "--tls-client-ca")
-  (dict "name" "peerTls.enabled" "in" $values.peerTls "off" false "setting" "--peer-tls-cert")
+  (dict "name" "auth.enabled" "in" $values.auth "off" false "setting" "RAFTKV_AUTH")
+  (dict "name" "tls.enabled" "in" $values.tls "off" false "setting" "RAFTKV_TLS_CERT")
+  (dict "name" "tls.clientCertificates" "in" $values.tls "off" false "setting" "RAFTKV_TLS_CLIENT_CA")
+  (dict "name" "peerTls.enabled" "in" $values.peerTls "off" false "setting" "RAFTKV_PEER_TLS_CERT")
   (dict "name" "snapshots.url" "in" $values.snapshots "off" "" "setting" "RAFTKV_SNAPSHOTS")
-  (dict "name" "snapshots.encryption.existingSecret" "in" $encryption "off" "" "setting" "RAFTKV_BACKUP_KEY_FILE")
+  (dict "name" "snapshots.encryption.existingSecret" "in" $encryption "off" "" "setting" "RAFTKV_BACKUP_KEY")
   (dict "name" "snapshots.encryption.volumes" "in" $encryption "off" false "setting" "RAFTKV_ENCRYPT_DATA_DIR")
 -}}
 {{- $absent := list -}}
@@ -41,7 +41,8 @@ function. It renders nothing, and a second call does nothing. */}}
 {{- end -}}
 {{- end -}}
 
-{{/* The names of the running nodes' flags and variables, as a JSON list. It leaves out those that extraEnv still
+{{/* The running nodes' settings, as a JSON list of variable names. A flag counts as its variable, and a secret's file as
+the secret, because extraEnv can provide a setting in another form than the chart. It leaves out those that extraEnv still
 provides, and those that only served a feature that is explicitly disabled. */}}
 {{- define "raftkv.settingsToKeep" -}}
 {{- $running := include "raftkv.existing" (dict "root" . "version" "apps/v1" "kind" "StatefulSet" "name" (include "raftkv.fullname" .)) | fromJson -}}
@@ -49,25 +50,25 @@ provides, and those that only served a feature that is explicitly disabled. */}}
 {{- range dig "spec" "template" "spec" "containers" list $running -}}
   {{- if eq .name "raftkv" -}}
     {{- range .args -}}
-      {{- $names = append $names (splitList "=" . | first) -}}
+      {{- $names = append $names (splitList "=" . | first | replace "--" "RAFTKV_" | replace "-" "_" | upper) -}}
     {{- end -}}
     {{- range .env -}}
-      {{- if or .value .valueFrom -}}
-        {{- $names = append $names .name -}}
+      {{- if or .valueFrom (not (has (.value | default "off") (list "off" "false"))) -}}
+        {{- $names = append $names (trimSuffix "_FILE" .name) -}}
       {{- end -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}
 {{- if eq (toJson .Values.tls.enabled) "false" -}}
-  {{- $names = without $names "--tls-client-ca" -}}
+  {{- $names = without $names "RAFTKV_TLS_CLIENT_CA" -}}
 {{- end -}}
 {{- $provided := list -}}
 {{- range .Values.extraEnv -}}
-  {{- $provided = append $provided .name -}}
+  {{- $provided = append $provided (trimSuffix "_FILE" .name) -}}
 {{- end -}}
 {{- $disablesBackups := and (eq (toJson .Values.snapshots.url) `""`) (not (has "RAFTKV_SNAPSHOTS" $provided)) -}}
 {{- if and $disablesBackups (not (has "RAFTKV_ENCRYPT_DATA_DIR" $names)) -}}
-  {{- $names = without $names "RAFTKV_BACKUP_KEY_FILE" -}}
+  {{- $names = without $names "RAFTKV_BACKUP_KEY" -}}
 {{- end -}}
 {{- range $provided -}}
   {{- $names = without $names . -}}
