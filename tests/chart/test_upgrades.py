@@ -50,7 +50,7 @@ def omissions(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
     try:
         render(nested(new), existing=objects(nested(old)), is_upgrade=True)
     except helm_python.HelmError as error:
-        (names,) = re.findall("omits (.*), which", str(error))
+        (names,) = re.findall("omits (.*), which the running", str(error))
         return set(names.split(", "))
     return set()
 
@@ -74,6 +74,11 @@ def test_a_forgetful_operator_is_told_exactly_what_would_be_lost(seed: int) -> N
         lost.discard(KEY)
     assert omissions(old, new) == lost
     assert not omissions(old, new | {name: OFF[name] for name in lost})
+
+
+def test_the_rejection_explains_why_reusing_values_may_not_be_enough() -> None:
+    with pytest.raises(helm_python.HelmError, match=r"--reuse-values, .* a failed upgrade"):
+        render(existing=objects(nested(ON)), is_upgrade=True)
 
 
 def test_disabling_a_feature_also_disables_what_only_serves_it() -> None:

@@ -36,7 +36,7 @@ function. It renders nothing, and a second call does nothing. */}}
     {{- $_ := set .in .key .off -}}
   {{- end -}}
   {{- if $names -}}
-    {{- fail (printf "this upgrade omits %s, which the running release uses. Helm forgets earlier values when an upgrade has its own --set or -f. To keep them, pass your complete values file with -f, or add --reuse-values. To disable a feature deliberately, set its value explicitly: %s" (join ", " $names) (join "," $explicit)) -}}
+    {{- fail (printf "this upgrade omits %s, which the running release uses. Helm forgets earlier values when an upgrade has its own --set or -f. To keep them, pass your complete values file with -f, or add --reuse-values, which does not include the values of a failed upgrade. To disable a feature deliberately, set its value explicitly: %s" (join ", " $names) (join "," $explicit)) -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}
