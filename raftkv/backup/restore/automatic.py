@@ -97,13 +97,14 @@ def decide(survey: Survey, members: Sequence[Member], *, requires_tokens: bool) 
     if found.needs_auth_flag and not requires_tokens:
         return Wait(
             f"the backup of cluster {found.cluster} has tokens, but this node would serve every key without "
-            f"one. Start the nodes with --auth tokens (`raftkv up`: --auth). {manually}"
+            "one. Start the nodes with --auth tokens (`raftkv up`: --auth). With Helm, set "
+            "auth.enabled=true, and then delete the waiting pods"
         )
     return Restore(found.cluster)
 
 
 def manual_restore(options: str) -> str:
-    """Returns the advice that resolves any wait. A waiting node has already created files in its directory,
+    """Returns the advice that resolves a wait. A waiting node has already created files in its directory,
     and a restore overwrites nothing."""
     return (
         "To restore manually instead, stop the nodes, move their new data directories aside, and run `raftkv "
