@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import itertools
 import re
+import subprocess
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -17,7 +19,7 @@ from tests.sim.mutants import planted
 from tests.sim.program import thresholds
 from tests.sim.program.mutants import MUTANTS, plot, scenario
 from tests.sim.program.shape import SCENARIOS, Shape
-from tests.sim.test_simulation import simulate
+from tests.sim.test_simulation import SCRIPT, simulate
 
 # mutant -> the violations that it may cause. Any other violation is a real bug.
 EXPECTED_VIOLATIONS = {
@@ -136,10 +138,10 @@ def test_deleting_keys_is_enough_on_full_volumes() -> None:
 
 
 def test_removing_a_lost_voter_ends_the_retention_alarm() -> None:
-    result = simulate("--program", "--seed", "3090029")
+    command = [sys.executable, "-m", "tests.sim.program.lost_voter"]
+    result = subprocess.run(command, cwd=SCRIPT.parents[2], capture_output=True, text=True, check=False)
 
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "lost voters removed" in result.stdout, "find a new seed"
 
 
 def test_same_seed_gives_the_same_run() -> None:
