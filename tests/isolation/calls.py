@@ -383,9 +383,11 @@ class Generator:
         }
         return name
 
-    def _running_job(self) -> Fields:
+    def _running_job(self, *, reads_lock: bool = False) -> Fields:
         queue = self._queue()
         if fence := self._claim(queue + b"/fence"):
+            if reads_lock:
+                self._call.prefixes.add(fence.key.rpartition(b"/")[0] + b"/")
             return {"queue": queue, "lease": f"{fence.lease:x}", "token": fence.create_revision}
         return {"queue": queue, "lease": self._hex_lease(), "token": 1}
 
@@ -403,7 +405,8 @@ class Generator:
 
     def next_job(self) -> None:
         self._call.headers = {"Idempotency-Key": str(self._serial)}
-        self._set(self._running_job(), {"ttl": TTL_S} | self._some(lease=self._hex_lease, attempts_max=1))
+        job = self._running_job(reads_lock=True)  # The next claim is fenced by it.
+        self._set(job, {"ttl": TTL_S} | self._some(lease=self._hex_lease, attempts_max=1))
 
     def fail_job(self) -> None:
         self._set(self._running_job(), self._some(error="failed", attempts_max=1, backoff_ms=0))

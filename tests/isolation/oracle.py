@@ -95,7 +95,8 @@ async def _send_and_check(cluster: Cluster, team: Team, call: Call) -> Response:
         raise Leak(f"{text:.3000}")
     assert response.status == 403 if call.route in ADMINISTRATIVE else response.status < 500, response
     _check_audit(cluster, call, "writes", written, attached)
-    if call.route != "claim_job":  # The value of a dead letter still names the key that it had as a job.
+    if call.route not in ("claim_job", "next_job"):
+        # The value of a dead letter still names the key that it had as a job.
         shown = {key for key in shown if b"/jobs/" not in key}
     elif job := response.body[0].get("job"):  # A producer can't know the key that its value should name.
         shown.add(job["key"].encode())
