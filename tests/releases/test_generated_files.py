@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -43,7 +44,17 @@ def test_a_script_gets_the_results_of_its_release(release: Release, seeds: int, 
         if old["import"]["values"]:
             assert new["import"] == old["import"]
             if old["export"]["exit"] == 0:
-                assert new["export"] == old["export"]
+                assert new["export"] in (old["export"], with_corrected_quotes(old["export"], new["export"]))
+
+
+def with_corrected_quotes(old, new):
+    """Corrected: Node.js misread the escapes of a .env file. Such a value may now be in single quotes."""
+
+    def requoted(match):
+        assignment = "{}='{}'".format(match[1], re.sub(r'\\([\\"$`])', r"\1", match[2]))
+        return assignment if "\\" in match[2] and assignment in new["text"] else match[0]
+
+    return {**old, "text": re.sub(r'(?ms)^(\w+)="((?:[^"\\]|\\.)*)"$', requoted, old["text"])}
 
 
 @pytest.mark.soak

@@ -21,11 +21,15 @@ from tests.support.waiting import HANG_S, wait_settled
 pytestmark = pytest.mark.needs("git history")
 
 # The results of the latest release that were wrong, as patterns for the differences in each part. Each has
-# its reason here, and a row in docs/operate/upgrade-notes.md. A new release empties the lists.
+# its reason here, and an entry in the changelog. A new release empties the lists.
 CORRECTED: dict[str, list[str]] = {
     "rest": [],
     "etcd": [],
-    "metrics": [],
+    # Two half-closed streams have no watch left. They kept their slots until the client canceled them.
+    "metrics": [
+        r"^n1 > grpc_server_handled_total\{grpc_code=OK,grpc_method=Watch,.* > was 0, is 2$",
+        r"^n1 > grpc_server_handled_total\{grpc_code=Canceled,grpc_method=Watch,.* > was 5, is 3$",
+    ],
     "process": [],
     "refusals": [],
     "operations": [],
