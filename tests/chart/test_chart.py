@@ -415,7 +415,7 @@ def test_schema_covers_every_setting_not_managed_by_the_chart(setting: Setting) 
     else:
         example = True if setting.switch else [setting.example] if setting.repeated else setting.example
         store = {"url": "rados://raftkv/backups", "ceph": {"existingSecret": "ceph"}}
-        needs_store = setting.name in ("values_in_store", "mirror")
+        needs_store = setting.name in ("values_in_store", "mirror", "auto_restore")
         render({"config": {setting.name: example}, **({"snapshots": store} if needs_store else {})})
         if setting.default is not None:
             default = setting.default
