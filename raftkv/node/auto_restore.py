@@ -119,6 +119,7 @@ class AutoRestore:
             self._act(forming.inspected(outcome.source if isinstance(outcome, Inspected) else None))
         # A slow attempt is followed by as long a pause, so that it can't keep the store busy.
         due_at = now_s() + max(RECHECK_S, now_s() - started_at)
+        # This polls, because `Forming` is pure and has no event to wait for.
         while now_s() < due_at and self._is_wanted(wanted) and disks == forming.connected_disks:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
         return 0

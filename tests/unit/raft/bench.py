@@ -91,7 +91,7 @@ class Node:
             _, work, callback = job
             try:
                 result = work()
-            except Exception as error:  # noqa: BLE001 as the real door hands it over
+            except Exception as error:  # noqa: BLE001 (the error is the job's result)
                 result = error
             callback(result)
             worked = True
