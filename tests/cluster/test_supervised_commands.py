@@ -758,7 +758,9 @@ drains = []
 Drain.take = lambda self, queue, take=Drain.take: drains.append(self) or take(self, queue)
 async def signaled(*arguments, step=queues.{step}):
     signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    deadline = time.monotonic() + {HANG_S}
     while not drains[0].is_set():
+        assert time.monotonic() < deadline, "the drain did not begin"
         time.sleep(0.01)
     if {fails}:
         raise queues.Unavailable("down")
