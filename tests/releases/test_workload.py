@@ -25,11 +25,7 @@ pytestmark = pytest.mark.needs("git history")
 CORRECTED: dict[str, list[str]] = {
     "rest": [],
     "etcd": [],
-    # Two half-closed streams have no watch left. They kept their slots until the client canceled them.
-    "metrics": [
-        r"^n1 > grpc_server_handled_total\{grpc_code=OK,grpc_method=Watch,.* > was 0, is 2$",
-        r"^n1 > grpc_server_handled_total\{grpc_code=Canceled,grpc_method=Watch,.* > was 5, is 3$",
-    ],
+    "metrics": [],
     "process": [],
     "refusals": [],
     "operations": [],
