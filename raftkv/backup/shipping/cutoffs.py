@@ -56,6 +56,16 @@ def excludes(cutoff: Cutoff | None, end: Mark | None) -> bool:
     return own.differs_from(Mark(end.log_index, *_low_bits(end)))
 
 
+def entries_to_prove(cutoff: Cutoff, last_index: int) -> range:
+    """Returns the entries that must all be this cluster's to confirm a store that its cutoff `excludes`.
+
+    Such a store can be sound, because an operator or a deposed leader may have copied later entries there.
+    Its last entry alone proves too little: log time is rolled back with the disks, so a client that retries
+    a write can cause the same entry in both histories. Their leaders' first entries record the wall time.
+    """
+    return range(min(last_index, max(cutoff.index, last_index + 1 - FINGERPRINTS)), last_index + 1)
+
+
 @dataclass(slots=True)
 class _Target:
     """What the leader of one term knows about one store."""

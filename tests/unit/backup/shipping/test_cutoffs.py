@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from raftkv.backup.comparison import StoreContents
+from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.cutoffs import CUTOFFS_MAX, GRACE_ENTRIES, GRACE_S, Cutoffs, excludes
 from raftkv.backup.shipping.position import Mark, Position
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
+from raftkv.errors import StoreUnavailable
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
@@ -45,9 +47,13 @@ class Node:
             interval_s=self.interval_s, run=run_now, cutoffs=self.cutoffs, clock=lambda: self.now_s,
         )  # fmt: skip
 
-    def write(self, count: int, *, step_ms: int = 10) -> None:
+    def write(self, count: int, *, step_ms: int = 10, value: bytes = b"v") -> None:
         for _ in range(count):
-            index, time_ms, put = self.journal[-1][1] + 1, self.machine.log_time_ms + step_ms, Put(b"k", b"v")
+            index, time_ms, put = (
+                self.journal[-1][1] + 1,
+                self.machine.log_time_ms + step_ms,
+                Put(b"k", value),
+            )
             self.journal.append((b"\0" + encode_entry(time_ms, [encode(put)]), index, self.term))
             self.machine.apply(index, time_ms, put)
             self.machine.advance(index)
@@ -95,6 +101,45 @@ def test_only_a_cluster_without_a_rollback_resumes_after_a_gap(
     else:
         assert bucket.intact.objects == before
         assert (node.backup.status().diverged, node.backup.status().state) == (True, "failing")
+
+
+def with_values(directory: Path, bucket: Store, values: list[bytes], *, seals: bool = False) -> Node:
+    """The entries' indexes, terms and log times don't depend on the values."""
+    node = Node(directory, bucket, interval_s=1)
+    for value in values:
+        node.write(1, value=value)
+        if seals:
+            node.run()
+    node.snapshot = None
+    return node
+
+
+@pytest.mark.parametrize("first", [b"same", b"other"])
+def test_an_equal_last_entry_does_not_confirm_a_store_beyond_its_cutoff(tmp_path: Path, first: bytes) -> None:
+    bucket = Store(STORE.url)
+    with_values(tmp_path / "a", bucket, [first, b"retried"]).run()
+    node = with_values(tmp_path / "b", bucket, [b"same", b"retried", b"later"])
+    before = dict(bucket.intact.objects)
+
+    node.run()
+
+    assert node.backup.status().diverged == (first == b"other")
+    assert (bucket.intact.objects == before) == (first == b"other")
+
+
+@pytest.mark.parametrize("seals", [False, True], ids=["in one range", "in several ranges"])
+@pytest.mark.parametrize("first", [b"same", b"other"])
+def test_an_equal_last_entry_does_not_confirm_a_mirror_beyond_its_cutoff(
+    tmp_path: Path, first: bytes, seals: bool
+) -> None:
+    mirrored = with_values(tmp_path / "a", Store(MIRROR.url), [first, b"retried"], seals=seals)
+    node = with_values(tmp_path / "b", Store(STORE.url), [b"same", b"retried", b"later"], seals=seals)
+    mirrored.run()
+    node.run()
+
+    with pytest.raises(StoreUnavailable, match="never sent") if first == b"other" else nullcontext():
+        compared = compare(node.store, mirrored.store, CLUSTER, lambda: node.journal[-1][1], node.cutoffs)
+        assert compared.origin.log_end == compared.copy.log_end + 1
 
 
 def position(applied: int = 10, cutoffs: tuple[Cutoff, ...] = ()) -> Position:
