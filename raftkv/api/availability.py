@@ -23,6 +23,6 @@ class Availability:
             self._changed.set()
             self._changed.clear()
 
-    async def wait_while(self, state: State) -> None:
-        while self.state == state:
+    async def wait_while(self, *states: State) -> None:
+        while self.state in states:
             await self._changed.wait()

@@ -16,7 +16,7 @@ from cluster.local import LocalCluster
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.methods import HEALTH_WATCH, PUT, RANGE
 from tests.campaigns.network import Network, both_ways
-from tests.etcd.test_grpc_clients import SERVICE_CONFIG
+from tests.etcd.test_grpc_clients import QUORUM, SERVICE_CONFIG
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 pytestmark = pytest.mark.needs("namespaces")
@@ -62,7 +62,7 @@ def run_cluster(directory: Path, role: str) -> tuple[set[bytes], dict[bytes, int
 def wait_for_health(address: str, status: int) -> None:
     with grpc.insecure_channel(address, [NO_PROXY]) as channel:
         watch = channel.unary_stream(HEALTH_WATCH, None, pb.HealthCheckResponse.FromString)
-        assert any(each.status == status for each in watch(b"", timeout=HANG_S))
+        assert any(each.status == status for each in watch(QUORUM, timeout=HANG_S))
 
 
 class Load:
