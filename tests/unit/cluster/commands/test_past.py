@@ -12,6 +12,7 @@ import pytest
 
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.operations import Put
 from raftkv.kv.operations.history import Adopt
 from tests.unit.backup.restore.test_edges import add_cluster
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
@@ -50,6 +51,23 @@ def test_a_diff_is_printed_as_a_table_or_as_json_lines(url: str) -> None:
     document = json.loads(run(*words, "-o", "json").stdout)
     assert (document["change"], document["key"]) == ("changed", "last")
     assert (document["old"]["value"], document["new"]["value"]) == ("9", "12")
+
+
+def test_a_diff_truncates_values_unless_told_otherwise(tmp_path: Path) -> None:
+    old, new = "x" * 100 + "old", "x" * 100 + "new"
+    source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
+    for index, value in ((9, old), (10, new)):
+        put = encode(Put(b"long", value.encode()))
+        source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), [put]))
+    source.archive(10)
+    words = ("backup", "diff", "--from", "index:9", "--store", (tmp_path / "store").as_uri())
+
+    cut, whole = run(*words), run(*words, "--no-trunc")
+
+    preview = "x" * 59 + "…"
+    assert cut.stdout.splitlines()[1:] == [f"changed\tlong\t{preview}\t{preview}"]
+    assert whole.stdout.splitlines()[1:] == [f"changed\tlong\t{old}\t{new}"]
+    assert (cut.stderr.count("--no-trunc"), whole.stderr.count("--no-trunc")) == (1, 0)
 
 
 def test_a_search_prints_the_command_that_undoes_the_change(source: Source, url: str) -> None:
