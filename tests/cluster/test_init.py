@@ -106,6 +106,25 @@ def test_neither_a_directory_nor_another_clusters_context_is_overwritten() -> No
     assert json.loads(run("context", "list", "-o", "json").stdout)["current"] == "prod"
 
 
+@pytest.mark.parametrize(
+    ("variable", "value"), [("RAFTKV_ENDPOINTS", "http://127.0.0.1:1"), ("RAFTKV_CONTEXT", "other")]
+)
+def test_a_variable_that_overrides_the_new_context_causes_a_warning(monkeypatch, variable, value) -> None:
+    monkeypatch.setenv(variable, value)
+    result = run("init", "--dir", "prod", *THREE)
+    assert result.exit_code == 0
+    assert f"ignore the current context 'prod', because {variable} is set" in result.stderr
+    assert f"`unset {variable}`" in result.stderr
+
+
+def test_there_is_no_warning_if_the_suggested_command_reaches_the_new_cluster(monkeypatch) -> None:
+    first = run("init", "--dir", "prod", *THREE)
+    assert (first.exit_code, first.stderr) == (0, "")
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", "http://127.0.0.1:1")
+    second = run("init", "--dir", "test", *THREE)
+    assert ("--context test" in second.stdout, second.stderr) == (True, "")
+
+
 def test_the_recommended_settings_work_once_uncommented() -> None:
     run("init", "--dir", "prod", "--snapshots", "file:///mnt/backup", "kv1")
     file = Path("prod/kv1/raftkv.toml").absolute()
