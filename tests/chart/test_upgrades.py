@@ -120,17 +120,18 @@ def test_a_variable_that_enables_nothing_can_be_removed() -> None:
     assert not omissions({"extraEnv": [{"name": name, "value": value} for name, value in off.items()]}, {})
 
 
-def test_the_templates_of_users_never_see_null(tmp_path: Path) -> None:
+@pytest.mark.parametrize("folder", ["templates", "templates/web/api", "templates/services/web/api/v1"])
+def test_the_templates_of_users_never_see_null(tmp_path: Path, folder: str) -> None:
     text = '{{ ternary "https" "http" .Values.tls.enabled }}-{{ len .Values.snapshots.url }}'
     extra = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"url": text}}
     assert "http-0" in render({"extraObjects": [extra]})["raftkv/templates/extra.yaml"]
 
     shutil.copytree(CHART, tmp_path / "charts/raftkv")
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: app, version: 1.0.0}")
-    (tmp_path / "templates").mkdir()
-    (tmp_path / "templates/url.yaml").write_text(text.replace(".Values", ".Values.raftkv"))
+    (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / folder / "url.yaml").write_text(text.replace(".Values", ".Values.raftkv"))
     with helm_python.Chart.load(tmp_path) as parent:
-        assert parent.render({}, name="kv", namespace="prod")["app/templates/url.yaml"] == "http-0"
+        assert parent.render({}, name="kv", namespace="prod")[f"app/{folder}/url.yaml"] == "http-0"
 
 
 def with_names(existing: list[Object], *names: str, **tls: str) -> list[Object]:

@@ -2,9 +2,8 @@
 Helm forgets a release's values whenever an upgrade has a --set or -f of its own. These values therefore default to null,
 which can be told from an explicit false or "".
 
-It then replaces each null with that false or "", because functions such as `ternary` reject null. The templates of a
-parent chart, which Helm renders later, see the result too. Include this before passing one of the values to such a
-function. It renders nothing, and a second call does nothing. */}}
+It then replaces each null with that false or "", because functions such as `ternary` reject null. Every template that
+Helm renders later sees the result. It renders nothing. */}}
 {{- define "raftkv.resolveProtections" -}}
 {{- $values := .Values -}}
 {{- $encryption := $values.snapshots.encryption -}}

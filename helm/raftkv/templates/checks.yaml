@@ -1,5 +1,4 @@
 {{- /* Checks combinations of values that the schema can't express. Renders nothing. */}}
-{{- include "raftkv.resolveProtections" . }}
 {{- with .Values.restore }}
 {{- if .enabled }}
 {{- if not .newClusterId }}

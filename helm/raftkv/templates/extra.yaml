@@ -1,4 +1,3 @@
-{{- include "raftkv.resolveProtections" . }}
 {{- range .Values.extraObjects }}
 ---
 {{ tpl (toYaml .) $ }}

@@ -1,4 +1,3 @@
-{{- include "raftkv.resolveProtections" . }}
 {{- /* Any pod accepts any request. Long ones (watches, exports, batches) need a proxy that neither buffers responses nor
 times out after a minute: ingress.annotations configure that for ingress-nginx, and the HTTPRoute sets it itself. gRPC
 also needs HTTP/2 all the way to the pod, so its paths have their own rule. */}}

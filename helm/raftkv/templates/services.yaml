@@ -1,4 +1,3 @@
-{{- include "raftkv.resolveProtections" . }}
 {{- $full := include "raftkv.fullname" . }}
 {{- /* Three ports lead to the API port of a pod, and a mesh applies the protocol of only one of them to it.
 So none says `http`, which means HTTP/1.1 and would break gRPC. A port without a protocol takes both. */}}
