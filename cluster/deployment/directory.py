@@ -86,6 +86,13 @@ class ClusterDirectory:
         """Returns the folder of each host that has one."""
         return {name: self.path / name for name in plan.hosts if (self.path / name).is_dir()}
 
+    def hosts_with_auto_restore(self, plan: DeploymentPlan) -> list[str]:
+        return [
+            name
+            for name, folder in self.folders(plan).items()
+            if tomllib.loads(read_text(folder / SETTINGS_FILE)).get("auto_restore")
+        ]
+
     def write_joiner(self, plan: DeploymentPlan, name: str, *, model: Path) -> None:
         """Writes a new member's folder as a copy of an existing member's folder, `model`, because members
         need the same limits, stores, keys and release. The model may be the member's own folder, for a move

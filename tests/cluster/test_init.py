@@ -288,3 +288,25 @@ def test_auto_restore_includes_the_hosts_that_are_added_later() -> None:
         settings = tomllib.loads(Path("prod", name, "raftkv.toml").read_text())
         assert (settings["auto_restore"], settings.get("join", False)) == (True, False)
     assert "only to a new cluster" in run("init", "--dir=prod", "--renew", "--auto-restore").output
+
+
+@pytest.mark.parametrize("auto_restore", [False, True])
+@pytest.mark.parametrize(
+    ("change", "new", "others"),
+    [
+        ("--add kv4.example.com", ["kv4"], ["kv1", "kv2", "kv3"]),
+        ("--remove kv3", [], ["kv1", "kv2"]),
+        ("--replace kv3 kv4.example.com", ["kv4"], ["kv1", "kv2"]),
+        ("--replace kv3", ["kv3"], []),
+    ],
+)
+def test_auto_restore_needs_a_new_member_list_installed_on_every_host(
+    monkeypatch: pytest.MonkeyPatch, auto_restore: bool, change: str, new: list[str], others: list[str]
+) -> None:
+    monkeypatch.setattr("cluster.commands.setup.init.connect", mock.MagicMock())
+    run("init", "--dir=prod", "--snapshots=file:///mnt/b", *["--auto-restore"] * auto_restore, *THREE)
+    expected = [f"prod/{name}/install.sh" for name in new + others * auto_restore]
+    for _ in range(2):  # The first run may have been interrupted.
+        result = run("init", "--dir=prod", "--yes", *change.split())
+        assert result.exit_code == 0, result.output
+        assert [word for word in result.stdout.split() if word.endswith("install.sh")] == expected

@@ -423,6 +423,7 @@ def add_host(directory: ClusterDirectory, host: str, new: _NewHosts, *, yes: boo
             f"If that host was mistyped, use --remove {name}, and then --replace {label} {host}"
         )
     _admit(directory, plan, name, new, yes=yes)
+    _print_outdated_hosts(directory, plan.without(name))
 
 
 def _admit(
@@ -445,6 +446,7 @@ def remove_host(directory: ClusterDirectory, name: str, *, yes: bool) -> None:
         hosts.remove(plan, name)
     warn_about_size(plan.without(name))
     _print_retirement(plan, name)
+    _print_outdated_hosts(directory, plan.without(name))
 
 
 def replace_host(
@@ -462,6 +464,7 @@ def replace_host(
         # The member stays on its host, or an earlier run has already moved it in the directory.
         after, name = with_host(plan, host)
         _admit(directory, after, name, new, yes=yes)
+        _print_outdated_hosts(directory, after.without(name))
         return
     after, name = with_host(plan.without(old), host)
     if name != old and name in plan.hosts:
@@ -472,6 +475,7 @@ def replace_host(
     directory.set_settings(settings)
     _print_retirement(plan, old)
     print_install_commands(f"{name} {_ADMISSIONS[admission]}", directory.path, [name])
+    _print_outdated_hosts(directory, after.without(name))
 
 
 def _is_host_of(plan: DeploymentPlan, name: str, host: str) -> bool:
@@ -522,6 +526,13 @@ def print_install_commands(title: str, path: Path, names: Iterable[str]) -> None
     click.echo(title)
     for name in names:
         click.echo(f"  {shlex.quote(os.path.join(path, name, 'install.sh'))}")
+
+
+def _print_outdated_hosts(directory: ClusterDirectory, others: DeploymentPlan) -> None:
+    """A manual restore installs each folder, but an automatic one uses the member list that the host has."""
+    if names := directory.hosts_with_auto_restore(others):
+        title = "An automatic restore needs the current member list on every host, so also install:"
+        print_install_commands(title, directory.path, names)
 
 
 def _print_retirement(plan: DeploymentPlan, name: str) -> None:
