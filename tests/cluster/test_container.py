@@ -556,6 +556,7 @@ def test_k6_script_passes_on_the_published_ports(compose: Compose, script: str, 
     compose.wait_ready()
     variables = {"URLS": ",".join(compose.urls()), "DURATION": "3s", "LATENCY_FACTOR": "off"}
     variables |= {"RATE": "20", "CALM": "10", "SPIKE": "100"}
+    variables["K6_SETUP_TIMEOUT"] = f"{HANG_S:g}s"  # Writing the keys can outlast the default when busy.
     summary = tmp_path / "summary.json"
     k6 = (str(find_program("k6")), "run", "--no-usage-report", "--address=", f"--summary-export={summary}")
     compose.docker.shell(*k6, f"loadtest/{script}.js", extra_env=variables)
