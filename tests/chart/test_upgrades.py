@@ -182,3 +182,9 @@ def test_the_cert_manager_example_already_names_every_future_member() -> None:
     manifests = objects(yaml.safe_load((CHART / "examples/tls.yaml").read_text()))
     names = one(manifests, "Certificate", "kv-peer-tls")["spec"]["dnsNames"]
     assert names == [f"{NAME}-{ordinal}.raftkv" for ordinal in range(MEMBERS_MAX)]
+
+
+def test_a_copy_in_a_repository_that_ignores_dependencies_renders(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "raftkv", ignore=shutil.ignore_patterns("charts"))
+    with helm_python.Chart.load(tmp_path / "raftkv") as copy:
+        assert copy.render({}, name="kv", namespace="prod").keys() == render({}).keys()
