@@ -90,7 +90,7 @@ class ClusterDirectory:
         return [
             name
             for name, folder in self.folders(plan).items()
-            if tomllib.loads(read_text(folder / SETTINGS_FILE)).get("auto_restore")
+            if host_files.has_auto_restore(read_text(folder / SETTINGS_FILE))
         ]
 
     def write_joiner(self, plan: DeploymentPlan, name: str, *, model: Path) -> None:

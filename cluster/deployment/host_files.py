@@ -110,6 +110,10 @@ def without_token(text: str) -> str:
     return document.as_string()
 
 
+def has_auto_restore(text: str) -> bool:
+    return bool(tomlkit.parse(text).get("auto_restore"))
+
+
 def _listeners(plan: DeploymentPlan, name: str) -> tuple[str, str]:
     """Returns the addresses that the node binds for the API and for Raft."""
     # The node listens on every address, because Debian resolves a machine's own name to 127.0.1.1, and a

@@ -310,3 +310,12 @@ def test_auto_restore_needs_a_new_member_list_installed_on_every_host(
         result = run("init", "--dir=prod", "--yes", *change.split())
         assert result.exit_code == 0, result.output
         assert [word for word in result.stdout.split() if word.endswith("install.sh")] == expected
+
+
+def test_a_setting_that_only_tomlkit_parses_does_not_fail_a_removal(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("tomlkit", "0.15")  # It reads TOML 1.1.
+    monkeypatch.setattr("cluster.commands.setup.init.connect", mock.MagicMock())
+    run("init", "--dir=prod", *THREE)
+    with Path("prod/kv2/raftkv.toml").open("a") as file:
+        file.write('zone = "\\e"\n')
+    assert run("init", "--dir=prod", "--yes", "--remove=kv3").exit_code == 0
