@@ -1,5 +1,9 @@
 """Tables truncate values unless `--no-trunc` is given, and say so if a program reads them."""
 
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from tests.cluster.commands import run_bytes, run_text
@@ -44,3 +48,10 @@ def test_a_dry_run_can_show_whole_values(client) -> None:
     words, text = ("kv", "import", "-", "--dry-run"), f"A={LONG}s".encode()
     assert run_bytes(*words, stdin=text).stderr.count(b"--no-trunc") == 1
     assert f"\t{LONG}\t{LONG}s\n" in run_bytes(*words, "--no-trunc", stdin=text).stdout.decode()
+
+
+def test_a_warning_that_cannot_be_written_does_not_fail_the_command(client) -> None:
+    client.put("long", LONG)
+    command = [Path(sys.executable).with_name("raftkv"), "kv", "list"]
+    with open("/dev/full", "wb") as full:
+        assert subprocess.check_output(command, stderr=full) == run_bytes("kv", "list").stdout
