@@ -134,6 +134,12 @@ class Recoverability:
             self._lost[number] = stored.first_index
             self.promises = [each for each in self.promises if each.index < stored.first_index]
 
+    def parts_of_destroyed_values(self, place: Place) -> set[str]:
+        """Returns the names of all parts of the large values given to `value_is_lost`."""
+        objects = self.objects_at(place)
+        lost = (each for each in self._machine.objects.scan() if each.large and each.number in self._lost)
+        return {name for each in lost for name in objects.part_names(each.number, each.size)}
+
     def needs_destroyed_value(self, place: Place, index: int) -> bool:
         """Whether the store knows that the state at `index` needs an object given to `value_is_lost`."""
         damage = self.store_at(place).catalogue(self._world.cluster).damaged_values

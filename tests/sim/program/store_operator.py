@@ -595,11 +595,13 @@ class StoreOperator(User):
             )
 
     async def bad_sectors(self) -> None:
-        """Parts that both stores have become unreadable in one of them."""
+        """Parts that both stores have become unreadable in one of them. The rest of a value that both have
+        lost is spared: it is useless, so nodes read it only if the missing part returns."""
         flags = self.cluster.flags
+        spared = self.cluster.oracle.parts_of_destroyed_values(flags.store)
         for name in flags.mirror.intact.names("values."):
             if name in flags.store.intact.objects and self.rng.random() < 0.5:
-                self.rng.choice((flags.store, flags.mirror)).unreadable.add(name)
+                self.rng.choice((flags.store, flags.mirror)).unreadable.update({name} - spared)
         for key in KEYS:
             await self.read(key)
         places = (flags.store, flags.mirror)
