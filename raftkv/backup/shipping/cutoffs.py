@@ -15,9 +15,9 @@ membership, where it outlives restarts, elections and compaction. Nothing is sen
 has confirmed it and removed the record, so a record is never stale. An older release would ignore it, which
 is why it needs a protocol level.
 
-An election with working stores records nothing. But any restart of the cluster may be a rollback, so the
-first leader after one records its cutoffs immediately. If it fails even sooner, its successor's are a few
-entries too high. A cutoff therefore also has fingerprints of the entries before it.
+An election with working stores records nothing. So a leader may fail just before it would have recorded a
+cutoff, and its successor's is then a few entries too high. A cutoff therefore also has fingerprints of the
+entries before it.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ from raftkv.backup.shipping.position import Mark, Position
 from raftkv.model import Cutoff, StoreIdentity
 
 GRACE_S: Final = 2.0  # A comparison may take this long before the cutoff is recorded.
+# A node that has confirmed no store since it started may have been rolled back. It waits for at most this
+# many entries, so that the fingerprints still cover its term if it fails.
+GRACE_ENTRIES: Final = 16
 # These two keep the membership small enough for a handshake. The stores that were left first are forgotten.
 FINGERPRINTS: Final = 64
 CUTOFFS_MAX: Final = 8
@@ -88,24 +91,24 @@ class Cutoffs:
         self._targets: dict[str, _Target] = {}
         self._recorded: tuple[Cutoff, ...] = ()
         self._listed: tuple[StoreIdentity, ...] = ()
-        self._index_at_startup = 0  # the end of the log at the first tick
+        self._has_confirmed = False  # any store, since the node started
 
     def observe(self, now: Position) -> None:
         """Call this on every tick."""
         with self._lock:
             self._recorded, self._leads, self.last_index = now.cutoffs, now.term is not None, now.last_index
             self._listed = () if now.stores is None else now.stores.written
-            self._index_at_startup = self._index_at_startup or now.last_index
             if now.term is None:
                 return
             if now.term != self.term:
                 cutoff = _with_fingerprints(replace(self._untouched.cutoff, index=now.term_start), now)
                 self.term, self._targets = now.term, {}
-                follows_restart = bool(self._listed) and now.term_start <= self._index_at_startup + 1
-                self._untouched = _Target(cutoff, self._clock() + (0 if follows_restart else GRACE_S))
+                self._untouched = _Target(cutoff, self._clock() + GRACE_S)
             for target in self._targets.values():
                 if not target.cutoff.fingerprints:
                     target.cutoff = _with_fingerprints(target.cutoff, now)
+            if not self._has_confirmed and now.applied >= now.term_start + GRACE_ENTRIES:
+                self._end_grace()
 
     def of(self, store: StoreIdentity) -> Cutoff | None:
         """Returns the store's cutoff. A follower knows only a recorded one."""
@@ -122,7 +125,7 @@ class Cutoffs:
     def confirm(self, store: StoreIdentity, last_index: int) -> None:
         """Notes that the store has this node's history, and that its backups end at `last_index`."""
         with self._lock:
-            self._target(store).record_at = None
+            self._has_confirmed, self._target(store).record_at = True, None
             self._raise(store, last_index)
 
     def doubt(self, store: StoreIdentity, differing_index: int | None = None) -> None:

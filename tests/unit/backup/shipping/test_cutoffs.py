@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.shipping.backup import Backup
-from raftkv.backup.shipping.cutoffs import CUTOFFS_MAX, GRACE_S, Cutoffs, excludes
+from raftkv.backup.shipping.cutoffs import CUTOFFS_MAX, GRACE_ENTRIES, GRACE_S, Cutoffs, excludes
 from raftkv.backup.shipping.position import Mark, Position
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.errors import StoreUnavailable
@@ -170,12 +170,11 @@ def test_a_cutoff_excludes_later_entries_and_different_recent_ones(end, is_exclu
     assert excludes(elected(position()).of(STORE), end) == is_excluded
 
 
-@pytest.mark.parametrize("cause", ["none", "a failure", "a hung store", "a restart"])
+@pytest.mark.parametrize("cause", ["none", "a failure", "a hung store", "writes after a restart"])
 def test_an_election_records_cutoffs_only_for_a_cause(cause: str) -> None:
     now_s = 0.0
     cutoffs = Cutoffs(lambda: now_s)
-    cutoffs.observe(replace(position(9 if cause == "a restart" else 8), term=None))
-    cutoffs.observe(replace(position(), stores=StoreList(STORE, (MIRROR,))))
+    cutoffs.observe(position(10 + GRACE_ENTRIES - (cause != "writes after a restart")))
     if cause == "a failure":
         cutoffs.doubt(STORE)
     now_s = GRACE_S if cause == "a hung store" else GRACE_S / 2
@@ -183,17 +182,6 @@ def test_an_election_records_cutoffs_only_for_a_cause(cause: str) -> None:
     wanted = [(each.store, each.index) for each in cutoffs.wanted([STORE, MIRROR])]
 
     assert wanted == ([] if cause == "none" else [(STORE, 10), (MIRROR, 10)])
-
-
-def test_a_confirmed_store_does_not_delay_the_cutoff_of_the_mirror_after_a_restart() -> None:
-    cutoffs = elected(replace(position(), stores=StoreList(STORE, (MIRROR,))))
-    cutoffs.confirm(STORE, 9)
-
-    assert [(each.store, each.index) for each in cutoffs.wanted([STORE, MIRROR])] == [(MIRROR, 10)]
-
-
-def test_a_new_cluster_records_no_cutoff_at_its_first_election() -> None:
-    assert elected(position()).wanted([STORE]) == ()
 
 
 def test_nothing_is_sent_until_the_removal_of_the_record_is_committed() -> None:
