@@ -17,7 +17,10 @@ is why it needs a protocol level.
 
 An election with working stores records nothing. So a leader may fail just before it would have recorded a
 cutoff, and its successor's is then a few entries too high. A cutoff therefore also has fingerprints of the
-entries before it.
+entries before it. Those come from the journal, which keeps its entries until the cluster's store has them,
+but does not wait for a mirror. Any restart may be a rollback, so a leader that follows one records the
+cutoffs of all other stores immediately. Doing so for the cluster's store would delay its uploads until two
+more entries are committed, and a cluster that stops again could not flush its log.
 """
 
 from __future__ import annotations
@@ -92,18 +95,18 @@ class Cutoffs:
         self._recorded: tuple[Cutoff, ...] = ()
         self._listed: tuple[StoreIdentity, ...] = ()
         self._has_confirmed = False  # any store, since the node started
+        self._startup_index = 0  # the end of the log at the first tick
 
     def observe(self, now: Position) -> None:
         """Call this on every tick."""
         with self._lock:
             self._recorded, self._leads, self.last_index = now.cutoffs, now.term is not None, now.last_index
             self._listed = () if now.stores is None else now.stores.written
+            self._startup_index = self._startup_index or now.last_index
             if now.term is None:
                 return
             if now.term != self.term:
-                cutoff = _with_fingerprints(replace(self._untouched.cutoff, index=now.term_start), now)
-                self.term, self._targets = now.term, {}
-                self._untouched = _Target(cutoff, self._clock() + GRACE_S)
+                self._begin_term(now)
             for target in self._targets.values():
                 if not target.cutoff.fingerprints:
                     target.cutoff = _with_fingerprints(target.cutoff, now)
@@ -177,6 +180,14 @@ class Cutoffs:
             cutoffs = tuple(wanted[key] for key in sorted(kept))
             self._recorded = tuple(dict.fromkeys((*self._recorded, *cutoffs)))  # until the next tick has them
             return cutoffs
+
+    def _begin_term(self, now: Position) -> None:
+        cutoff = _with_fingerprints(replace(self._untouched.cutoff, index=now.term_start), now)
+        self.term, self._targets = now.term, {}
+        self._untouched = _Target(cutoff, self._clock() + GRACE_S)
+        if now.stores is not None and now.term_start <= self._startup_index + GRACE_ENTRIES:
+            self._target(now.stores.primary)  # Only this store keeps its grace period.
+            self._untouched.record_at = self._clock()
 
     def _target(self, store: StoreIdentity) -> _Target:
         if (key := _key(store)) not in self._targets:

@@ -184,6 +184,24 @@ def test_an_election_records_cutoffs_only_for_a_cause(cause: str) -> None:
     assert wanted == ([] if cause == "none" else [(STORE, 10), (MIRROR, 10)])
 
 
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("follows_restart", [False, True])
+def test_only_a_mirror_gets_its_cutoff_immediately_after_a_restart(
+    follows_restart: bool, is_listed: bool
+) -> None:
+    stores = StoreList(STORE, (MIRROR,) if is_listed else ())
+    mirror = MIRROR if is_listed else StoreIdentity(MIRROR.url, "")
+    term_start = 10 + GRACE_ENTRIES + (not follows_restart)
+    cutoffs = elected(replace(position(), term=None, stores=stores))
+    cutoffs.observe(replace(position(term_start), term_start=term_start, stores=stores))
+
+    wanted = [(each.store, each.index) for each in cutoffs.wanted([STORE, mirror])]
+
+    assert wanted == ([(mirror, term_start)] if follows_restart else [])
+    cutoffs.confirm(STORE, 9)
+    assert cutoffs.admit(STORE, term_start)
+
+
 def test_nothing_is_sent_until_the_removal_of_the_record_is_committed() -> None:
     cutoffs = elected(position(cutoffs=(Cutoff(STORE, 5),)))
     assert cutoffs.wanted([STORE]) == (Cutoff(STORE, 5),)
