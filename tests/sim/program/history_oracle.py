@@ -14,7 +14,6 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from raftkv.backup.comparison import StoreContents
-from raftkv.backup.layout.markers import load_move
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.backup.restore.replay import apply_entry
@@ -81,13 +80,6 @@ class HistoryOracle:
         if (place, state) not in self.offers:
             self.offers.append((place, state))
         return machine
-
-    def is_moving_to(self, place: Place) -> bool:
-        """Whether nothing in the store shows yet that the cluster has left its previous one."""
-        store = _store_at(place)
-        stores = History(store, self.cluster).last_membership().stores
-        names_another = stores is not None and stores.primary.id != store.id()
-        return names_another and bool(load_move(store, self.cluster).document.needed)
 
     def check_offers(self, rng: random.Random) -> None:
         """Restores the oldest offer within the window and another one, with their values."""
