@@ -81,6 +81,12 @@ class HistoryOracle:
             self.offers.append((place, state))
         return machine
 
+    def names_other_store(self, place: Place) -> bool:
+        """Whether the latest backup there is from a time when the cluster wrote to another store."""
+        store = _store_at(place)
+        named = History(store, self.cluster).last_membership().store
+        return named is not None and named.id != store.id()
+
     def check_offers(self, rng: random.Random) -> None:
         """Restores the oldest offer within the window and another one, with their values."""
         oldest_s = self._world.scheduler.now - self._world.plot.window_s / CLOCK_RATE_MAX
