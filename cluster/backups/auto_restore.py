@@ -32,12 +32,13 @@ from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Target
 from raftkv.backup.restore.restore_plan import automatic_plan
 from raftkv.backup.restore.timeline import Timeline
-from raftkv.errors import BadRequest, RaftkvError, SnapshotMissing, StoreUnavailable
+from raftkv.errors import BadRequest, RaftkvError, SnapshotDamaged, SnapshotMissing, StoreUnavailable
 from raftkv.model import Membership
 from raftkv.node.auto_restore import Blocked, Inspected, Outcome, Progress, Request, Staged
 from raftkv.node.drill import exit_when_stdin_closes
 from raftkv.peers.forming import NO_BACKUP
 from raftkv.snapshot.directory import DirectoryStore
+from raftkv.tiered.objects import Objects
 
 PROGRESS_INTERVAL_S: Final = 5.0
 
@@ -63,6 +64,8 @@ def _run(request: Request, store: BackupStore, report: Callable[[str], None]) ->
             return Blocked(reason)
         case Restore(source) if wanted is not None:
             planned = _new_membership(wanted, Timeline(store, source))
+            with suppress(StoreUnavailable):  # The restore needs neither a listing nor a deletion.
+                _discard_earlier_attempts(store, planned)
             staged = _stage(request, planned, Target(cluster=source), report)
             report("uploading the first snapshot of the new cluster")
             _upload_snapshot(request, store, planned.cluster)
@@ -88,6 +91,22 @@ def _new_membership(wanted: Membership, source: Timeline) -> Membership:
     old = source.last_membership()
     learners = () if old is None else tuple(name for name in old.learners if name not in old.promoting)
     return replace(wanted, cluster=digest.hexdigest()[:32], learners=learners)
+
+
+def _discard_earlier_attempts(store: BackupStore, planned: Membership) -> None:
+    """If the source still runs, each attempt has another ID, and copies the values again. A plan for these
+    disks is of a cluster that has never formed, because they are all still empty."""
+    if automatic_plan(store.bucket, planned.cluster) is not None:
+        return
+    names, stored = store.bucket.names(""), store.clusters()
+    for cluster in (name.removesuffix(".restore") for name in names if name.endswith(".restore")):
+        with suppress(SnapshotDamaged):
+            plan = None if cluster in stored else automatic_plan(store.bucket, cluster)
+            if plan is not None and plan.membership.instances == planned.instances:
+                prefix = Objects(store.bucket, cluster).prefix
+                store.bucket.remove([f"{cluster}.copied"])
+                store.bucket.remove(name for name in names if name.startswith(prefix))
+                store.bucket.remove([f"{cluster}.restore"])  # last, so that a crash leaves nothing behind
 
 
 def _follow_plan(
