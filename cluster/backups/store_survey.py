@@ -10,6 +10,7 @@ from cluster.backups.source_check import LossPolicy, SourceCheck
 from raftkv.backup.buckets.bucket import RECORD, layers_of
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.lineage import automatic_fork, original_of
+from raftkv.backup.layout.markers import load_move
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.automatic import StoredCluster, Survey
 from raftkv.backup.restore.recovery import History, Lineages, Target
@@ -17,6 +18,7 @@ from raftkv.backup.restore.restore_plan import automatic_plan
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import staleness_of
 from raftkv.errors import RaftkvError
+from raftkv.tiered.objects import parse_part_name
 
 _LOST_MIRROR = "If the mirror is permanently lost, start the nodes without --mirror"
 
@@ -27,6 +29,8 @@ def survey_store(url: str, open_store: OpenStore, *, mirror_url: str = "", insta
         clusters, doubts, mirror_id = _clusters_with_backups(store, instance), [], None
         if not clusters and store.id() is None and store.bucket.load(RECORD) is not None:
             doubts.append(f"the list of clusters in {store.url} is damaged")
+        if not clusters and store.id() is not None:
+            doubts += _unfinished_copies(store)
         if mirror_url:
             try:
                 with open_store(mirror_url) as mirror:
@@ -44,6 +48,22 @@ def survey_store(url: str, open_store: OpenStore, *, mirror_url: str = "", insta
             _check_mounted(store)
         reader = _Reader(store, url, open_store, mirror_url, is_mirror_empty=mirror_id is None)
         return Survey(store.options, tuple(map(reader.describe, clusters)), tuple(doubts))
+
+
+def _unfinished_copies(store: BackupStore) -> Iterator[str]:
+    """A move and a new mirror copy all offloaded values first, and only then does the store list the
+    cluster."""
+    names, stored = store.bucket.names(""), store.clusters()
+    moved = {name.removesuffix(".move") for name in names if name.endswith(".move")}
+    with_values = {part.cluster for part in map(parse_part_name, names) if part is not None}
+    for cluster in sorted((moved | with_values) - set(stored)):
+        previous = load_move(store, cluster).document.needed
+        if previous or cluster in with_values:
+            source = previous[0].url if previous else "the store that it came from"
+            yield (
+                f"{store.url} has an unfinished copy of cluster {cluster}, and no backup. To restore that "
+                f"cluster, set --snapshots to {source}. To start an empty one, use an empty store"
+            )
 
 
 def _check_mounted(store: BackupStore) -> None:
