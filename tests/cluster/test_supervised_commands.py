@@ -734,6 +734,17 @@ def test_a_signal_to_the_group_of_a_draining_worker_spares_its_job(holder: Holde
     assert list(holder.client.queue("name").jobs()) == []
 
 
+@pytest.mark.parametrize("trap", ["trap 'exit 0' TERM", ":"])
+def test_a_signal_to_every_process_of_a_draining_worker_keeps_its_job(holder: Holder, trap) -> None:
+    holder.start("queue work --drain 1h", f"{trap}; echo $$ > child; while true; do sleep 0.05; done")
+    holder.read("child")
+    worker = holder.process.pid
+    for pid in (worker, *Path(f"/proc/{worker}/task/{worker}/children").read_text().split()):
+        os.kill(int(pid), signal.SIGTERM)  # systemd does this unless KillMode is mixed.
+    assert holder.process.wait(HANG_S) == 128 + signal.SIGTERM
+    assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == [("ready", 1)]
+
+
 def test_an_idle_worker_needs_no_time_to_drain(holder: Holder) -> None:
     setup = f"{COUNTS_POLLS}queues.QueueRequests.claim = counted(queues.QueueRequests.claim, 'claims')"
     holder.start("queue work --drain 1h", "true", setup=setup)
