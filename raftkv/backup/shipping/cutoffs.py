@@ -36,7 +36,7 @@ from raftkv.backup.shipping.position import Mark, Position
 from raftkv.model import Cutoff, StoreIdentity
 
 GRACE_S: Final = 2.0  # A comparison may take this long before the cutoff is recorded.
-# A node that has confirmed no store since it started may have been rolled back. It waits for at most this
+# A node that has matched no store since it started may have been rolled back. It waits for at most this
 # many entries, so that the fingerprints still cover its term if it fails.
 GRACE_ENTRIES: Final = 16
 # These two keep the membership small enough for a handshake. The stores that were left first are forgotten.
@@ -94,7 +94,7 @@ class Cutoffs:
         self._targets: dict[str, _Target] = {}
         self._recorded: tuple[Cutoff, ...] = ()
         self._listed: tuple[StoreIdentity, ...] = ()
-        self._has_confirmed = False  # any store, since the node started
+        self._may_be_rolled_back = True
         self._startup_index = 0  # the end of the log at the first tick
 
     def observe(self, now: Position) -> None:
@@ -110,7 +110,7 @@ class Cutoffs:
             for target in self._targets.values():
                 if not target.cutoff.fingerprints:
                     target.cutoff = _with_fingerprints(target.cutoff, now)
-            if not self._has_confirmed and now.applied >= now.term_start + GRACE_ENTRIES:
+            if self._may_be_rolled_back and now.applied >= now.term_start + GRACE_ENTRIES:
                 self._end_grace()
 
     def of(self, store: StoreIdentity) -> Cutoff | None:
@@ -128,8 +128,12 @@ class Cutoffs:
     def confirm(self, store: StoreIdentity, last_index: int) -> None:
         """Notes that the store has this node's history, and that its backups end at `last_index`."""
         with self._lock:
-            self._has_confirmed, self._target(store).record_at = True, None
+            self._may_be_rolled_back, self._target(store).record_at = False, None
             self._raise(store, last_index)
+
+    def rule_out_rollback(self) -> None:
+        """Notes that a store had this node's history after it started, so `GRACE_ENTRIES` does not apply."""
+        self._may_be_rolled_back = False
 
     def doubt(self, store: StoreIdentity, differing_index: int | None = None) -> None:
         """Notes that the store could not be read, or has changed unexpectedly. `differing_index` is that of

@@ -103,6 +103,31 @@ def test_only_a_cluster_without_a_rollback_resumes_after_a_gap(
         assert (node.backup.status().diverged, node.backup.status().state) == (True, "failing")
 
 
+@pytest.mark.parametrize("found", ["its history", "another history", "nothing"])
+def test_a_read_before_the_election_spares_a_restarted_cluster_the_cutoff(tmp_path: Path, found: str) -> None:
+    bucket = Store(STORE.url)
+    node, other = (Node(tmp_path / name, bucket, interval_s=1) for name in "ab")
+    node.write(3)
+    node.run()
+    if found == "another history":
+        other.write(5)
+        other.restart()
+        other.run()
+    node.restart()
+    bucket.reachable = found != "nothing"
+    node.backup.advance(Position(None, node.journal, 1, 0), None, node.identity)
+    node.backup.stop()  # The leader's own read takes long.
+
+    for count in (0, GRACE_ENTRIES):
+        node.write(count)
+        last = node.journal[-1][1]
+        now = Position(node.term, node.journal, last, 0, term_start=node.term_start)
+        node.backup.advance(now, None, node.identity)
+
+    assert (node.cutoffs.wanted([node.identity]) == ()) == (found == "its history")
+    assert not node.backup.is_confirmed
+
+
 def with_values(directory: Path, bucket: Store, values: list[bytes], *, seals: bool = False) -> Node:
     """The entries' indexes, terms and log times don't depend on the values."""
     node = Node(directory, bucket, interval_s=1)
