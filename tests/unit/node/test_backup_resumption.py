@@ -1,4 +1,4 @@
-"""A stopping member stays in the quorum while the leader needs it to resume the backups."""
+"""Removing a cutoff needs a quorum, so none may remain when a stopping cluster flushes its log."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv.backup.layout.store import BackupStore
-from raftkv.model import Cutoff
+from raftkv.model import Cutoff, StoreIdentity, StoreList
+from raftkv.node.store_jobs import wanted_cutoffs
 from raftkv.raft.membership import Remember
 from tests.sim.bucket import MemoryBucket
 from tests.support.waiting import until
 from tests.unit.node.test_node import UNREACHABLE, started
+from tests.unit.raft.bench import Trio
 
 
 @pytest.mark.parametrize("has_cutoff", [False, True])
@@ -34,3 +36,17 @@ async def test_a_stopping_member_sees_a_cutoff_that_arrived_after_its_last_tick(
 
         assert not core.membership.cutoffs
         assert (core.commit_index > index) == has_cutoff
+
+
+@pytest.mark.parametrize("stopped", [1, 2])
+def test_a_leader_proposes_no_cutoff_once_its_quorum_has_stopped(stopped: int) -> None:
+    trio, store = Trio(), StoreIdentity("file:///store", "a" * 32)
+    engine = trio.elect().engine
+    engine.change_membership(Remember(StoreList(store)), lambda _: None, 60)
+    trio.wait(0.1)
+
+    for peer in sorted(engine.core.connected)[:stopped]:
+        engine.peer_disconnected(peer)
+
+    assert engine.core.leading
+    assert [each.store for each in wanted_cutoffs(engine, None, None)] == ([store] if stopped == 1 else [])
