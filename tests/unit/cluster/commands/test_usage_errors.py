@@ -27,7 +27,12 @@ def error_of(*words: str) -> str:
 def test_a_value_that_begins_with_a_dash_is_not_repeated(command, value):
     message = error_of(*command.split(), "name", value)
     assert "Put -- before" in message
-    assert "@FILE" in message
+    assert ("@FILE" in message) == (command != "queue put")
+
+
+def test_a_file_is_suggested_only_if_the_command_would_read_it():
+    assert "spaces, or pass it as @FILE." in error_of("put", "name", "two", "words")
+    assert "Quote a value that contains spaces.\n" in error_of("queue", "put", "name", "two", "words")
 
 
 @pytest.mark.parametrize(
