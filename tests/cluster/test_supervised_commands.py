@@ -745,6 +745,16 @@ def test_a_signal_to_every_process_of_a_draining_worker_keeps_its_job(holder: Ho
     assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == [("ready", 1)]
 
 
+def test_a_job_that_leaves_no_process_needs_no_process_table_with_drain(holder: Holder) -> None:
+    setup = f"""{COUNTS_POLLS}
+from cluster.commands.coordination import process_tree
+process_tree._read_proc = counted(process_tree._read_proc, "tables")
+"""
+    holder.start("queue work --drain 1h --count 1", "true", setup=setup)
+    assert holder.process.wait(HANG_S) == 0
+    assert not (holder.directory / "tables").exists()
+
+
 def test_an_idle_worker_needs_no_time_to_drain(holder: Holder) -> None:
     setup = f"{COUNTS_POLLS}queues.QueueRequests.claim = counted(queues.QueueRequests.claim, 'claims')"
     holder.start("queue work --drain 1h", "true", setup=setup)
