@@ -29,8 +29,8 @@ def survey_store(url: str, open_store: OpenStore, *, mirror_url: str = "", insta
         clusters, doubts, mirror_id = _clusters_with_backups(store, instance), [], None
         if not clusters and store.id() is None and store.bucket.load(RECORD) is not None:
             doubts.append(f"the list of clusters in {store.url} is damaged")
-        if not clusters and store.id() is not None:
-            doubts += _unfinished_copies(store)
+        if store.id() is not None:
+            doubts += _unfinished_copies(store, has_backups=bool(clusters))
         if mirror_url:
             try:
                 with open_store(mirror_url) as mirror:
@@ -50,19 +50,20 @@ def survey_store(url: str, open_store: OpenStore, *, mirror_url: str = "", insta
         return Survey(store.options, tuple(map(reader.describe, clusters)), tuple(doubts))
 
 
-def _unfinished_copies(store: BackupStore) -> Iterator[str]:
-    """A move and a new mirror copy all offloaded values first, and only then does the store list the
-    cluster."""
-    names, stored = store.bucket.names(""), store.clusters()
+def _unfinished_copies(store: BackupStore, *, has_backups: bool) -> Iterator[str]:
+    """A move and a new mirror copy all offloaded values first, and only then does the store list the cluster.
+    Beside a backup, values alone mean nothing, because a restore that has not finished leaves them too."""
+    names, lineages = store.bucket.names(""), Lineages(store)
     moved = {name.removesuffix(".move") for name in names if name.endswith(".move")}
-    with_values = {part.cluster for part in map(parse_part_name, names) if part is not None}
-    for cluster in sorted((moved | with_values) - set(stored)):
+    with_values = set() if has_backups else {part.cluster for part in map(parse_part_name, names) if part}
+    for cluster in sorted((moved | with_values) - set(store.clusters())):
         previous = load_move(store, cluster).document.needed
-        if previous or cluster in with_values:
+        if (previous or cluster in with_values) and not lineages.successors(cluster):
             source = previous[0].url if previous else "the store that it came from"
             yield (
-                f"{store.url} has an unfinished copy of cluster {cluster}, and no backup. To restore that "
-                f"cluster, set --snapshots to {source}. To start an empty one, use an empty store"
+                f"{store.url} has an unfinished copy of cluster {cluster}. To restore that cluster, set "
+                f"--snapshots to {source}. Otherwise, delete the copy with `raftkv backup remove-cluster "
+                f"{cluster} {store.options} --delete-values`"
             )
 
 
