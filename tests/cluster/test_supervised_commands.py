@@ -745,14 +745,12 @@ def test_a_signal_to_every_process_of_a_draining_worker_keeps_its_job(holder: Ho
     assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == [("ready", 1)]
 
 
-def test_a_job_that_leaves_no_process_needs_no_process_table_with_drain(holder: Holder) -> None:
-    setup = f"""{COUNTS_POLLS}
-from cluster.commands.coordination import process_tree
-process_tree._read_proc = counted(process_tree._read_proc, "tables")
-"""
-    holder.start("queue work --drain 1h --count 1", "true", setup=setup)
+def test_a_worker_that_has_lost_a_job_still_drains(holder: Holder) -> None:
+    second = "kill $PPID; exit"
+    holder.start("queue work --drain 1h", f"[ -e child ] && {{ {second}; }}; sh child.sh", grace_s=0.2)
+    holder.revoke()
     assert holder.process.wait(HANG_S) == 0
-    assert not (holder.directory / "tables").exists()
+    assert list(holder.client.queue("name").jobs()) == []
 
 
 def test_an_idle_worker_needs_no_time_to_drain(holder: Holder) -> None:
