@@ -23,15 +23,15 @@ SINCE_0_4 = ("operating", "failover")  # The gate runs these parts only from 0.4
 # A test is skipped when an internal name that it uses is gone. If a whole file depends on that name, the gate
 # would shrink unnoticed. So this many of the latest release's tests must pass: nine tenths of what did.
 PASSED_MIN = {
-    "commands": 225,
-    "import": 562,
-    "client": 387,
+    "commands": 259,
+    "import": 708,
+    "client": 396,
     "objects": 163,
     "embedding": 36,
-    "http": 375,
+    "http": 376,
     "etcd": 107,
     "operating": 206,
-    "failover": 83,
+    "failover": 84,
     "chart": 214,
     "manual": 16,
 }
