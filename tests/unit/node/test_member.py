@@ -378,6 +378,7 @@ async def test_a_shutdown_without_log_archiving_warns_of_later_writes(tmp_path, 
     core = Mock(leading=False, membership=membership, committed_membership=membership, last_applied=index)
     wal = MagicMock(**{"__getitem__.return_value": (b"", index, 1), "memory.tail_start.return_value": 0})
     follower = Mock(core=core, wal=wal, machine=leader.machine, membership=membership)
+    follower.compaction.manifest = None
     jobs = store_jobs.StoreJobs(settings, leader.store(OLD), Executors(), lambda: follower)
 
     await jobs.flush(follower, Mock(), asyncio.get_running_loop().time() + 600, after=asyncio.sleep(0))
