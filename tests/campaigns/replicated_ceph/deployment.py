@@ -104,8 +104,11 @@ class Deployment:
         statuses = self.cluster.statuses().values()
         return {alarm["name"] for status in statuses if status for alarm in status["alarms"]}
 
+    def are_backups_failing(self) -> bool:
+        return bool(self.status()["log_archive"]["state"] == "failing")
+
     def wait_backups_fail(self) -> None:
-        wait_until(lambda: self.status()["log_archive"]["state"] == "failing", "the fault had no effect")
+        wait_until(self.are_backups_failing, "the fault had no effect")
 
     def wait_healthy(self) -> None:
         self.wait_archived()

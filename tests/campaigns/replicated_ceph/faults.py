@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from itertools import combinations
 
-from tests.campaigns.replicated_ceph.ceph import MONITORS, POOL
+from tests.campaigns.replicated_ceph.ceph import MONITORS, POOL, ReplicatedCeph
 from tests.campaigns.replicated_ceph.deployment import Deployment, report
 from tests.support.waiting import wait_until
 
@@ -49,21 +49,30 @@ def full_pool(site: Deployment) -> None:
 
 
 def blocklist(site: Deployment) -> None:
-    ceph = site.ceph
-    sessions = [each for name in MONITORS for each in json.loads(ceph.run("ceph", "tell", name, "sessions"))]
-    clients = [each["addrs"]["addrvec"][0] for each in sessions if each["entity_name"] == "client.raftkv"]
-    assert clients
-    for client in clients:
-        ceph.command("osd blocklist", blocklistop="add", addr=f"{client['addr']}/{client['nonce']}")
+    assert _blocklist_clients(site.ceph)
     site.check_reads()
 
 
 def key_rotation(site: Deployment) -> None:
     """The key is revoked before the nodes get a new one. Blocklisting makes them authenticate again."""
+
+    def has_effect() -> bool:
+        _blocklist_clients(site.ceph)  # A node that was connecting may not have been listed the last time.
+        return site.are_backups_failing()
+
     site.ceph.command("auth rm", entity="client.raftkv")
-    blocklist(site)
-    site.wait_backups_fail()
+    wait_until(has_effect, "the fault had no effect")
+    site.check_reads()
     site.ceph.authorize("raftkv", "rw")
+
+
+def _blocklist_clients(ceph: ReplicatedCeph) -> int:
+    """Blocklists the nodes' connections that have a session with a monitor, and returns their number."""
+    sessions = [each for name in MONITORS for each in json.loads(ceph.run("ceph", "tell", name, "sessions"))]
+    clients = [each["addrs"]["addrvec"][0] for each in sessions if each["entity_name"] == "client.raftkv"]
+    for client in clients:
+        ceph.command("osd blocklist", blocklistop="add", addr=f"{client['addr']}/{client['nonce']}")
+    return len(clients)
 
 
 def rebalance(site: Deployment) -> None:
