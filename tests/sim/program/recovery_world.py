@@ -51,7 +51,8 @@ class Unobserved(Node):
 
 
 class Application(Role):
-    """Counts in one key, with one client that keeps the endpoints of all machines."""
+    """Writes numbered keys, with one client that keeps the endpoints of all machines. A single key would not
+    do, because a write that has timed out may still be applied after the next one."""
 
     cluster: RecoveryWorld
 
@@ -61,12 +62,13 @@ class Application(Role):
             while not world.stopping:
                 with suppress(ClientError):
                     number += 1
-                    await client.put("count", str(number))
+                    await client.put(f"count/{number}", "")
                     world.acknowledged = number
                 await asyncio.sleep(0.1)
                 with suppress(ClientError):
-                    if (read := int((await client.get("count")).value)) < world.acknowledged:
-                        raise Violation("old cluster", f"read {read} after writing {world.acknowledged}")
+                    key = f"count/{world.acknowledged}"
+                    if await client.get(key, None) is None and world.acknowledged:
+                        raise Violation("old cluster", f"{key} was written, but is missing")
                     world.counts["read"] += 1
 
 
