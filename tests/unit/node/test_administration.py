@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +21,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.health.assessment import Condition
 from raftkv.raft.membership import Demote, Promote, Remove, Substitute
+from raftkv.raft.messages import PreVote, RequestVote, TimeoutNow
 from raftkv.raft.status import Divergence
 from tests.unit.client.virtual import virtual_runner
 from tests.unit.raft.bench import Node
@@ -142,6 +144,25 @@ def test_leadership_goes_only_where_it_is_sent(bench: Bench, is_named: bool) -> 
         bench.run(bench.node.transfer_leadership(to, among))
         assert (bench.node.leadership.leader, bench.elections) == (target.name, elections)
         assert (target.engine.core.election.chosen_s_ago is not None) == is_named
+
+
+@pytest.mark.parametrize("lost_campaigns", [1, 2])
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_transfer_is_repeated_once_if_the_leader_is_elected_again(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, is_named: bool, lost_campaigns: int
+) -> None:
+    def reaches(sender: str, _receiver: str) -> bool:
+        messages = [message for _, _, message in bench.seen]
+        transfers = sum(isinstance(each, TimeoutNow) for each in messages)
+        is_rival = sender != bench.leader.name and isinstance(messages[-1], PreVote | RequestVote)
+        return not (is_rival and transfers <= lost_campaigns)
+
+    monkeypatch.setattr(bench, "reaches", reaches)
+
+    with pytest.raises(TransferFailed) if lost_campaigns == 2 else nullcontext():
+        bench.run(bench.node.transfer_leadership(bench.third.name if is_named else None))
+
+    assert (bench.leader.engine.core.is_leader, bench.elections) == (lost_campaigns == 2, 2 + lost_campaigns)
 
 
 def test_a_transfer_that_cannot_begin_or_end_is_an_error(bench: Bench) -> None:
