@@ -63,40 +63,6 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         assert files_in(store) == before
 
 
-@pytest.mark.parametrize(
-    ("target", "alarm", "command"),
-    [("store", "log_archive_failing", ["create"]), ("mirror", "mirror_failing", ["download", "latest"])],
-)
-def test_backups_resume_after_a_command_has_saved_one_into_the_unreachable_store(
-    tmp_path: Path, target: str, alarm: str, command: list[str]
-) -> None:
-    store, mirror, away = tmp_path / "store", tmp_path / "mirror", tmp_path / "away"
-    flags = ("--snapshots", store.as_uri(), "--mirror", mirror.as_uri())
-    with operating(tmp_path, *flags) as operator, operator.client() as client:
-
-        def has(directory: Path, key: str) -> bool:
-            return (
-                f'"{key}"' in CliRunner().invoke(cli, ["backup", "export", "--from", str(directory)]).stdout
-            )
-
-        client.create_snapshot()
-        client.put("before", "write")
-        wait_until(lambda: has(mirror, "before"))
-        (tmp_path / target).rename(away)
-        client.put("during", "write")
-        operator.sees(alarm)
-        client.put("saved", "write")
-        wait_until(lambda: target == "store" or has(store, "saved"))
-        operator.run("backup", *command, away)
-        assert has(away, "saved")
-        away.rename(tmp_path / target)
-
-        client.put("after", "write")
-
-        wait_until(lambda: has(mirror, "after"))
-        operator.finds_all_well()
-
-
 @pytest.mark.parametrize(("nodes", "order"), [(1, "together"), (3, "together"), (3, "leader last")])
 def test_a_cluster_that_stops_right_after_an_outage_uploads_its_last_writes(
     tmp_path: Path, nodes: int, order: str

@@ -29,7 +29,6 @@ from raftkv.backup.layout.documents import checked, encode
 from raftkv.snapshot.codec import Manifest, decode_manifest, encode_manifest, index_and_revision
 
 OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
-COPIER: Final = "copy"  # the publisher of a snapshot that came from another store, or from a backup command
 
 
 class SharedRun(msgspec.Struct, frozen=True, array_like=True):
@@ -126,11 +125,6 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     def with_pin(self, pin: Pin, reason: str) -> Upload:
         return replace(self, pinned=reason, _pin_is_copy=pin is Pin.COPIED, _was_unpinned=pin is Pin.REMOVED)
-
-    @property
-    def is_saved_by_command(self) -> bool:
-        """Whether no leader has uploaded it. A copy in a mirror keeps the time of the leader's upload."""
-        return self.publisher == COPIER and not self.sent_log_ms
 
     @property
     def index(self) -> int:

@@ -104,50 +104,20 @@ def test_only_a_cluster_without_a_rollback_resumes_after_a_gap(
         assert (node.backup.status().diverged, node.backup.status().state) == (True, "failing")
 
 
-@pytest.mark.parametrize("interval_s", [1, 0], ids=["with a log", "snapshots only"])
-@pytest.mark.parametrize("is_compacted", [False, True])
-@pytest.mark.parametrize("source", ["this history", "another history", "another history that was uploaded"])
-def test_a_snapshot_that_a_command_has_saved_is_compared_only_with_the_journal(
-    tmp_path: Path, interval_s: float, is_compacted: bool, source: str
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_snapshot_that_a_command_has_saved_in_a_mirror_is_not_joined_to_another_log(
+    tmp_path: Path, is_rolled_back: bool
 ) -> None:
-    bucket = Store(STORE.url)
-    node, other = (Node(tmp_path / name, bucket, interval_s) for name in "ab")
-    node.write(3)
-    node.run()
-    other.write(3)
-    other.restart()
-    other.write(2, step_ms=7)
-    if source == "another history that was uploaded":
-        other.run()
-    other.write(3, step_ms=7)
-    bucket.reachable = False
-    node.restart()
+    """A restore compares only terms, which both histories have in common."""
+    node = Node(tmp_path / "a", Store(STORE.url), interval_s=1)
+    later = Node(tmp_path / "b", Store(STORE.url), interval_s=1)
+    later.write(3, value=b"lost")
     node.write(5)
-    saved = node if source == "this history" else other
     node.run()
-    bucket.reachable = True
-    PublishedSnapshots(node.store, CLUSTER).copy(saved.local, saved.snapshot.id)
-    node.write(5)
-    if is_compacted:
-        del node.journal[:-1]
-    before = dict(bucket.intact.objects)
+    saved, mirror = later if is_rolled_back else node, BackupStore(Store(MIRROR.url))
+    PublishedSnapshots(mirror, CLUSTER).copy(saved.local, saved.snapshot.id)
 
-    node.run()
-
-    resumes = source == "this history" or (source == "another history" and is_compacted)
-    assert (node.backup.status().diverged, bucket.intact.objects == before) == (not resumes, not resumes)
-
-
-@pytest.mark.parametrize("sent_log_ms", [0, 5], ids=["saved by a command", "copied from a leader's upload"])
-def test_a_cutoff_holds_for_a_mirrored_snapshot_but_not_for_a_saved_one(
-    tmp_path: Path, sent_log_ms: int
-) -> None:
-    node, mirror = Node(tmp_path, Store(STORE.url), interval_s=0), BackupStore(Store(MIRROR.url))
-    node.run()
-    node.write(3)
-    PublishedSnapshots(mirror, CLUSTER).copy(node.local, node.snapshot.id, sent_log_ms=sent_log_ms)
-
-    with pytest.raises(StoreUnavailable, match="never sent") if sent_log_ms else nullcontext():
+    with pytest.raises(StoreUnavailable, match="never sent") if is_rolled_back else nullcontext():
         compared = compare(node.store, mirror, CLUSTER, lambda: node.journal[-1][1], node.cutoffs)
         assert compared.copy.last_index == node.snapshot.index
 
