@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
@@ -597,15 +598,15 @@ async def test_waiters_and_caches_are_bounded(harness: Harness, monkeypatch: pyt
     assert harness.guard.caller(bearer(token))
 
     harness.hasher._slots.capacity = 5 * hasher.SIGNATURES_PER_HASH
-    outcomes = await asyncio.gather(
-        *(
-            harness.guard.identify(f"Bearer rkv_{token.record.id}_{n:041d}", deadline=deadline_in(60))
-            for n in range(20)
-        ),
-        return_exceptions=True,
-    )
-    assert sum(isinstance(outcome, Overloaded) for outcome in outcomes) == 15
-    assert sum(isinstance(outcome, Unauthenticated) for outcome in outcomes) == 5
+    may_finish = threading.Event()  # A check that finished early would free its slot for a sixth.
+    monkeypatch.setattr(hasher, "is_secret_of", lambda *_: not may_finish.wait())
+    guesses = [f"Bearer rkv_{token.record.id}_{n:041d}" for n in range(20)]
+    checks = [harness.guard.identify(each, deadline=deadline_in(60)) for each in guesses]
+    for number, check in enumerate(asyncio.as_completed(checks)):
+        if number == 15:
+            may_finish.set()
+        with pytest.raises(Overloaded if number < 15 else Unauthenticated):
+            await check
 
 
 async def test_guessed_secrets_do_not_lock_out_other_tokens(harness: Harness) -> None:
