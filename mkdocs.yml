@@ -115,8 +115,6 @@ nav:
           - operations.md
           - operate/recovery-systemd.md
           - operate/recovery-kubernetes.md
-          - operate/recovery-other-deployments.md
-          - operate/restore.md
   - etcd compatibility:
       - etcd/compatibility.md
       - etcd/migrate.md
@@ -147,7 +145,6 @@ nav:
           - reference/multi-tenancy.md
           - reference/backup.md
           - reference/ceph.md
-          - reference/disaster-recovery.md
   - Performance:
       - performance/benchmarks.md
       - performance/load-testing.md

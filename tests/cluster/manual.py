@@ -18,7 +18,6 @@ PAGES = {
     "deploy/backup-and-restore.md": "",
     "reference/backup.md": "",
     "deploy/mirror-or-migrate-store.md": "",
-    "operate/restore.md": "",
     "deploy/s3.md": "",
     "deploy/encryption.md": "",
     "deploy/ceph.md": "",

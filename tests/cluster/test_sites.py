@@ -14,17 +14,18 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.model import Member
 from raftkv.node.copies import Original, load_original, mark_as_copy
 from tests.deployed.cluster import STEADY, DeployedCluster, deployed
+from tests.documentation.examples import sections
 from tests.support.waiting import wait_settled, wait_until
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = ("deploy/multi-zone.md", "operate/recovery-other-deployments.md")
 MAIN_SITE = ("n1", "n2", "n3")
 
 
 class Sites(DeployedCluster):
     def __init__(self, directory):
         super().__init__(directory, STEADY, nodes=4, base_port=find_base_port(4))
-        text = "".join((DOCS / page).read_text() for page in PAGES)
+        recovery = sections((DOCS / "operate/disaster-recovery.md").read_text())["Recover other deployments"]
+        text = (DOCS / "deploy/multi-zone.md").read_text() + recovery
         blocks = re.findall(r"```sh\n(.*?)```", text.replace("\\\n", ""), re.DOTALL)
         self.lines = re.sub(r"\s*&&\s*", "\n", "".join(blocks)).splitlines()
         self.serving = {}  # the page's flags for each node
