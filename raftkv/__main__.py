@@ -15,11 +15,11 @@ _YOUNG_OBJECTS = 200_000
 
 def main() -> None:
     gc.set_threshold(_YOUNG_OBJECTS)
-    load("cli").main(prog_name="raftkv")
+    _load_cli().main(prog_name="raftkv")
 
 
-def load(module: str) -> ModuleType:
-    """Imports a module of the command line, which lives in the top-level package `cluster`.
+def _load_cli() -> ModuleType:
+    """Imports the command line, which lives in the top-level package `cluster`.
 
     That name is common, so a user's own `cluster.py` on PYTHONPATH or in the current directory may shadow it.
     The package is therefore loaded from beside this one instead of being searched for.
@@ -28,7 +28,7 @@ def load(module: str) -> ModuleType:
     if spec is not None and spec.loader is not None:
         sys.modules[COMMANDS_PACKAGE] = package = module_from_spec(spec)
         spec.loader.exec_module(package)
-    return import_module(f"{COMMANDS_PACKAGE}.{module}")
+    return import_module(f"{COMMANDS_PACKAGE}.cli")
 
 
 if __name__ == "__main__":

@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.backups.comparison import from_client_item, items_of, same_content
-from cluster.backups.restore import NewCluster, restore_from
-from cluster.backups.source_check import LossPolicy
-from cluster.backups.values import Destination, has_values
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from cluster.local.data_directory import own_store
 from cluster.local.layout import Layout
 from raftkv.backup.restore.recovery import Recovered, Target
 from raftkv.backup.restore.replay import apply_entry
+from raftkv.backup_restore.restore import NewCluster, restore_from
+from raftkv.backup_restore.source_check import LossPolicy
+from raftkv.backup_restore.values import Destination, has_values
 from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
 from raftkv.encryption import DiskKeys

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from cluster.backups.later_writes import Position
+from raftkv.backup_restore.later_writes import Position
 from raftkv.client import Client, ClientError
 from raftkv.client.transport.requests import requests_of
 from raftkv.model import Member

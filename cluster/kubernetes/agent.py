@@ -21,8 +21,6 @@ from typing import Any, assert_never
 
 import msgspec
 
-from cluster.backups.later_writes import location_of, log_end_of, mirror_name
-from cluster.backups.restore import open_store
 from cluster.commands.exit_codes import EXIT_OTHER, EXIT_UNAVAILABLE, EXIT_USAGE
 from cluster.commands.members.reconcile import not_yet
 from cluster.diagnosis.old_members import ask_old_members
@@ -31,6 +29,8 @@ from cluster.kubernetes.volume import VolumeFiles
 from cluster.kubernetes.workload import Call
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.timeline import Timeline, has_client_writes
+from raftkv.backup_restore.later_writes import location_of, log_end_of, mirror_name
+from raftkv.backup_restore.restore import open_store
 from raftkv.client import ClientError, SyncClient, tls_context
 from raftkv.client.environment import token_of
 from raftkv.config.secrets import read_backup_keys

@@ -36,7 +36,6 @@ log = logging.getLogger("raftkv.backup")
 POLL_S: Final = 0.05
 RECHECK_S: Final = 5.0
 EVENT_BYTES_MAX: Final = 16 << 20  # A message may list every cluster in the store.
-_PROGRAM: Final = "from raftkv.__main__ import load; load('backups.auto_restore').main()"
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -145,7 +144,7 @@ class AutoRestore:
         try:
             check_version()  # The process would run whichever release is installed now.
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-c", _PROGRAM),  # -P: no module from the current directory
+                *(sys.executable, "-P", "-m", self._settings.module),  # -P: ignore the current directory
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 env={**os.environ, **self._settings.environment},

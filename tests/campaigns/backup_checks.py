@@ -25,9 +25,7 @@ from unittest import mock
 
 from click.testing import CliRunner, Result
 
-from cluster.backups import restore
 from cluster.backups.comparison import items_of
-from cluster.backups.values import Destination
 from cluster.cli import cli
 from cluster.commands.backups.store_options import parse_restore_point
 from raftkv.backup.expiry.pruning import prune, release_values
@@ -39,6 +37,8 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import Addition, StoredLog
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.backup_repair import check
+from raftkv.backup_restore import restore
+from raftkv.backup_restore.values import Destination
 from raftkv.errors import RaftkvError
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine

@@ -2,9 +2,9 @@
 
 import pytest
 
-from cluster.backups.restore import open_store
 from cluster.local import LocalCluster, find_base_port
 from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup_restore.restore import open_store
 from raftkv.client import SyncClient
 from tests.support.waiting import HANG_S, wait_until
 

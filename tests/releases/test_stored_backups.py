@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backups.restore import open_store
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.backup_repair.check import Check
+from raftkv.backup_restore.restore import open_store
 from raftkv.config.secrets import read_backup_keys
 from tests.releases import test_stored_data, test_stored_values
 from tests.releases.test_stored_data import archive_id, extract, raftkv

@@ -17,8 +17,6 @@ from typing import Any, NamedTuple
 import click
 
 from cluster.backups.comparison import Difference, differences, items_of
-from cluster.backups.progress import ProgressBar
-from cluster.backups.values import with_value
 from cluster.commands import wording
 from cluster.commands.arguments import Number
 from cluster.commands.backups.cluster_store import StoreOptions, cluster_store_option, locate_store
@@ -45,6 +43,8 @@ from raftkv.backup.restore.changes import Changed, Changes
 from raftkv.backup.restore.moments import NotRestorable, text_of
 from raftkv.backup.restore.recovery import History, Recovered, Target, choose_cluster, read_history
 from raftkv.backup.restore.replay import Reporter
+from raftkv.backup_restore.progress import ProgressBar
+from raftkv.backup_restore.values import with_value
 from raftkv.client.encoding import key_text
 from raftkv.model import Item, key_fields
 from raftkv.tiered.objects import Objects

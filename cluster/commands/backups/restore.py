@@ -1,6 +1,6 @@
 """`raftkv backup restore`: creates a new cluster from a backup store.
 
-`cluster/backups/restore.py` does the work. This module decides which data directories are written:
+`raftkv/backup_restore/restore.py` does the work. This module decides which data directories are written:
 
     --member …                one for each member, in DATA_DIR/NAME
     --member … --only NAME    DATA_DIR itself; the other members are restored on their own machines
@@ -20,10 +20,6 @@ from typing import Any
 
 import click
 
-from cluster.backups.locations import new_store_url
-from cluster.backups.restore import NewCluster, needs_auth_flag, restore_from
-from cluster.backups.source_check import LossPolicy
-from cluster.backups.values import Destination, has_values
 from cluster.commands.arguments import Number
 from cluster.commands.backups.store_options import (
     LocalDirectory,
@@ -48,6 +44,10 @@ from cluster.local.data_directory import (
     warn_if_auth_is_undecided,
 )
 from raftkv.backup.restore.recovery import Target
+from raftkv.backup_restore.locations import new_store_url
+from raftkv.backup_restore.restore import NewCluster, needs_auth_flag, restore_from
+from raftkv.backup_restore.source_check import LossPolicy
+from raftkv.backup_restore.values import Destination, has_values
 from raftkv.config.load import Config, load
 from raftkv.kv.machine import Machine
 from raftkv.model import Member

@@ -13,7 +13,6 @@ from functools import partial
 import click
 
 from cluster.backups.comparison import Difference, RevertPlan, items_of, same_content
-from cluster.backups.values import with_value
 from cluster.commands.backups.cluster_store import StoreOptions, cluster_store_option, locate_store
 from cluster.commands.backups.past import past_state
 from cluster.commands.backups.store_options import is_newest, opened_store, target_options
@@ -28,6 +27,7 @@ from cluster.commands.progress import Progress
 from cluster.commands.wording import WARNING_PREFIX
 from raftkv.backup.layout.lineage import original_of
 from raftkv.backup.restore.recovery import Target
+from raftkv.backup_restore.values import with_value
 from raftkv.client import Client, ClientError, NotFound, StreamCut
 from raftkv.client.encoding import key_text
 from raftkv.errors import ValueLost

@@ -20,8 +20,6 @@ from typing import Any, TypeVar
 
 import click
 
-from cluster.backups.locations import local_path, store_url
-from cluster.backups.restore import open_store
 from cluster.commands.arguments import Number
 from cluster.commands.exit_codes import (
     EXIT_NOT_FOUND,
@@ -34,6 +32,8 @@ from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import NotRestorable
 from raftkv.backup.restore.recovery import LATEST, Target, choose_cluster
+from raftkv.backup_restore.locations import local_path, store_url
+from raftkv.backup_restore.restore import open_store
 from raftkv.config.secrets import read_backup_keys
 from raftkv.encryption import DiskKeys
 from raftkv.errors import (

@@ -16,7 +16,6 @@ from typing import Any
 
 import click
 
-from cluster.backups.locations import store_url
 from cluster.commands.access.quota import limits_in
 from cluster.commands.backups.store_options import backup_key_option, backup_keys
 from cluster.commands.connection import client_settings, endpoints_option, security_options
@@ -29,6 +28,7 @@ from cluster.diagnosis.machine_checks import machine_checks
 from cluster.diagnosis.store_checks import check_bucket_settings, check_store
 from cluster.diagnosis.survey import LOOKUP_SECONDS, Node, survey
 from raftkv.backup.buckets.urls import open_bucket
+from raftkv.backup_restore.locations import store_url
 from raftkv.client import Client, ClientError
 from raftkv.client.environment import DEFAULT_HOSTS
 from raftkv.system.phrases import byte_size, phrase

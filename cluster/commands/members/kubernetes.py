@@ -12,7 +12,6 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from cluster.backups.later_writes import location_of
 from cluster.commands.arguments import Duration, Number
 from cluster.commands.backups.restore import CLUSTER_ID
 from cluster.commands.backups.store_options import skip_lost_option, target_options
@@ -24,6 +23,7 @@ from cluster.kubernetes.plan import RecoveryError, RecoveryPlan, Rejected, Reque
 from cluster.kubernetes.procedure import Procedure
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import LATEST, Target
+from raftkv.backup_restore.later_writes import location_of
 
 
 class _RevisionOrCluster(Number):

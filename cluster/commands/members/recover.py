@@ -6,7 +6,7 @@ last entries were committed.
 
 Members of the old cluster stop when they reach the new one, so the command first checks that the majority is
 really lost. If the old cluster still serves, the result is only a copy, which leaves the old one running. The
-disk is also compared with the running members and the backups (`cluster/backups/later_writes.py`).
+disk is also compared with the running members and the backups (`raftkv/backup_restore/later_writes.py`).
 
 `raftkv cluster abandon` lets an old member start again after an unwanted recovery or restore has stopped it.
 """
@@ -27,12 +27,6 @@ from typing import Any
 
 import click
 
-from cluster.backups import later_writes
-from cluster.backups.locations import new_store_url
-from cluster.backups.progress import ProgressBar
-from cluster.backups.restore import open_store
-from cluster.backups.survivors import count_survivors
-from cluster.backups.values import Destination, copy_to_cluster, has_values
 from cluster.commands.arguments import Duration, Number
 from cluster.commands.backups.restore import config_option, copy_option, explain_copy, print_serve_commands
 from cluster.commands.backups.store_options import (
@@ -49,6 +43,12 @@ from cluster.commands.members.member_option import member_option, members_from_e
 from cluster.commands.wording import WARNING_PREFIX, findings_only_option, instruct, report, warn
 from cluster.diagnosis.old_members import RETRY_SECONDS, Answers, ask_old_members
 from raftkv.backup.restore.moments import text_of
+from raftkv.backup_restore import later_writes
+from raftkv.backup_restore.locations import new_store_url
+from raftkv.backup_restore.progress import ProgressBar
+from raftkv.backup_restore.restore import open_store
+from raftkv.backup_restore.survivors import count_survivors
+from raftkv.backup_restore.values import Destination, copy_to_cluster, has_values
 from raftkv.encryption import DiskKeys
 from raftkv.errors import BadRequest, ClusterReplaced, Fatal
 from raftkv.model import Member

@@ -20,7 +20,6 @@ from typing import Any
 
 import click
 
-from cluster.backups.locations import new_store_url
 from cluster.commands.arguments import Number
 from cluster.commands.wording import warn
 from cluster.local import LocalCluster
@@ -55,6 +54,7 @@ from cluster.local.supervisor import (
     end_of_log,
     report,
 )
+from raftkv.backup_restore.locations import new_store_url
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.etcd_directory import reject_etcd_directory
@@ -363,7 +363,7 @@ def _warn_of_wrong_key(backups: BackupSettings) -> bool:
     directory is checked, because an unreachable store would delay the start."""
     if not (backups.key_file and backups.url.startswith("file:")):
         return False
-    from cluster.backups.restore import open_store  # slow to import
+    from raftkv.backup_restore.restore import open_store  # slow to import
     from raftkv.config.secrets import read_backup_keys
 
     try:
@@ -457,10 +457,10 @@ def _restore(
     """Fills the nodes' directories from the backup at `url`. Offloaded values are copied from there to
     `store`. Returns whether the backup has tokens that only `--auth` enforces."""
     # Imported here, because most runs restore nothing.
-    from cluster.backups.restore import NewCluster, needs_auth_flag, restore_from
-    from cluster.backups.values import Destination
     from cluster.commands.backups.store_options import exit_on_raftkv_error
     from raftkv.backup.restore.recovery import Target
+    from raftkv.backup_restore.restore import NewCluster, needs_auth_flag, restore_from
+    from raftkv.backup_restore.values import Destination
     from raftkv.config.secrets import read_backup_keys
     from raftkv.encryption import DiskKeys
 

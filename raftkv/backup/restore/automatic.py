@@ -8,7 +8,7 @@
 A cluster is *current* unless another has replaced it, or may have writes that it is missing. Nobody watches
 an automatic restore, so whatever would be a warning or a question for an operator is a reason to wait.
 
-`cluster/backups/store_survey.py` reads the facts from the stores.
+`raftkv/backup_restore/store_survey.py` reads the facts from the stores.
 """
 
 from __future__ import annotations

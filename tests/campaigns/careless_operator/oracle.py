@@ -15,8 +15,8 @@ import time
 from collections import defaultdict
 from contextlib import suppress
 
-from cluster.backups.restore import open_store
 from raftkv.backup.restore.recovery import Target, recover
+from raftkv.backup_restore.restore import open_store
 from raftkv.errors import RaftkvError
 from tests.campaigns.careless_operator.plan import NODES
 from tests.model.history import Violation

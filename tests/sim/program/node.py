@@ -18,8 +18,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from cluster.backups import restore as restoring
 from cluster.diagnosis.old_members import Answers
+from raftkv.backup_restore import restore as restoring
 from raftkv.budget import Budget
 from raftkv.config.load import Config
 from raftkv.encryption import DiskKeys

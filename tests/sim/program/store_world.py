@@ -21,12 +21,12 @@ from unittest import mock
 import click
 from click import testing
 
-from cluster.backups import restore as restoring
 from cluster.commands.members.recover import recover
 from raftkv.backup.buckets import timeouts
 from raftkv.backup.buckets.bucket import Bucket
 from raftkv.backup.layout import stored_log
 from raftkv.backup_repair import maintenance, mirroring, replica
+from raftkv.backup_restore import restore as restoring
 from raftkv.config.load import Config
 from raftkv.encryption import NOT_ENCRYPTED
 from raftkv.journal.disk import OsDisk

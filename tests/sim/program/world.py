@@ -31,9 +31,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from cluster.backups.restore import NewCluster, restore_from
-from cluster.backups.values import Destination
 from raftkv.backup.restore.recovery import Target
+from raftkv.backup_restore.restore import NewCluster, restore_from
+from raftkv.backup_restore.values import Destination
 from raftkv.budget import Budget
 from raftkv.client import Client
 from raftkv.errors import IdentityRefused, JournalFailed, MemberExists, SnapshotMissing

@@ -72,6 +72,9 @@ PARTS = {
         "snapshot",
         "tiered",
     },
+    "backup_restore": FOUNDATION
+    | {"backup", "backup_repair", "encryption", "kv", "node", "peers", "snapshot", "tiered"}
+    | {"config.limits", "etcd.snapshot", "raft.protocol", "wire.parsing"},  # for etcd's snapshots
     "service": FOUNDATION | {"budget", "backup", "disk", "kv", "metrics", "raft", "snapshot", "tiered"},
     "access": FOUNDATION | {"budget", "kv", "net.tls.contexts"},
     "wire": FOUNDATION | {"access", "budget", "config.limits", "kv", "service"},
@@ -161,6 +164,16 @@ def imports(module: str, source: str, *, package: bool = False) -> Iterator[tupl
                 yield node.lineno, name
 
 
+def imports_in_strings(source: str) -> Iterator[tuple[int, str]]:
+    """Like `imports`, for the argument of `python -m` or `python -c`. A logger's name is no import."""
+    for line, text in enumerate(source.splitlines(), 1):
+        for name in re.findall(r"""(?<!getLogger\()["']((?:raftkv|cluster)(?:\.\w+)+)["']""", text):
+            if (ROOT / f"{name.replace('.', '/')}.py").exists():
+                yield line, name
+        for program in re.findall(r"""["']((?:from [\w.]+ )?import [\w., ]+);""", text):
+            yield from ((line, name) for _, name in imports("__main__", program))
+
+
 def is_within(name: str, prefix: str) -> bool:
     return name == prefix or name.startswith(prefix + ".")
 
@@ -171,7 +184,7 @@ def violations(module: str, source: str, *, package: bool = False) -> list[str]:
     if not VAGUE_MODULE_NAMES.isdisjoint(module.split(".")):
         problems.append(f"{module}: a thing lives where it belongs, not in a module of this name")
     part = module.split(".")[1] if "." in module else ""
-    for line, name in imports(module, source, package=package):
+    for line, name in (*imports(module, source, package=package), *imports_in_strings(source)):
         location = f"{module}:{line} imports {name}"
         library = name.split(".")[0]
         if library in LIBRARIES and not any(is_within(module, prefix) for prefix in LIBRARIES[library]):
@@ -289,6 +302,9 @@ def test_no_import_is_allowed_to_run_upward() -> None:
         ("raftkv.raft.messages", "from pickle import loads"),
         ("raftkv.raft.messages", "import importlib\nimportlib.import_module('pickle')"),
         ("raftkv.raft.messages", "__import__('pickle')"),
+        ("raftkv.node.auto_restore", "PROGRAM = 'from raftkv.__main__ import main; main()'"),
+        ("raftkv.node.auto_restore", "run(python, '-m', 'raftkv.backup_restore.auto_restore')"),
+        ("raftkv.node.drill_schedule", "run(python, '-m', 'cluster.backups.drill')"),
         ("raftkv.http.utils", ""),
         ("raftkv.common.text", ""),
     ],
@@ -308,6 +324,11 @@ def test_a_planted_violation_is_found(module: str, source: str) -> None:
         ),
         ("raftkv.server", "from raftkv.config import Config\nfrom raftkv.http import app"),
         ("raftkv.backup.buckets.rados", "import rados"),
+        ("raftkv.node.drill_schedule", "run(python, '-m', 'raftkv.node.drill')"),
+        (
+            "raftkv.kv.machine",
+            "getLogger('raftkv.service.capacity'), open('cluster.json'), 'import a file first'",
+        ),
         ("cluster.cli", "from raftkv.client import Client\nimport click"),
         ("raftkv.client", "import aiohttp\nimport raftkv"),
         ("raftkv.config", "from raftkv.config import limits\nfrom raftkv.config.limits import Limits"),

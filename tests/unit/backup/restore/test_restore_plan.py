@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backups.restore import NewCluster, restore_from
-from cluster.backups.values import Destination
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.expiry.pruning import prune
 from raftkv.backup.expiry.retention import Newest
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import StoredLog
 from raftkv.backup.restore.recovery import Target
+from raftkv.backup_restore.restore import NewCluster, restore_from
+from raftkv.backup_restore.values import Destination
 from raftkv.errors import BadRequest, MemberExists, StoreUnavailable
 from raftkv.model import Member
 from raftkv.node import restore

@@ -2,10 +2,10 @@
 
 import pytest
 
-from cluster.backups.values import free_unused_values
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup_restore.values import free_unused_values
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.tiered.copying import copy_values
 from raftkv.tiered.objects import Objects

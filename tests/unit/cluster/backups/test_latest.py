@@ -13,13 +13,14 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from cluster.backups import latest, restore
+from cluster.backups import latest
 from cluster.commands.backups import cluster_store, store_options
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.layout import stored_log
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import Target, recover
+from raftkv.backup_restore import restore
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
 from raftkv.kv.operations.history import Adopt, KeepHistory

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backups.progress import ProgressBar
-from cluster.backups.restore import NewCluster, restore_from
-from cluster.backups.values import Destination
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.restore.moments import text_of
 from raftkv.backup.restore.recovery import Target
+from raftkv.backup_restore.progress import ProgressBar
+from raftkv.backup_restore.restore import NewCluster, restore_from
+from raftkv.backup_restore.values import Destination
 from raftkv.model import Member
 from raftkv.snapshot.codec import time_of
 from tests.unit.backup_samples import Source

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from cluster.backups import restore, source_check
 from cluster.local import NodeFailed
 from raftkv.backup.buckets.directory import DirectoryBucket
+from raftkv.backup_restore import restore, source_check
 from raftkv.model import StoreIdentity
 from raftkv.raft.membership import encode_membership
 from tests.unit.backup_samples import TERM, Source

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.node_snapshots import NodeReader
-from cluster.backups.restore import NewCluster, restore_from
-from cluster.backups.values import Destination
 from raftkv.backup.restore.recovery import Target
+from raftkv.backup_restore.etcd_snapshot import read_snapshot, snapshot_path
+from raftkv.backup_restore.restore import NewCluster, restore_from
+from raftkv.backup_restore.values import Destination
 from raftkv.errors import SnapshotMissing
 from raftkv.kv.operations import Put, users
 from raftkv.kv.tokens import User

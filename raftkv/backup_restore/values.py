@@ -10,13 +10,13 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from cluster.backups.progress import ProgressBar
 from raftkv.backup.layout.markers import has_copied_values, load_move, mark_copied_values
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import Recovered
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup_repair.check import Check, problem_with
+from raftkv.backup_restore.progress import ProgressBar
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine

@@ -10,12 +10,19 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from cluster.backups.branches import Branch, Relation, find_branches, has_taken_over
-from cluster.backups.later_writes import OpenStore, OwnLog, in_backup, location_of, log_end_of, search_stores
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import Lineages, Target, choose_cluster
 from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup_restore.branches import Branch, Relation, find_branches, has_taken_over
+from raftkv.backup_restore.later_writes import (
+    OpenStore,
+    OwnLog,
+    in_backup,
+    location_of,
+    log_end_of,
+    search_stores,
+)
 from raftkv.errors import BadRequest, RaftkvError
 
 

@@ -6,9 +6,9 @@ import mmap
 from collections.abc import Callable
 from pathlib import Path
 
-from cluster.backups.locations import local_path
-from cluster.backups.survivors import count_survivors
 from raftkv.backup.restore.recovery import Recovered, Target
+from raftkv.backup_restore.locations import local_path
+from raftkv.backup_restore.survivors import count_survivors
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv import record

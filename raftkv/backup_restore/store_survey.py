@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.backups.branches import find_branches
-from cluster.backups.later_writes import OpenStore
-from cluster.backups.source_check import LossPolicy, SourceCheck
 from raftkv.backup.buckets.bucket import RECORD, layers_of
 from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.layout.lineage import automatic_fork, original_of
@@ -17,6 +14,9 @@ from raftkv.backup.restore.recovery import History, Lineages, Target
 from raftkv.backup.restore.restore_plan import automatic_plan
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.backup.restore.tokens import staleness_of
+from raftkv.backup_restore.branches import find_branches
+from raftkv.backup_restore.later_writes import OpenStore
+from raftkv.backup_restore.source_check import LossPolicy, SourceCheck
 from raftkv.errors import RaftkvError
 from raftkv.tiered.objects import parse_part_name
 

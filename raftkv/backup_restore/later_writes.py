@@ -18,11 +18,11 @@ from functools import partial
 from itertools import permutations
 from typing import NamedTuple
 
-from cluster.backups.branches import find_branches
-from cluster.backups.locations import new_store_url
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.timeline import Timeline
+from raftkv.backup_restore.branches import find_branches
+from raftkv.backup_restore.locations import new_store_url
 from raftkv.errors import RaftkvError
 from raftkv.model import StoreIdentity, StoreList
 from raftkv.node.salvage import LogEnd, Salvaged
