@@ -205,7 +205,7 @@ def generate(theme: str, seed: int, replicas: str, phases: int) -> Program:
 
 
 def with_declared_hooks(program: Program) -> Program:
-    """Edits a "hooks" program of 0.3.0 as docs/operate/upgrade-notes.md advises."""
+    """Edits a "hooks" program of 0.3.0 as CHANGELOG.md advises."""
     source = program.source
     for idiom in THEMES["hooks"]:
         source = source.replace(idiom.early, idiom.early.replace("bonus", "declared_bonus"))

@@ -44,7 +44,7 @@ THEMES = {
     "0.4.0": ("hooks", "hooks that look alike"),
 }
 # Nothing else shows that such a program is one of 0.2.0.
-# See "From 0.2.0" in docs/operate/upgrade-notes.md.
+# See "Upgrade from 0.2.0" in CHANGELOG.md.
 NEEDS_COMPAT = ("results of indirect calls", "without stored objects")
 
 
@@ -86,7 +86,7 @@ def has_checkpoint(node: Node, prefix: str) -> bool:
 def needs_declaration(node: Node, version: str, program: Program, prefix: str) -> bool:
     """A shared hook counts for each process in 0.3.0, and once in 0.4.0. Until their first checkpoint, both
     may have stored the same log, and one source can't have both results. See "Migrate to declared hooks"
-    in docs/operate/upgrade-notes.md."""
+    in CHANGELOG.md."""
     return version == "0.3.0" and program.shares_a_hook and not has_checkpoint(node, prefix)
 
 

@@ -37,7 +37,7 @@ DELIBERATE = {
         # The second release rebuilt the deployments and their alerts. Its own are compared instead.
         r"^(rendered|chart defaults|compose) > ",
         r"^alerts > Raftkv(NoLeader|NodeDown) is gone",
-        # See "From 0.1.0" in docs/operate/upgrade-notes.md.
+        # See "Upgrade from 0.1.0" in CHANGELOG.md.
         r"serve > defaults > --(route|snapshots-kept|snapshots-age-seconds-max) ",
         # It was listed with a flag that no node took.
         r"^limits > idempotency_key_bytes_max is gone",

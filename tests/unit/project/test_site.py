@@ -50,7 +50,7 @@ def test_the_site_builds_and_fetches_nothing(tmp_path: Path) -> None:
     result = build(ROOT / "mkdocs.yml", tmp_path)
     assert result.returncode == 0, result.stdout + result.stderr
     names = names_in(ROOT / "docs", ".md") - {"README"}
-    assert names_in(tmp_path, ".html") == names | {"404", "index"}
+    assert names_in(tmp_path, ".html") == names | {"404", "index", "CHANGELOG"}
     assert "no production track record" in (tmp_path / "index.html").read_text(), "the first page is README"
     for name in names:
         written = re.findall(r"> \*\*(note|warning)", (ROOT / "docs" / f"{name}.md").read_text().lower())
