@@ -251,8 +251,8 @@ def fastest(results: Results, case: WithRate, sides: tuple[str, ...]) -> str:
 
 
 def against_fastest_peer(results: Results, case: Requests) -> Comparison:
-    """Compares raftkv's faster protocol."""
-    return Comparison(case.name, RATE, fastest(results, case, (HTTP, GRPC)), fastest(results, case, PEERS))
+    """Compares raftkv's own API, even if it is slower than the etcd API."""
+    return Comparison(case.name, RATE, HTTP, fastest(results, case, PEERS))
 
 
 def against_etcd(case: str, figure: str) -> Comparison:

@@ -44,6 +44,7 @@ def _run(results: Results) -> str:
 
 def _headlines(results: Results) -> str:
     def row(name: str, case: cases.WithRate, comparison: Comparison) -> list[str]:
+        name += ", over gRPC" if comparison.side == GRPC else ""
         rates = _rates(results, case, (comparison.side, *PEERS))
         if (ratio := results.ratio(comparison)) is None:
             return [name, *rates, ""]
@@ -58,8 +59,9 @@ def _headlines(results: Results) -> str:
     table = markdown(["Requests per second", "raftkv", *PEERS, "Ratio"], rows)
     return (
         f"{table}\n\n"
-        "The ratio compares raftkv with the fastest other system. It is the median of the ratios in each "
-        "round,\nso it can differ from the quotient of the medians in its row.\n\n"
+        "raftkv is measured over HTTP, unless the row names another protocol. The ratio compares it with the "
+        "fastest\nother system. It is the median of the ratios in each round, so it can differ from the "
+        "quotient of the medians in its row.\n\n"
         f"Each system has three nodes and syncs every write. {results.about.machine}.\n"
         "Only the last row has TLS, authentication and snapshots; the others are short bursts.\n"
         f"{_default_build(results)}"
@@ -76,7 +78,7 @@ def _default_build(results: Results) -> str:
     return (
         "The figures are for the [compiled build](docs/getting-started/install.md#the-compiled-build).\n"
         f"The interpreted build that `scripts/up` runs reaches {min(shares):.0%} to {max(shares):.0%} of its "
-        f"throughput with {cases.PUT.clients} clients."
+        f"gRPC throughput with {cases.PUT.clients} clients."
     )
 
 
@@ -120,7 +122,7 @@ def requests(results: Results, selected: Sequence[Requests] = cases.RATE_CASES) 
         [case.name, *(_median(results, case.name, cases.P99, side, _time) for side in sides)]
         for case in selected
     ]
-    rates = markdown(["Requests per second", *sides, "Ratio to the fastest other system"], rows)
+    rates = markdown(["Requests per second", *sides, "Ratio of HTTP to the fastest other system"], rows)
     return f"{rates}\n\n{markdown(['p99 latency', *sides], latencies)}"
 
 

@@ -91,7 +91,7 @@ def test_a_round_that_one_side_has_failed_is_no_pair() -> None:
     assert run.ratio(Comparison(PUT.name, RATE, GRPC, ETCD)) is None
 
 
-def test_the_faster_protocol_meets_the_fastest_peer() -> None:
+def test_http_meets_the_fastest_peer() -> None:
     assert cases.against_fastest_peer(run_with(), PUT) == Comparison(PUT.name, RATE, HTTP, ZOOKEEPER)
     assert cases.against_fastest_peer(run_with(PUT.name, NATS, scaled(2)), PUT).other == NATS
 
@@ -171,6 +171,12 @@ def test_each_kind_of_target_is_judged(case: str, side: str, meeting: float, mis
     assert [case in text for text in missed(missing)] == [True]
 
 
+def test_the_pages_report_http_even_if_grpc_is_faster() -> None:
+    texts = pages.texts(run_with(PUT.name, GRPC, scaled(2)))
+    assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 2.00 |" in texts["headlines"]
+    assert f"| {PUT.name} | 17,500 | **28,000** | 3,500 | 7,000 | 8,750 | 2.00 (" in texts["requests"]
+
+
 def test_the_headlines_show_whichever_system_wins() -> None:
     ahead, behind = (pages.texts(run_with(PUT.name, NATS, scaled(by)))["headlines"] for by in (1, 5))
     assert f"| {PUT.name} | **17,500** | 3,500 | 7,000 | 8,750 | 2.00 |" in ahead
@@ -190,7 +196,7 @@ def test_the_headlines_give_no_ratio_if_the_rounds_disagree() -> None:
 
 def test_the_headlines_have_the_sustained_rate_and_the_default_build() -> None:
     text = pages.texts(run_with(PUT.name, cases.INTERPRETED, scaled(0.8)))["headlines"]
-    assert "| put, 64 clients, sustained | **14,000** | 3,500 |  |  | 4.00 |" in text
+    assert "| put, 64 clients, sustained, over gRPC | **14,000** | 3,500 |  |  | 4.00 |" in text
     assert "| put, 64 tasks, from Python | **17,500** | 3,500 |  |  | 5.00 |" in text
     assert "reaches 60% to 75%" in text
 
