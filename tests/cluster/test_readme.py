@@ -64,7 +64,14 @@ def test_the_ceph_trial_gets_the_keys_back_and_leaves_no_daemon(tmp_path: Path) 
     with walk_in_checkout(directory) as walk:
         walk.run_page(FIRST_STEPS)
         walk.run_page(CEPH_STEPS)
-        walk.run_page(section("docs/deploy/ceph.md", "Try Ceph locally"))
+        with_the_flag = page(
+            "raftkv down",
+            "scripts/up --ceph --detach",
+            "export RAFTKV_CEPH_CONF=raftkv-ceph/ceph.conf RAFTKV_CEPH_KEYRING=raftkv-ceph/client.keyring",
+            "raftkv backup verify --from rados://raftkv/dev",
+            "raftkv down",
+        )
+        walk.run_page(with_the_flag)
         assert (directory / "raftkv-ceph/created").exists()
         without_the_flag = page(
             "unset RAFTKV_CEPH_CONF RAFTKV_CEPH_KEYRING",

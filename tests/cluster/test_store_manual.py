@@ -10,7 +10,6 @@ from tests.cluster.manual import COMMANDS, SECTIONS, commands_in
 TESTS = ("test_store_procedures.py", "test_backup_procedures.py", "test_ceph_procedures.py")
 NEEDS_OTHER_MACHINES = {
     "kubectl logs -l app.kubernetes.io/instance=kv,app.kubernetes.io/component=drill --tail=50",
-    "sudo apt-get install --no-install-recommends ceph-mon ceph-osd python3-rados",
     "ceph orch host label add HOST raftkv",
     "ceph orch client-keyring set client.raftkv label:raftkv --owner UID:GID --mode 600",
     *commands_in(SECTIONS["deploy/ceph.md: With Helm"]),

@@ -8,7 +8,7 @@ If the page's ports are in use on this machine, free ones are substituted in bot
 output. A command that cannot run here is skipped, and the reason is reported. After a command kills a node,
 the walk continues once `up` has restarted it.
 
-`python -m tests.documentation.walk` runs README and the trials of k6 and Ceph in a fresh clone.
+`python -m tests.documentation.walk` runs README and the trial of k6 in a fresh clone.
 `scripts/campaigns/walk` runs only README's first steps.
 """
 
@@ -213,13 +213,12 @@ def run_first_steps(walk: Walk, echo: Callable[[str], None]) -> int:
 
 
 def run_readme(directory: Path, echo: Callable[[str], None]) -> None:
-    """Runs README in a fresh clone, and the trials of k6 and, if it is installed, Ceph. Raises Failed."""
+    """Runs README and the trial of k6 in a fresh clone, without Ceph if it is missing. Raises Failed."""
     with clone_and_walk(directory, echo) as walk:
         count = run_first_steps(walk, echo)
         count += walk.run_page(section("docs/performance/load-testing.md", "Test a temporary cluster"))
         if needs.has("ceph"):
             count += walk.run_page(CEPH_STEPS)
-            count += walk.run_page(section("docs/deploy/ceph.md", "Try Ceph locally"))
         echo(f"{count} examples passed")
 
 
