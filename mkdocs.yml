@@ -57,6 +57,7 @@ nav:
       - getting-started/comparison.md
   - User guide:
       - guide/http-api.md
+      - guide/command-line.md
       - guide/python-client.md
       - guide/watches-leases-locks.md
       - guide/web-console.md
