@@ -1,21 +1,17 @@
-"""Finds the other clusters in a backup store whose writes a restore or a recovery would discard.
+"""Judges whether a branch in a backup store (`backup/restore/survey.py`) has the latest writes. Blocks.
 
-Every restore and recovery creates a cluster with a new ID, and so do members that all start on empty disks.
-After one disaster, a store therefore has several *branches* of one deployment's data. Each may have writes
-that the others are missing, and only the operator knows which one the clients have used.
+Each branch may have writes that the others are missing, and often only the operator knows which one the
+clients have used.
 """
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
-from enum import Enum
+from collections.abc import Callable, Sequence
 
 from raftkv.backup.layout.markers import successor_of
-from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.moments import text_of
-from raftkv.backup.restore.recovery import Lineages
+from raftkv.backup.restore.survey import Relation
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError
 from raftkv.kv.history.bounds import Bounds, Gap
@@ -31,80 +27,33 @@ from raftkv.snapshot.loader import read_section
 _WITHOUT_REVISION = (AuthCommand, SetPrefixQuota, SetTokenQuota)
 
 
-class Relation(Enum):
-    SUCCESSOR = "is a successor of this one"
-    SIBLING = "is another replacement of the same cluster"
-    PREDECESSOR = "continued after this one was created from it"
-    SAME_ADDRESSES = "has unrelated data from the same member addresses"
+def advice(relation: Relation, branch: Timeline, url: str) -> str:
+    """Completes a sentence that begins with the branch's ID."""
+    condition = "need" if relation is Relation.SAME_ADDRESSES else "have moved to"
+    return (
+        f"{relation.value}, and its backup ends at {text_of(branch.last_time_ms)} with revision "
+        f"{branch.last_revision}. If your clients {condition} that cluster, restore it (--from "
+        f"{shlex.quote(url)} --cluster {branch.cluster}). If it was abandoned or was only a test, do NOT "
+        "restore it, because it has none of this cluster's writes since the two diverged"
+    )
 
 
-@dataclass(frozen=True, slots=True)
-class Branch:
-    relation: Relation
-    backup: Timeline
-
-    def advice(self, url: str) -> str:
-        """Completes a sentence that begins with the cluster's ID."""
-        condition = "need" if self.relation is Relation.SAME_ADDRESSES else "have moved to"
-        return (
-            f"{self.relation.value}, and its backup ends at {text_of(self.backup.last_time_ms)} with "
-            f"revision {self.backup.last_revision}. If your clients {condition} that cluster, restore it "
-            f"(--from {shlex.quote(url)} --cluster {self.backup.cluster}). If it was abandoned or was only a "
-            "test, do NOT restore it, because it has none of this cluster's writes since the two diverged"
-        )
-
-
-def find_branches(
-    store: BackupStore,
-    cluster: str,
-    ancestors: Collection[str],
-    revision: int,
-    on_unreadable: Callable[[str], None],
-    own: Timeline | None = None,
-) -> Iterator[Branch]:
-    """Yields the branches that compete with `cluster` at `revision`. Predecessors and unrelated clusters are
-    considered only with `own`, the cluster's backup, because they are compared by when their backups end."""
-    lineages = Lineages(store)
-    for other in sorted(set(store.clusters()) - {cluster}):
-        if own is None and other in ancestors:
-            continue
-        try:
-            backup, lineage = Timeline(store, other), lineages.of(other)
-            if cluster in lineage:
-                yield Branch(Relation.SUCCESSOR, backup)
-            elif own is not None and other in ancestors:
-                if backup.last_time_ms > own.last_time_ms:
-                    yield Branch(Relation.PREDECESSOR, backup)
-            elif not lineage.isdisjoint(ancestors):
-                # A restore skips ahead to a revision that is derived from the wall clock, so an earlier,
-                # abandoned restore has lower revisions than this cluster.
-                if backup.last_revision > revision:
-                    yield Branch(Relation.SIBLING, backup)
-            elif own is not None and backup.has_writes and _addresses(backup) & _addresses(own):
-                # Whoever restored this cluster has already preferred it to those that came before.
-                was_rejected = bool(ancestors) and backup.last_time_ms <= own.last_time_ms
-                if not was_rejected:
-                    yield Branch(Relation.SAME_ADDRESSES, backup)
-        except RaftkvError as error:
-            on_unreadable(f"cluster {other} may have later writes, but its backup can't be read: {error}")
-
-
-def has_taken_over(branch: Branch, own: Timeline) -> bool:
+def has_taken_over(relation: Relation, branch: Timeline, own: Timeline) -> bool:
     """Whether the latest writes are evidently in the branch, and not in `own`."""
-    return _supersedes(branch, own) and _adds_writes(branch, own)
+    return _supersedes(relation, branch, own) and _adds_writes(relation, branch, own)
 
 
-def _supersedes(branch: Branch, own: Timeline) -> bool:
+def _supersedes(relation: Relation, branch: Timeline, own: Timeline) -> bool:
     """Whether the branch took over after this cluster had stopped, or this cluster started empty in its
     place."""
-    if branch.relation is Relation.SAME_ADDRESSES:
+    if relation is Relation.SAME_ADDRESSES:
         return not own.has_writes
-    snapshots_ms = (time_of(each.snapshot) for each in branch.backup.catalogue.snapshots)
-    began_ms = min(snapshots_ms, default=branch.backup.last_time_ms)
-    return branch.relation is not Relation.PREDECESSOR and began_ms >= own.last_time_ms
+    snapshots_ms = (time_of(each.snapshot) for each in branch.catalogue.snapshots)
+    began_ms = min(snapshots_ms, default=branch.last_time_ms)
+    return relation is not Relation.PREDECESSOR and began_ms >= own.last_time_ms
 
 
-def _adds_writes(branch: Branch, own: Timeline) -> bool:
+def _adds_writes(relation: Relation, branch: Timeline, own: Timeline) -> bool:
     """False if the branch is known to have begun with data that `own` has too, and to be unchanged since."""
     own_has_revision: dict[Relation, Callable[[int], bool]] = {
         Relation.SUCCESSOR: lambda revision: revision <= own.last_revision,
@@ -113,8 +62,8 @@ def _adds_writes(branch: Branch, own: Timeline) -> bool:
         Relation.SAME_ADDRESSES: lambda _: False,
     }
     try:
-        revision = _unchanged_since(branch.backup)
-        return revision is None or not own_has_revision[branch.relation](revision)
+        revision = _unchanged_since(branch)
+        return revision is None or not own_has_revision[relation](revision)
     except (RaftkvError, ValueError):
         return True
 
@@ -155,8 +104,3 @@ def _gaps(backup: Timeline) -> Sequence[Gap]:
                 bounds.adopt(command.cluster, upload.revision, command.point)
                 break
     return bounds.gaps
-
-
-def _addresses(backup: Timeline) -> set[str]:
-    membership = backup.last_membership()
-    return set() if membership is None else {member.peer for member in membership.members}

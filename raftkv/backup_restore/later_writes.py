@@ -20,8 +20,9 @@ from typing import NamedTuple
 
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.restore.survey_reader import read_survey
 from raftkv.backup.restore.timeline import Timeline
-from raftkv.backup_restore.branches import find_branches
+from raftkv.backup_restore.branches import advice as branch_advice
 from raftkv.backup_restore.locations import new_store_url
 from raftkv.errors import RaftkvError
 from raftkv.model import StoreIdentity, StoreList
@@ -184,9 +185,13 @@ def _in_store(
     on_unreadable: Callable[[str], None],
 ) -> Iterator[LaterWrites]:
     cluster, ancestors = disk.recovered.cluster, {each.cluster for each in disk.predecessors}
-    for branch in find_branches(store, cluster, ancestors, disk.recovered.machine.revision, on_unreadable):
-        name, revision = f"cluster {branch.backup.cluster}", branch.backup.last_revision
-        yield LaterWrites(name, revision, branch.advice(url), is_other_cluster=True)
+    survey = read_survey(store)
+    for other, relation in survey.branches(
+        cluster, ancestors, disk.recovered.machine.revision, on_unreadable
+    ):
+        branch = survey.backup(other)
+        advice = branch_advice(relation, branch, url)
+        yield LaterWrites(f"cluster {other}", branch.last_revision, advice, is_other_cluster=True)
     if cluster not in store.clusters():
         warn(f"{store.url} has no backup of this cluster to compare the disk with")
         return

@@ -12,9 +12,11 @@ from dataclasses import dataclass
 
 from raftkv.backup.layout.markers import successor_of
 from raftkv.backup.layout.store import BackupStore
-from raftkv.backup.restore.recovery import Lineages, Target, choose_cluster
+from raftkv.backup.restore.recovery import Target, choose_cluster
+from raftkv.backup.restore.survey import Relation
+from raftkv.backup.restore.survey_reader import read_survey
 from raftkv.backup.restore.timeline import Timeline
-from raftkv.backup_restore.branches import Branch, Relation, find_branches, has_taken_over
+from raftkv.backup_restore.branches import advice, has_taken_over
 from raftkv.backup_restore.later_writes import (
     OpenStore,
     OwnLog,
@@ -43,18 +45,19 @@ class SourceCheck:
         self, source: BackupStore, url: str, target: Target, report: Callable[[str], None], *, is_drill: bool
     ) -> None:
         self._source, self._url, self._report, self._is_drill = source, url, report, is_drill
-        self._own = Timeline(source, choose_cluster(source, target.cluster, only_reads=True))
-        self._ancestors = Lineages(source).of(self._own.cluster) - {self._own.cluster}
+        cluster = choose_cluster(source, target.cluster, only_reads=True)
+        self._survey = read_survey(source)
+        self._own, self._ancestors = self._survey.backup(cluster), self._survey.lineage(cluster) - {cluster}
         self._wants_newest = target == Target(cluster=target.cluster)
         self.losses: dict[str, int] = {}  # the revision that accepts each
 
     def find_evident_losses(self) -> None:
         """Counts a branch only if the restore asks for the newest state, and this cluster evidently does not
         have it. A scheduled drill must not fail because of an abandoned restore."""
-        for branch, text in self._branches(self._source, self._url, on_unreadable=lambda _: None):
-            if self._wants_newest and has_taken_over(branch, self._own):
-                self.losses[text] = branch.backup.last_revision
-            elif branch.relation is not Relation.SUCCESSOR:  # Every read of a backup warns of those.
+        for relation, branch, text in self._branches(self._source, self._url, on_unreadable=lambda _: None):
+            if self._wants_newest and has_taken_over(relation, branch, self._own):
+                self.losses[text] = branch.last_revision
+            elif relation is not Relation.SUCCESSOR:  # Every read of a backup warns of those.
                 self._report(f"WARNING: {text}")
 
     def find_possible_losses(self, new_url: str, policy: LossPolicy, open_store: OpenStore) -> None:
@@ -115,11 +118,11 @@ class SourceCheck:
 
     def _compare(self, store: BackupStore, url: str, warn: Callable[[str], None]) -> None:
         only_warns = self._is_drill and store is not self._source  # A drill tests only its source.
-        for branch, text in self._branches(store, url, warn if only_warns else self._add_unchecked):
+        for _, branch, text in self._branches(store, url, warn if only_warns else self._add_unchecked):
             if only_warns:
                 warn(f"a strict restore of this backup needs --accept-loss, because {text}")
             else:
-                self.losses[text] = branch.backup.last_revision
+                self.losses[text] = branch.last_revision
         # Whoever names a restore point has chosen to discard this cluster's writes after it.
         cluster = self._own.cluster
         if store is self._source or not self._wants_newest or cluster not in store.clusters():
@@ -140,12 +143,13 @@ class SourceCheck:
 
     def _branches(
         self, store: BackupStore, url: str, on_unreadable: Callable[[str], None]
-    ) -> Iterator[tuple[Branch, str]]:
-        own = self._own
-        for branch in find_branches(
-            store, own.cluster, self._ancestors, own.last_revision, on_unreadable, own
+    ) -> Iterator[tuple[Relation, Timeline, str]]:
+        own, survey = self._own, self._survey if store is self._source else read_survey(store)
+        for other, relation in survey.branches(
+            own.cluster, self._ancestors, own.last_revision, on_unreadable, own
         ):
-            yield branch, f"cluster {branch.backup.cluster} {branch.advice(url)}"
+            branch = survey.backup(other)
+            yield relation, branch, f"cluster {other} {advice(relation, branch, url)}"
 
     def _add_unchecked(self, problem: str) -> None:
         self.losses[problem] = self._own.last_revision

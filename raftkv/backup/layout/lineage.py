@@ -75,8 +75,3 @@ def original_of(store: BackupStore, cluster: str) -> str | None:
     """Returns the cluster that this one is marked as a copy of."""
     mark, _ = store.load(f"{cluster}.original", _Original)
     return None if mark is None else mark.cluster
-
-
-def without_copies(store: BackupStore, clusters: list[str]) -> list[str]:
-    """Leaves out each cluster whose original is in the list too."""
-    return [each for each in clusters if len(clusters) == 1 or original_of(store, each) not in clusters]

@@ -6,5 +6,6 @@ replay.py         chooses a snapshot, and applies the log after it
 tokens.py         finds the latest tokens, so that revoked ones stay revoked
 changes.py        finds the revisions that changed given keys
 restore_plan.py   lets several machines restore the members of one cluster
+survey.py         which of a store's clusters is current; `survey_reader.py` reads the facts
 automatic.py      decides whether members that are all empty restore, start empty or wait
 """

@@ -5,38 +5,38 @@
     has one current cluster, with exactly these members     Restore
     anything else                                           Wait
 
-A cluster is *current* unless another has replaced it, or may have writes that it is missing. Nobody watches
-an automatic restore, so whatever would be a warning or a question for an operator is a reason to wait.
+A cluster is *current* unless another has replaced it, or may have writes that it is missing
+(`Survey.candidates`). Nobody watches an automatic restore, so whatever would be a warning or a question for
+an operator is a reason to wait.
 
-`raftkv/backup_restore/store_survey.py` reads the facts from the stores.
+`raftkv/backup_restore/inspection.py` reads the facts from the stores.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from raftkv.model import Member
 
 
 @dataclass(frozen=True, slots=True)
-class StoredCluster:
-    """What a store says about one cluster. Nothing else is read of one that `is_replaced`."""
+class Current:
+    """The only current cluster in a store."""
 
     cluster: str
-    is_replaced: bool = False  # A successor has backups in the store.
-    rivals: tuple[str, ...] = ()  # the other clusters that may have writes which this one is missing
     members: tuple[Member, ...] = ()  # its latest members
     needs_auth_flag: bool = False  # It has tokens, which only `--auth tokens` enforces.
     doubts: tuple[str, ...] = ()  # why its backup may not end with its latest state
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
-    """The clusters in a store, without declared copies. `options` open that store on the command line."""
+class Inspection:
+    """What a member has found in its store, apart from declared copies."""
 
-    options: str
-    clusters: tuple[StoredCluster, ...] = ()
+    options: str  # These open that store on the command line.
+    current: Current | None = None
+    competing: Collection[str] = ()  # the clusters that may be current, unless exactly one is
     doubts: tuple[str, ...] = ()  # why there may be backups that are not listed
 
 
@@ -62,25 +62,22 @@ class Wait:
 Decision = Bootstrap | Restore | Wait
 
 
-def decide(survey: Survey, members: Sequence[Member], *, requires_tokens: bool) -> Decision:
+def decide(inspection: Inspection, members: Sequence[Member], *, requires_tokens: bool) -> Decision:
     """`members` are the configured ones, and `requires_tokens` is whether this node has `--auth tokens`."""
-    if survey.doubts:
-        return Wait(f"{'; '.join(survey.doubts)}. {manual_restore('--from URL')}")
-    if not survey.clusters:
-        return Bootstrap()
-    latest = [each for each in survey.clusters if not each.is_replaced]
-    current = [each for each in latest if not each.rivals]
-    if len(current) != 1:
-        names = sorted({name for each in latest for name in (each.cluster, *each.rivals)})
+    if inspection.doubts:
+        return Wait(f"{'; '.join(inspection.doubts)}. {manual_restore('--from URL')}")
+    options = inspection.options
+    if names := ", ".join(sorted(inspection.competing)):
         return Wait(
-            f"the backup store has several clusters that may be current: {', '.join(names)}. Compare them "
-            f"with `raftkv backup status {survey.options}`, and delete those that nobody needs with `raftkv "
-            f"backup remove-cluster ID {survey.options}`, and likewise in any mirror. That is possible an "
-            "hour after a cluster has stopped. "
-            f"{manual_restore(f'{survey.options} --cluster ID')}"
+            f"the backup store has several clusters that may be current: {names}. Compare them with `raftkv "
+            f"backup status {options}`, and delete those that nobody needs with `raftkv backup "
+            f"remove-cluster ID {options}`, and likewise in any mirror. That is possible an hour after a "
+            "cluster has stopped. "
+            f"{manual_restore(f'{options} --cluster ID')}"
         )
-    [found] = current
-    manually = manual_restore(f"{survey.options} --cluster {found.cluster}")
+    if (found := inspection.current) is None:
+        return Bootstrap()
+    manually = manual_restore(f"{options} --cluster {found.cluster}")
     if found.members and _addresses(found.members) != _addresses(members):
         return Wait(
             f"the backups belong to cluster {found.cluster} with the members {_addresses(found.members)}, "

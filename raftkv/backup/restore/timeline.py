@@ -19,7 +19,6 @@ from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout import ranges
 from raftkv.backup.layout.catalogue import Chain, Section
 from raftkv.backup.layout.damage import Extent
-from raftkv.backup.layout.lineage import Fork
 from raftkv.backup.layout.ranges import TimeBounds
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -59,17 +58,12 @@ class Timeline:
         """The time up to which the stored log is complete, or 0 if unknown."""
         return 0 if self.newest is None else self.newest.range.head.as_of_ms
 
-    def continues_after(self, fork: Fork) -> bool:
-        """Whether this cluster has run since another was restored from it. An idle leader adds no entries,
-        but it still sends heartbeats."""
-        return self.last_index > fork.index or self.as_of_ms > fork.as_of_ms
-
     @property
     def last_revision(self) -> int:
         in_log = 0 if self.newest is None else self.newest.range.head.revision
         return max([in_log, *(snapshot.revision for snapshot in self.catalogue.snapshots)])
 
-    @property
+    @cached_property
     def has_writes(self) -> bool:
         """False if it is known that no key was ever written."""
         newest = self.newest
@@ -121,6 +115,11 @@ class Timeline:
         for log_range in self.log.ranges_after(self.catalogue, index, self.newest):
             membership = [membership, *log_range.memberships()][-1]
         return membership
+
+    @cached_property
+    def peer_addresses(self) -> frozenset[str]:
+        membership = self.last_membership()
+        return frozenset(() if membership is None else (member.peer for member in membership.members))
 
     def predecessors(self) -> list[str]:
         """Returns the clusters that this one was restored from, the latest first."""
