@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -45,3 +46,14 @@ def test_every_operation_has_an_example_that_returns_a_documented_success(tmp_pa
                 assert status.startswith("2"), context
                 if command == shown.request:
                     assert status in operation["responses"], context
+
+
+def test_every_operation_names_the_parameters_that_it_accepts() -> None:
+    page = sections(api_page())
+    for path, methods in document("")["paths"].items():
+        for method in methods.keys() - {"head"}:
+            text = page[f"{method.upper()} {path}"]
+            common = "".join(re.findall(r"(?m)^\[Common parameters\].*", text))
+            own = re.findall(r"(?m)^\| `([^`]+)` \| (?:path|query|header) \|", text)
+            named = [*own, *re.findall(r"`([^`]+)`", common), "Request-Id"]
+            assert sorted(named) == sorted(each["name"] for each in methods[method]["parameters"])
