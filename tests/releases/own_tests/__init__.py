@@ -33,26 +33,27 @@ HERE = Path(__file__).parent
 # The files of public behaviour, as `folder/NAME` for `test_NAME.py` below that folder. No release has all.
 PARTS = {
     "commands": "unit/cli unit/context unit/editing unit/certs cluster/cli_on_nodes "
-    "cluster/supervised_commands unit/retrying unit/token_precedence",
+    "cluster/supervised_commands unit/retrying unit/token_precedence unit/usage_errors",
     "import": "unit/import_formats contract/import_export embedded/copying embedded/revert "
     "embedded/key_commands embedded/prune embedded/undo commands/*",
     "client": "unit/client unit/client_bulk unit/client_cache unit/client_environment contract/client_* "
     "contract/keys_of_any_bytes embedded/mirror embedded/queues embedded/cursors embedded/lock_decorator "
-    "embedded/both_clients embedded/full_quotas embedded/low_limits embedded/registration",
+    "embedded/both_clients embedded/full_quotas embedded/low_limits embedded/registration "
+    "embedded/queue_work embedded/rejected_writes unit/error_messages cluster/worker_deployments",
     "objects": "embedded/objects embedded/attributes embedded/calls embedded/divergence embedded/porting "
     "embedded/timeouts embedded/hooks embedded/compat embedded/declared_hooks embedded/guessed_hooks",
     "embedding": "embedded/node embedded/hosts embedded/forks embedded/page embedded/fixture",
     "http": "contract/http contract/bad_requests contract/byte_ranges contract/http_history "
     "contract/http_leases contract/http_watch contract/lists contract/pipelining contract/read_options "
-    "contract/write_options contract/http_queues contract/multiplex contract/pipelined_jobs",
+    "contract/write_options contract/http_queues contract/multiplex contract/pipelined_jobs "
+    "contract/http2_hosts",
     "etcd": "etcd/access etcd/beside_etcd etcd/calls etcd/client_certificates etcd/gateway etcd/grpc "
     "etcd/members etcd/monitoring etcd/nodes etcd/ranges etcd/raw_requests etcd/restarts etcd/users "
-    "etcd/quotas",
-    "operating": (
-        "unit/config unit/etcd_config unit/failures unit/journal_cli unit/restore_cli unit/snapshot_cli"
-    ),
+    "etcd/quotas etcd/grpc_clients",
+    "operating": "unit/config unit/etcd_config unit/failures unit/journal_cli unit/restore_cli "
+    "unit/snapshot_cli cluster/auto_restore",
     "failover": "unit/client_failover unit/client_retry unit/client_watch unit/pickling unit/wrappers",
-    "chart": "chart/chart",
+    "chart": "chart/chart chart/upgrades chart/auto_restore",
     "manual": "cluster/documentation",
 }
 

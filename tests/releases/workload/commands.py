@@ -88,6 +88,7 @@ kv txn bad.json
 kv list
 kv list c/ --keys-only
 kv list --start c/b --end c/o --limit 2 -o json
+kv list c/ --no-trunc
 kv list none/
 kv tree
 kv tree c/ --depth 1
@@ -115,6 +116,7 @@ kv del c/a --if-revision 1
 kv del
 watch c/a --initial --count 1
 watch --prefix c/ --initial --count 2 -o json
+watch c/b --initial --count 1 --no-trunc
 watch c/a --after 1 --count 1
 
 kv import in.json --prefix i/ --dry-run -o json
@@ -184,6 +186,11 @@ queue work mail --count 1 --ttl 600 --attempts 1 -- sh -c 'exit 3'
 queue list mail --state dead -o json
 queue retry mail --all
 queue list mail
+queue put post one --idempotency-key command-job
+queue put post one --idempotency-key command-job
+queue work post --count 1 --ttl 600 --drain 1m -- true
+queue put post later --delay 1d
+queue delete post 2
 align
 
 role set team --read c/ --write c/w/ -o json
@@ -302,6 +309,7 @@ RAFTKV_SECRET=0123456789abcdef0123 ? serve --check --config node.toml
 RAFTKV_SECRET=0123456789abcdef0123 RAFTKV_CONFIG=node.toml ? serve --check --history-bytes-max 1GiB
 RAFTKV_SECRET=0123456789abcdef0123 RAFTKV_ROUTE=no ? serve --check --config node.toml
 RAFTKV_SECRET=0123456789abcdef0123 RAFTKV_ROUTE=no ? serve --check --config node.toml --route redirect
+RAFTKV_SECRET=0123456789abcdef0123 ? serve --check --config node.toml --snapshots $STORE --auto-restore
 serve --check --config node.toml
 serve --check --config typo.toml
 ? init 127.0.0.1 --dir hosts

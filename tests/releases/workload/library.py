@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import raftkv.client
@@ -135,6 +136,13 @@ queue.jobs(state="dead")
 queue.retry(1)
 queue.delete(1)
 queue.jobs()
+(queue := c.queue("working", ttl_s=600)).put("one", idempotency_key="python-job", idempotency_ttl_s=3600)
+queue.put("one", idempotency_key="python-job", idempotency_ttl_s=3600)
+queue.put("later", delay_s=86400)
+(stop := Event()) and queue.work(lambda job: results.append(job.value) or stop.set(), stop=stop)
+results[-1], [(job.id, job.state) for job in queue.jobs()]
+queue.delete(2)
+queue.work(None)
 align()
 enter(c.register("p/service", "here", ttl_s=600))
 c.get("p/service")
@@ -189,6 +197,7 @@ c.snapshot("missing")
 parse_endpoints("a:1, https://b:2/")
 parse_endpoints("ftp://a")
 SyncClient([])
+str(Unavailable("down"))
 enter(SyncClient(token="wrong")).get("p/a")
 leave()
 SyncClient(c.endpoints).close()
@@ -210,7 +219,7 @@ def observe() -> dict[str, Any]:
     with raftkv.client.SyncClient(token=token, timeout_s=100) as client:
         names = {name: getattr(raftkv.client, name) for name in raftkv.client.__all__}
         names |= {"c": client, "enter": enter, "leave": leave, "islice": islice, "fields": _fields}
-        names["align"] = align_revision
+        names |= {"align": align_revision, "Event": Event}
         return {name: describe(_evaluate(line, names)) for name, line in steps(STEPS)}
 
 

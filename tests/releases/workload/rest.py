@@ -111,7 +111,9 @@ POST /v1/locks/job | {"ttl": "1d", "wait": 0}
 GET /v1/locks/job
 PUT /v1/kv/fenced?lock=job&token=$FENCE | v
 PUT /v1/kv/fenced?lock=job&token=1 | no
+POST /v1/leases/$LEASE/keepalive | Raftkv-Lock-Name: job | Raftkv-Lock-Token: $FENCE
 DELETE /v1/locks/job?token=$FENCE
+POST /v1/leases/$LEASE/keepalive | at n2 | Raftkv-Lock-Name: job | Raftkv-Lock-Token: $FENCE
 GET /v1/locks/job
 POST /v1/locks/defaults | {} | OWN=lease
 DELETE /v1/leases/$OWN
@@ -250,7 +252,17 @@ POST /v1/queues/complete?queue=post&lease=$LEASE&token=$FENCE
 POST /v1/queues/claim?queue=post | {"ttl": "1d", "protect_last_attempt": true}
   | LEASE=job.lease | FENCE=job.token
 POST /v1/queues/fail?queue=post&lease=$LEASE&token=$FENCE | {"error": "why", "attempts_max": 1}
+POST /v1/queues/add?queue=post&delay=1d | later
 POST /v1/queues/claim?queue=post | {"wait": 0}
+POST /v1/queues/add?queue=post&idempotency_ttl=1h | three | Idempotency-Key: job
+POST /v1/queues/add?queue=post&idempotency_ttl=1h | three | Idempotency-Key: job
+POST /v1/queues/add?queue=post | four
+POST /v1/queues/claim?queue=post | {"ttl": "1d"} | LEASE=job.lease | FENCE=job.token
+POST /v1/queues/next?queue=post&lease=$LEASE&token=$FENCE | {"ttl": "1d", "lease": "$LEASE"}
+POST /v1/queues/next?queue=post&lease=$LEASE&token=$FENCE | {"ttl": "1d", "attempts_max": 3}
+  | LEASE=job.lease | FENCE=job.token
+POST /v1/queues/next?queue=post&lease=$LEASE&token=$FENCE | {"ttl": "1d"}
+POST /v1/queues/next?queue=post&lease=$LEASE&token=$FENCE | {"ttl": "1d"}
 DELETE /v1/kv?prefix=post/
 
 GET /v1/status | only name role leader ready revision keys
