@@ -252,13 +252,14 @@ class MemoryLow(OutOfSpace):
 
 
 class Unauthenticated(RaftkvError):
-    """The request has no valid token. `presented` says whether it carried an invalid one."""
+    """The request has no valid token. `presented` says whether it carried an invalid one, and
+    `is_unknown` whether the cluster does not recognize that one at all."""
 
     code = "unauthenticated"
 
-    def __init__(self, message: str, *, presented: bool) -> None:
+    def __init__(self, message: str, *, presented: bool, is_unknown: bool = False) -> None:
         super().__init__(message)
-        self.presented = presented
+        self.presented, self.is_unknown = presented, is_unknown
 
 
 class Forbidden(RaftkvError):

@@ -18,12 +18,12 @@ import msgspec
 
 from raftkv.access.audit import Audit
 from raftkv.access.hasher import Hasher
-from raftkv.access.secret import COST, HASHED_TOKEN, HASHED_TOKEN_COST, SALT_BYTES, split
+from raftkv.access.secret import COST, HASHED_TOKEN, HASHED_TOKEN_COST, SALT_BYTES, TOKEN, split
 from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
 from raftkv.kv.operations.tokens import TokenCreated
-from raftkv.kv.tokens import Grant, Token
+from raftkv.kv.tokens import Grant, Token, TokenTable
 from raftkv.model import Applied
 
 log = logging.getLogger("raftkv.audit")
@@ -31,6 +31,12 @@ log = logging.getLogger("raftkv.audit")
 NAME = "bootstrap"
 POLL_S = 0.25  # the polling interval, until the cluster has a token
 POLLS_BEFORE_TRANSFER = 20  # This is 5 s. A leader that was given a token creates it within 1 s.
+
+TOKENS_ARE_RESTORED = "The cluster was restored or recovered, and its tokens came with its data"
+REMEDY = (
+    "Give the node an administrator token that the cluster has. With Helm, apply the saved Secrets: see "
+    '"Recover from a lost namespace" in docs/operate/recovery-kubernetes.md'
+)
 
 
 async def make_first_token(
@@ -63,6 +69,19 @@ async def make_first_token(
         if polls % POLLS_BEFORE_TRANSFER == 0 and not leads():
             await request_leadership()
         await asyncio.sleep(POLL_S)
+
+
+def why_ignored(text: str, tokens: TokenTable, *, is_restored: bool) -> str:
+    """Explains why an up-to-date `tokens` lacks the bootstrap token `text`. Returns "" if it has the token,
+    or if the only known explanation is that an operator has revoked it."""
+    match = HASHED_TOKEN.fullmatch(text) or TOKEN.fullmatch(text)
+    assert match is not None
+    if tokens.get(match[1]) is not None:
+        return ""
+    if is_restored:
+        return TOKENS_ARE_RESTORED
+    has_other = any(token.name == NAME and not token.creator for token in tokens)
+    return "The cluster was bootstrapped with another one" if has_other else ""
 
 
 async def first_token(text: str, hasher: Hasher) -> Token:

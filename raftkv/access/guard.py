@@ -319,4 +319,5 @@ def unknown_token() -> Unauthenticated:
     return Unauthenticated(
         "this cluster does not recognize the token: it is mistyped, revoked, or from another cluster",
         presented=True,
+        is_unknown=True,
     )

@@ -8,6 +8,7 @@ import contextlib
 import logging
 from typing import TypeVar
 
+from raftkv.access.bootstrap import REMEDY
 from raftkv.client import ClientError, NotFound
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, NotAMember
@@ -25,13 +26,19 @@ LEARNER = b"learner\n"  # the content of REPLACING if the member is to stay a le
 def replace_if_lost(config: Config, error: E) -> E:
     """Replaces the member if `--replace-lost` applies to this fatal error. Returns the error to stop with.
 
-    The original message tells the operator to replace the member, which is wrong once that has been done.
+    The original message tells the operator to replace the member. That is wrong once it has been done, and
+    incomplete if the cluster rejects the node's token.
     """
     applies = config.replace_lost and (
         isinstance(error, DiskLost)
         or (isinstance(error, NotAMember) and (config.data_dir / REPLACING).exists())
     )
-    if not (applies and replace_lost_member(config)):
+    if not applies:
+        return error
+    failure = replace_lost_member(config)
+    if isinstance(failure, ClientError) and failure.problem.code in ("unauthenticated", "forbidden"):
+        return type(error)(f"{error}. --replace-lost has failed: {failure}. {REMEDY}")
+    if failure is not None:
         return error
     return type(error)(
         f"{config.name} had lost its data, and has replaced its member (--replace-lost). "
@@ -39,8 +46,8 @@ def replace_if_lost(config: Config, error: E) -> E:
     )
 
 
-def replace_lost_member(config: Config) -> bool:
-    """Replaces the lost member of this name with this node, whose disk is empty. Returns whether it did.
+def replace_lost_member(config: Config) -> ClientError | OSError | None:
+    """Replaces the lost member of this name with this node, whose disk is empty. Returns any failure.
 
     The next start joins the cluster, or tries this again. Blocking is harmless, because the node serves no
     clients.
@@ -73,7 +80,7 @@ def replace_lost_member(config: Config) -> bool:
             )
     except (ClientError, OSError) as error:
         log.warning("lost_member_not_replaced %s", error)
-        return False
+        return error
     marker.unlink()
     log.warning("lost_member_replaced next_start=joins_as_learner then=%s", "voter" if votes else "learner")
-    return True
+    return None

@@ -17,7 +17,7 @@ from msgspec.structs import asdict, replace
 
 from raftkv.access import bootstrap, hasher, token_cache
 from raftkv.access.audit import DENIALS_PER_SECOND, Audit
-from raftkv.access.bootstrap import POLLS_BEFORE_TRANSFER, first_token, make_first_token
+from raftkv.access.bootstrap import POLLS_BEFORE_TRANSFER, first_token, make_first_token, why_ignored
 from raftkv.access.caller import ANYONE, Caller, TokenBucket
 from raftkv.access.certificates import Attestations, Certificate
 from raftkv.access.guard import Guard, Unverified
@@ -748,6 +748,28 @@ async def test_only_a_follower_asks_to_lead_and_only_now_and_then(
         audit=Audit(),
     )
     assert asked_after == ([] if leads else [POLLS_BEFORE_TRANSFER, 2 * POLLS_BEFORE_TRANSFER])
+
+
+@pytest.mark.parametrize("form", ["rkv_12345678_" + "s" * 32, f"scrypt:12345678:{'0' * 32}:{'0' * 64}"])
+@pytest.mark.parametrize(
+    ("token_id", "name", "creator", "is_restored", "cause"),
+    [
+        ("12345678", "bootstrap", "", True, ""),
+        ("12345678", "rotated", "87654321", True, ""),
+        ("87654321", "bootstrap", "", True, "restored"),
+        ("87654321", "bootstrap", "", False, "another one"),
+        ("87654321", "rotated", "12345678", False, ""),
+        ("87654321", "bootstrap", "12345678", False, ""),
+    ],
+)
+def test_a_bootstrap_token_is_reported_only_if_the_cluster_has_ignored_it(
+    form: str, token_id: str, name: str, creator: str, is_restored: bool, cause: str
+) -> None:
+    table = tokens.TokenTable()
+    table.set(tokens.Token(token_id, name, (), b"", b"", COST, created_ms=0, created_by=creator))
+    reason = why_ignored(form, table, is_restored=is_restored)
+    assert cause in reason
+    assert bool(reason) == bool(cause)
 
 
 async def test_a_hashed_first_token_accepts_its_secret(harness: Harness) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from cluster.local import find_base_port
+from raftkv.access.bootstrap import REMEDY
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember
 from raftkv.journal.disk import OsDisk
@@ -132,6 +133,16 @@ async def test_a_node_advises_a_replacement_only_until_it_has_replaced_its_membe
 
     assert type(last) is NotAMember
     assert "has replaced its member (--replace-lost). Start it again" in str(last)
+
+
+@pytest.mark.parametrize("rejection", [problem(401, "unauthenticated"), problem(403, "forbidden")])
+async def test_a_replacement_whose_token_is_rejected_names_the_cause_and_the_remedy(tmp_path, rejection):
+    async with FakeNode(rejection) as n2:
+        members = (UNREACHABLE[0], Member("n2", "127.0.0.1:1", n2.url))
+        config = Config(name="n1", data_dir=tmp_path, members=members, secrets=SECRET, replace_lost=True)
+        last = await asyncio.to_thread(replace_if_lost, config, DiskLost("replace the member"))
+    assert type(last) is DiskLost
+    assert f"said so. {REMEDY}" in str(last)
 
 
 async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) -> None:
