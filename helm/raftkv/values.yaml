@@ -35,7 +35,9 @@ commonLabels: {}
 commonAnnotations: {}
 
 # Settings for `raftkv serve`, using their TOML names, such as {log_format: json, value_bytes_max: 4MiB}. Settings
-# that the chart manages (names, addresses and file paths) are rejected. Changes trigger a rolling restart.
+# that the chart manages (names, addresses and file paths) are rejected. Changes trigger a rolling restart. With
+# {auto_restore: true}, the pods restore the latest backup if all of their volumes are empty. Then also save the
+# Secrets, as docs/operate/recovery-kubernetes.md describes.
 config: {}
 
 # IP family policy for the Services: SingleStack, PreferDualStack or RequireDualStack. If empty, the Kubernetes
@@ -162,8 +164,7 @@ peerTls:
 snapshots:
   # Backup store URL: rados://POOL/NAMESPACE, s3://BUCKET/PREFIX, or file:///PATH on a volume shared by all pods (see
   # extraVolumes). If empty, backups are disabled. With config.values_in_store, the backup store also contains
-  # offloaded values. See examples/values-in-ceph.yaml. With config.auto_restore, the pods restore the latest backup
-  # if all of their volumes are empty.
+  # offloaded values. See examples/values-in-ceph.yaml. config.auto_restore restores from this store.
   url: null
   ceph:
     # Existing Secret that contains ceph.conf and keyring, for a rados:// backup store.
@@ -321,6 +322,13 @@ securityContext:
 
 # Additional pod spec fields for all pods, such as dnsConfig or runtimeClassName.
 podSpec: {}
+
+updateStrategy:
+  # How an upgrade replaces the pods: RollingUpdate, or OnDelete to replace only those that you delete.
+  type: RollingUpdate
+  # Options for RollingUpdate. With {partition: 1}, the first pod keeps the previous release, so that you can roll
+  # back. Ignored while recover.cluster is set.
+  rollingUpdate: {}
 
 # Number of seconds that a new pod must be ready before a rolling update continues.
 minReadySeconds: 0

@@ -1,4 +1,4 @@
-"""What an upgrade keeps of the running release: its protections and its CA."""
+"""What an upgrade keeps of the running release: its protections, its CA, and the pods that it leaves out."""
 
 from __future__ import annotations
 
@@ -188,3 +188,30 @@ def test_a_copy_in_a_repository_that_ignores_dependencies_renders(tmp_path: Path
     shutil.copytree(CHART, tmp_path / "raftkv", ignore=shutil.ignore_patterns("charts"))
     with helm_python.Chart.load(tmp_path / "raftkv") as copy:
         assert copy.render({}, name="kv", namespace="prod").keys() == render({}).keys()
+
+
+PARTITION = {"rollingUpdate": {"partition": 1}}
+ROLLING, ON_DELETE = {"type": "RollingUpdate"}, {"type": "OnDelete"}
+
+
+@pytest.mark.parametrize(
+    ("given", "recovers", "rendered", "warning"),
+    [
+        ({}, False, ROLLING, ""),
+        (None, False, ROLLING, ""),  # as after --reuse-values from a chart without this value
+        ({"type": None, **PARTITION}, False, ROLLING | PARTITION, f"pods before {NAME}-1 keep"),
+        ({"rollingUpdate": {"partition": 0}}, False, ROLLING | {"rollingUpdate": {"partition": 0}}, ""),
+        (ON_DELETE | PARTITION, False, ON_DELETE, "until you delete it"),
+        (PARTITION, True, ROLLING | {"rollingUpdate": {"partition": 0}}, ""),
+        (ON_DELETE, True, ON_DELETE, "until you delete it"),
+    ],
+)
+def test_an_update_strategy_is_rendered_and_the_notes_say_which_pods_it_leaves_out(
+    given: Object | None, recovers: bool, rendered: Object, warning: str
+) -> None:
+    values = {"updateStrategy": given, "recover": {"cluster": "ab" * 16 * recovers}}
+    assert one(objects(values), "StatefulSet")["spec"]["updateStrategy"] == rendered
+    assert pod_of(objects(values)) == pod_of(objects({"recover": values["recover"]}))
+    notes = render(values)["raftkv/templates/NOTES.txt"]
+    assert warning in notes
+    assert ("updateStrategy" in notes) == bool(warning)

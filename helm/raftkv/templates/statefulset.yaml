@@ -9,12 +9,7 @@ spec:
   replicas: {{ .Values.replicas }}
   # A new cluster needs all pods to form, so they must start in parallel. Updates are still one at a time.
   podManagementPolicy: Parallel
-  updateStrategy:
-    type: RollingUpdate
-    {{- if $recovers }}
-    # Without a partition, a deleted pod that the update has not reached is recreated from the previous template.
-    rollingUpdate: {partition: 0}
-    {{- end }}
+  updateStrategy: {{- include "raftkv.updateStrategy" . | nindent 4 }}
   {{- with .Values.minReadySeconds }}
   minReadySeconds: {{ . }}
   {{- end }}
@@ -205,5 +200,17 @@ topologySpreadConstraints:
     maxSkew: 1
     whenUnsatisfiable: {{ get $when .Values.zoneSpread }}
     labelSelector: {{- toYaml $nodes | nindent 6 }}
+{{- end }}
+{{- end }}
+{{- /* The values lack `updateStrategy` after --reuse-values from an earlier chart, and keep a partition when only the type
+changes, which Kubernetes would reject. A recovery needs its survivor to start from the new template. With no partition, a
+deleted pod that the update has not reached is recreated from the previous one. */}}
+{{- define "raftkv.updateStrategy" -}}
+{{- $strategy := .Values.updateStrategy | default dict -}}
+{{- $type := $strategy.type | default "RollingUpdate" -}}
+{{- $rolling := and (.Values.recover).cluster (dict "partition" 0) -}}
+type: {{ $type }}
+{{- with and (eq $type "RollingUpdate") (or $rolling $strategy.rollingUpdate) }}
+rollingUpdate: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
