@@ -101,6 +101,7 @@ def checks() -> Iterator[Check]:
 
     yield Check("ceph-faults", _command(campaigns["ceph-faults"]), r"restored all [1-9]\d* keys")
     yield Check("auto-restore", [*_command(campaigns["auto-restore"]), "--no-skips"])
+    yield Check("helm", [*_command(campaigns["helm"]), "--no-skips"])
 
     # This suite stays in one piece because it limits the total number of skipped tests.
     yield Check("etcd-suite", _command(campaigns["etcd-suite"]), r"^raftkv: [1-9]\d* passed")

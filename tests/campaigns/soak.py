@@ -12,6 +12,7 @@
     ceph-faults  tests/campaigns/replicated_ceph: backups and offloaded values while a replicated Ceph fails
     runbook      tests/campaigns/test_runbook*.py: disaster recovery on systemd hosts and on pods
     auto-restore tests/campaigns/test_auto_restore.py: Compose and pods lose every volume, twice in a row
+    helm         tests/campaigns/test_helm_pods.py: pods lose their namespace, and roll back an upgrade
     operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
     load         tests/campaigns/backup_load.py: all disks are lost under heavy write load
     nemesis      scripts/campaigns/nemesis.py: real processes under load are killed, paused, partitioned,
@@ -323,6 +324,13 @@ def campaigns() -> list[Campaign]:
             "auto-restore",
             0.005,
             pytest("-m", "soak", "tests/campaigns/test_auto_restore.py"),
+            overrun_s=3600,
+            is_random=False,
+        ),
+        Campaign(
+            "helm",
+            0.005,
+            pytest("-m", "soak", "tests/campaigns/test_helm_pods.py"),
             overrun_s=3600,
             is_random=False,
         ),

@@ -138,19 +138,19 @@ def on_pods(tmp_path_factory, images):
     (directory / "helm").symlink_to(CHART.parent)
     path = f"{Path(sys.executable).parent}:{SEARCH_PATH}"
 
-    async def run(scenario, method, owns_store=True):
+    async def run(scenario, method, owns_store=True, operator=PodOperator, more_images=()):
         signal.alarm(STEP_S)
         with LocalCluster(directory / "store", nodes=1, base_port=find_base_port(1)) as store:
             store.start_all()
             store.wait_ready()
             async with ControlPlane(directory / "control", store.api_urls()) as control:
                 with (
-                    machines.Machines(directory / "m", control.admin, *images, count=1) as kubernetes,
+                    machines.Machines(
+                        directory / "m", control.admin, *images, *more_images, count=1
+                    ) as kubernetes,
                     Shell(directory, {"PATH": path, "KUBECONFIG": str(control.admin)}) as shell,
                 ):
-                    await asyncio.to_thread(
-                        lambda: scenario(PodOperator(kubernetes, shell, method, owns_store))
-                    )
+                    await asyncio.to_thread(lambda: scenario(operator(kubernetes, shell, method, owns_store)))
 
     with Network([]) as network, network.entered():
         yield lambda *arguments, **options: asyncio.run(run(*arguments, **options))

@@ -25,6 +25,7 @@ LONG_BUILDS = {
     "python",
     "platforms",
     "auto-restore",
+    "helm",
     "docker-build",
     "installation",
     "ceph-18",

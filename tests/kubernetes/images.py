@@ -29,13 +29,15 @@ def unpack_dependencies(root: Path) -> Path:
     return root
 
 
-def add_source(dependencies: Path, directory: Path) -> list[Path]:
+def add_source(
+    dependencies: Path, directory: Path, source: Path = build.ROOT, version: str = build.VERSION
+) -> list[Path]:
     root = directory / "source"
     site = root / python.site_of(python.version_in(dependencies))
     for package in ("raftkv", "cluster"):
-        shutil.copytree(build.ROOT / package, site / package, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(source / package, site / package, ignore=shutil.ignore_patterns("__pycache__"))
     for file, text in (
-        (site / f"raftkv-{build.VERSION}.dist-info/METADATA", f"Name: raftkv\nVersion: {build.VERSION}\n"),
+        (site / f"raftkv-{version}.dist-info/METADATA", f"Name: raftkv\nVersion: {version}\n"),
         (root / "usr/local/bin/raftkv", python.COMMAND),
     ):
         file.parent.mkdir()
@@ -50,6 +52,6 @@ def add_source(dependencies: Path, directory: Path) -> list[Path]:
     (node,) = build.images({build.this_machine(): layers})
     pause = Image(node.machine, {"Entrypoint": ["/usr/bin/sleep", "infinity"]}, layers[:1])
     files = [directory / "raftkv.tar", directory / "pause.tar"]
-    for file, name, image in zip(files, (f"raftkv:{build.VERSION}", PAUSE_IMAGE), (node, pause), strict=True):
+    for file, name, image in zip(files, (f"raftkv:{version}", PAUSE_IMAGE), (node, pause), strict=True):
         write_image(file, name, [image], created=build.created(), compressed=False)
     return files
