@@ -26,8 +26,8 @@ RAFTKV = """
 import sys
 from cluster import cli
 from cluster.commands.coordination import supervisor
-from raftkv.client import coordination, queues
-coordination.KEEPALIVES_PER_TTL = queues.KEEPALIVES_PER_TTL = 3000
+from raftkv.client import coordination, queue_worker, queues
+coordination.KEEPALIVES_PER_TTL = 3000
 supervisor.KILL_AFTER_S = supervisor.FINISH_S = float(sys.argv.pop(1))
 cli.main()
 """
@@ -775,7 +775,7 @@ import signal, threading, time
 from cluster.commands.coordination.drain import Drain
 drains = []
 Drain.take = lambda self, queue, take=Drain.take: drains.append(self) or take(self, queue)
-async def signaled(*arguments, step=queues.{step}):
+async def signaled(*arguments, step=queue_worker.{step}):
     signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
     deadline = time.monotonic() + {HANG_S}
     while not drains[0].is_set():
@@ -784,7 +784,7 @@ async def signaled(*arguments, step=queues.{step}):
     if {fails}:
         raise queues.Unavailable("down")
     return await step(*arguments)
-queues.{step} = signaled
+queue_worker.{step} = signaled
 """
     holder.start("queue work --drain 1h --retry-forever", "true", setup=setup)
     assert bool(holder.process.wait(HANG_S)) == fails

@@ -90,7 +90,7 @@ async def work_in_loop(client: Client, _name: str, rng: Random, report: Report) 
     """Runs `Queue.work`, and stops it at random moments, as a deployment does."""
 
     async def handle(claimed: Job) -> None:
-        job, end_with, fails = name_of(claimed.value), claimed._lease.end_with, rng.random() < 0.3
+        job, end_with, fails = name_of(claimed.value), claimed._attempt.lease.end_with, rng.random() < 0.3
 
         async def end_and_report(request: Awaitable[None]) -> None:
             """`work` does not tell its handler whether the completion has succeeded."""
@@ -103,7 +103,7 @@ async def work_in_loop(client: Client, _name: str, rng: Random, report: Report) 
             finally:
                 report("waiting", "-")
 
-        claimed._lease.end_with = end_and_report
+        claimed._attempt.lease.end_with = end_and_report
         report("started" if claimed.value == value_of(job) else "corrupt", job)
         await asyncio.sleep(rng.choice((0, 0, 0.05, 1.2)))
         if fails:

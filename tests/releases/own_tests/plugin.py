@@ -270,4 +270,4 @@ def _fail_on_hang() -> Iterator[None]:
 @pytest.fixture
 def patient_take(monkeypatch: pytest.MonkeyPatch) -> None:
     """The `tests/conftest.py` of 0.8.0 has this fixture."""
-    monkeypatch.setattr("raftkv.client.queues.CLAIM_S", 3_600, raising=False)
+    monkeypatch.setattr("raftkv.client.queue_worker.CLAIM_S", 3_600)
