@@ -1,0 +1,82 @@
+"""Keeps the program's log handlers off the thread of a `SyncClient`, which renews its leases.
+
+A handler may send mail or write to a database. So a record that the client logs on that thread is handled on
+another one, in order, and with the context variables of the call that logged it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Final
+
+from raftkv.system.threads import in_thread
+
+log = logging.getLogger("raftkv.client")
+
+# A program expects a call's records to be logged when the call returns, for example if it then exits. But
+# calls wait no longer than this for a handler that is slow, or that itself calls the client.
+WAIT_S: Final = 1.0
+BACKLOG_MAX: Final = 10_000  # If a handler hangs, further records are dropped.
+
+_thread = threading.local()  # On the thread of a `SyncClient`, it has a `relay`.
+
+
+class LogRelay:
+    """Takes the records of the thread that creates it. It belongs to that thread's event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.task: asyncio.Task[None] | None = None  # It exists while there is a backlog.
+        self._loop = loop
+        self._backlog: deque[tuple[logging.LogRecord, Context]] = deque()
+        self._waiters: list[Callable[[], None]] | None = None  # None while no call needs to wait
+        _thread.relay = self
+
+    def after_backlog(self, callback: Callable[[], None]) -> None:
+        if self._waiters is None:
+            callback()
+        else:
+            self._waiters.append(callback)
+
+    def take(self, record: logging.LogRecord) -> bool:
+        """Returns False for a record that has come back, because no thread could be started for it."""
+        if self._backlog and record is self._backlog[0][0]:
+            return False
+        if len(self._backlog) < BACKLOG_MAX:
+            self._backlog.append((record, copy_context()))
+        if self.task is None:
+            self._waiters = []
+            self.task = self._loop.create_task(self._deliver())
+        return True
+
+    async def _deliver(self) -> None:
+        timer = self._loop.call_later(WAIT_S, self._release_waiters)
+        try:
+            while self._backlog:
+                record, context = self._backlog[0]
+                with suppress(Exception):  # A faulty handler must not hold up the other records.
+                    await in_thread(partial(context.run, log.handle, record))
+                self._backlog.popleft()
+        finally:
+            self.task = None
+            timer.cancel()
+            self._release_waiters()
+
+    def _release_waiters(self) -> None:
+        waiters, self._waiters = self._waiters, None
+        for callback in waiters or ():
+            callback()
+
+
+def _is_handled_here(record: logging.LogRecord) -> bool:
+    relay: LogRelay | None = getattr(_thread, "relay", None)
+    return relay is None or not relay.take(record)
+
+
+log.filters.insert(0, _is_handled_here)  # The program's own filters may block too.

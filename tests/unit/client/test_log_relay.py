@@ -1,0 +1,97 @@
+"""The program's log handlers never run on the thread of a `SyncClient`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+
+import pytest
+
+from raftkv.client import SyncClient, log_relay
+from tests.support.waiting import HANG_S, wait_until
+from tests.unit.client.virtual import N1
+
+log = logging.getLogger("raftkv.client")
+
+
+class Handler(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__()
+        self.messages: list[str] = []
+        self.before: Callable[[logging.LogRecord], object] = lambda _: None
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.before(record)
+        self.messages.append(record.getMessage())
+
+
+@pytest.fixture
+def handler() -> Iterator[Handler]:
+    log.addHandler(handler := Handler())
+    yield handler
+    log.removeHandler(handler)
+
+
+@pytest.fixture
+def client(handler: Handler, monkeypatch) -> Iterator[SyncClient]:
+    monkeypatch.setattr(log_relay, "WAIT_S", HANG_S)
+    monkeypatch.setattr("raftkv.client.loop_thread.CLOSE_S", HANG_S)
+    with SyncClient(N1) as client:
+        yield client
+
+
+async def warn(*messages: str) -> None:
+    for message in messages:
+        log.warning(message)
+
+
+def test_a_call_returns_after_its_records_have_been_handled_in_its_context(client, handler) -> None:
+    request, seen = ContextVar[int]("request"), []
+    handler.before = lambda _: seen.append((request.get(), asyncio._get_running_loop()))
+    request.set(57)
+    client.run(warn("first", "second"))
+    assert (handler.messages, seen) == (["first", "second"], [(57, None)] * 2)
+
+
+def test_a_blocked_handler_stops_no_call_and_close_delivers_its_backlog(client, handler, monkeypatch) -> None:
+    monkeypatch.setattr(log_relay, "WAIT_S", 0)
+    monkeypatch.setattr(log_relay, "BACKLOG_MAX", 3)
+    is_closing = threading.Event()
+    handler.before = lambda _: is_closing.wait(HANG_S)
+
+    async def wait_for_close() -> None:
+        asyncio.create_task(asyncio.sleep(HANG_S)).add_done_callback(lambda _: is_closing.set())
+
+    client.run(warn(*"abcd"))
+    client.run(wait_for_close())
+    assert handler.messages == []
+    client.close()
+    assert handler.messages == ["a", "b", "c"]
+
+
+def test_a_handler_may_call_the_client_or_fail(client, handler, monkeypatch) -> None:
+    monkeypatch.setattr(log_relay, "WAIT_S", 0.01)
+    handler.before = lambda record: client.run(asyncio.sleep(int(record.msg)))
+    client.run(warn("not a number", "0"))
+    wait_until(lambda: handler.messages == ["0"], "the second record")
+
+
+def test_the_records_of_other_threads_are_handled_there(client, handler) -> None:
+    threads = []
+    handler.before = lambda _: threads.append(threading.current_thread())
+    client.run(asyncio.sleep(0))
+    asyncio.run(warn("from an asynchronous client"))
+    assert threads == [threading.current_thread()]
+
+
+def test_a_record_is_handled_once_if_no_thread_can_start(client, handler, monkeypatch) -> None:
+    def fail(_: threading.Thread) -> None:
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    client.run(asyncio.sleep(0))
+    monkeypatch.setattr(threading.Thread, "start", fail)
+    client.run(warn("last words"))
+    assert handler.messages == ["last words"]
