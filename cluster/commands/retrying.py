@@ -31,13 +31,16 @@ class Retries:
         self.forever = forever
         self._quiet_until: dict[str, float] = {}
 
+    def outlasts(self, error: ClientError) -> bool:
+        return self.forever and _is_temporary(error)
+
     @contextmanager
     def attempt(self) -> Iterator[None]:
         """Reports and suppresses an error that should be retried, and waits until the next attempt is due."""
         try:
             yield
         except ClientError as error:
-            if not (self.forever and _is_temporary(error)):
+            if not self.outlasts(error):
                 raise
             code, now = error.problem.code, time.monotonic()
             if isinstance(error, LockLost) or now >= self._quiet_until.get(code, now):
