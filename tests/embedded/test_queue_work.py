@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 import sys
 import threading
@@ -116,3 +117,25 @@ def test_a_handler_that_would_not_run_completes_no_job(queue: SyncQueue, handler
     with pytest.raises(TypeError, match="handler"):
         queue.work(handler)
     assert states(queue) == [(1, "ready", 0)]
+
+
+def test_no_log_handler_runs_on_the_thread_that_renews(queue: SyncQueue, monkeypatch) -> None:
+    stop, threads = threading.Event(), {}
+
+    def note(record: logging.LogRecord) -> bool:
+        threads[record.msg.split()[0]] = (threading.current_thread(), asyncio._get_running_loop())
+        return True
+
+    def handle(job: Job) -> None:
+        if job.value == b"fail":
+            raise ValueError
+        queue.delete(job.id)
+        stop.set()
+
+    monkeypatch.setattr("raftkv.client.log_relay.WAIT_S", 100)
+    monkeypatch.setattr(log := logging.getLogger("raftkv.client"), "filters", [*log.filters, note])
+    for value in ("fail", "lose"):
+        queue.put(value)
+    queue.work(handle, stop=stop)
+    assert threads["handler_failed"] == (threading.current_thread(), None)
+    assert threads["job_lost"][1] is None
