@@ -25,7 +25,7 @@ pytestmark = pytest.mark.needs("linux")
 RAFTKV = """
 import sys
 from cluster import cli
-from cluster.commands.coordination import supervisor
+from cluster.commands.coordination import drain, supervisor
 from raftkv.client import coordination, queue_worker, queues
 coordination.KEEPALIVES_PER_TTL = 3000
 supervisor.KILL_AFTER_S = supervisor.FINISH_S = float(sys.argv.pop(1))
@@ -716,12 +716,69 @@ def test_a_draining_worker_records_its_result_and_claims_no_more(holder: Holder,
     [("1ms", [signal.SIGTERM]), ("1h", [signal.SIGTERM, signal.SIGTERM]), ("1h", [signal.SIGHUP])],
 )
 def test_an_overdue_drain_or_another_signal_interrupts_the_job(holder: Holder, duration, numbers) -> None:
-    holder.start(f"queue work --drain {duration}", "touch finish; exec sh child.sh", setup=COUNTS_POLLS)
+    setup = f"{COUNTS_POLLS}drain.REPEAT_S = 0.01"
+    holder.start(f"queue work --drain {duration}", "touch finish; exec sh child.sh", setup=setup)
     for number in numbers:
         holder.await_polls("command")
         holder.signal(number)
     assert (holder.process.wait(HANG_S), holder.child_runs()) == (128 + numbers[-1], False)
     assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == [("ready", 1)]
+
+
+def test_a_repeated_sigterm_does_not_end_the_drain(holder: Holder) -> None:
+    script = "echo $$ > child; until [ -e finish ]; do sleep 0.05; done"
+    holder.start("queue work --drain 1h", script, setup=f"{COUNTS_POLLS}drain.REPEAT_S = 3600")
+    for _ in range(2):
+        holder.signal(signal.SIGTERM)
+        holder.await_polls("command")
+    (holder.directory / "finish").touch()
+    assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (0, [])
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="the kernel lists no children")
+@pytest.mark.parametrize(("script", "scans"), [("true", False), ("sleep 600 > /dev/null & exit 1", True)])
+def test_a_draining_worker_reads_the_process_table_only_for_leftovers(holder: Holder, script, scans) -> None:
+    setup = f"""{COUNTS_POLLS}
+from cluster.commands.coordination import process_tree
+process_tree._read_proc = counted(process_tree._read_proc, "scans")"""
+    holder.start(f"{WORK} --drain 1h", script, setup=setup, grace_s=0.1)
+    assert (holder.process.wait(HANG_S), (holder.directory / "scans").exists()) == (0, scans)
+
+
+FAILS_AT_FIRST = """
+from raftkv.client.responses import deadline_exceeded
+queue_worker.PAUSE_S = (0.01, 0.01)
+async def failing(*arguments, step=queues.QueueRequests.{step}, errors=iter(range({times}))):
+    if next(errors, None) is None:
+        return await step(*arguments)
+    print(file=open("failures", "a"), flush=True)
+    raise deadline_exceeded()
+queues.QueueRequests.{step} = failing
+"""
+
+
+@pytest.mark.parametrize(
+    ("step", "option", "code", "left"),
+    [
+        ("complete", "--retry-forever", 0, []),
+        ("fail", "--retry-forever --backoff 1h", 0, ["delayed"]),
+        ("complete", "", 5, ["ready"]),
+    ],
+)
+def test_a_result_outlasts_an_outage_with_retry_forever(holder: Holder, step, option, code, left) -> None:
+    setup = FAILS_AT_FIRST.format(step=step, times=3)
+    holder.start(f"{WORK} {option}", f"[ {step} = complete ]", setup=setup)
+    assert holder.process.wait(HANG_S) == code
+    assert [job.state for job in holder.client.queue("name").jobs()] == left
+
+
+@pytest.mark.parametrize(("option", "code"), [("", 128 + signal.SIGTERM), ("--drain 1h", 5)])
+def test_sigterm_ends_the_retries_of_a_completion(holder: Holder, option: str, code: int) -> None:
+    setup = FAILS_AT_FIRST.format(step="complete", times=10**9)
+    holder.start(f"queue work --retry-forever {option}", "true", setup=setup)
+    wait_until(lambda: len(holder.read("failures")) > 3, "several retries")
+    holder.process.terminate()
+    assert holder.process.wait(HANG_S) == code
 
 
 def test_a_signal_to_the_group_of_a_draining_worker_spares_its_job(holder: Holder) -> None:
@@ -782,7 +839,7 @@ async def signaled(*arguments, step=queue_worker.{step}):
         assert time.monotonic() < deadline, "the drain did not begin"
         time.sleep(0.01)
     if {fails}:
-        raise queues.Unavailable("down")
+        raise queue_worker.deadline_exceeded()
     return await step(*arguments)
 queue_worker.{step} = signaled
 """
