@@ -319,7 +319,7 @@ def reason(status: int) -> str:
         return "Unknown"
 
 
-def rejection(result: Result) -> RaftkvError | None:
+def rejection(result: Result, *, is_replayed: bool = False) -> RaftkvError | None:
     """Returns the error for a result, or None if the command succeeded.
 
     The error is *settled* if every attempt with the same idempotency key has this outcome. A result that is
@@ -329,6 +329,11 @@ def rejection(result: Result) -> RaftkvError | None:
     error = _rejection(result)
     if error is not None:
         error.settled = result.final and not isinstance(error, IdempotencyKeyMismatch)
+        if is_replayed and result.is_shortage:
+            error.args = (
+                f"{error}. This is a replay of the first response to this idempotency key, and there may be "
+                "space by now. To try again, use a new idempotency key",
+            )
     return error
 
 
