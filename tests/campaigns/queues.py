@@ -7,6 +7,7 @@ once, in the seed's order. The oracles are in `tests/model/queue_history.py`.
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
@@ -20,12 +21,13 @@ from typing import NamedTuple
 from raftkv.client import SyncClient
 from raftkv.levels import WITH_QUEUES
 from tests.model.history import Violation
-from tests.model.queue_clients import LARGE_BYTES, QUEUE, TTL_S, name_of, value_of
-from tests.model.queue_history import Event, check_drained, check_idle
+from tests.model.queue_clients import LARGE_BYTES, LOOP_TTL_S, QUEUE, name_of, value_of
+from tests.model.queue_history import Event, check_drained, check_finished, check_idle
 from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, checkout
 from tests.support.waiting import wait_until
 
 WAKE_S = 3.0  # This is shorter than a long poll, whose end would hide a missing wakeup.
+OUTAGE_S = 15.0  # This exceeds the TTLs, and the client's timeout.
 
 
 class Report(NamedTuple):
@@ -45,6 +47,7 @@ class QueueCampaign:
     def __init__(self, cluster: MixedCluster, admin: SyncClient, older: Build, seed: int) -> None:
         self._cluster, self._admin, self._older = cluster, admin, older
         self._directory = cluster.data_dir.parent
+        self._hold = self._directory / "hold"
         self._rng = Random(seed)
         self._clients: dict[str, subprocess.Popen[bytes]] = {}
         self._own_events: list[Event] = []
@@ -56,7 +59,8 @@ class QueueCampaign:
         self._start("produce", self._older, TODAY)
         self._start_workers()
         self._await_progress()
-        faults = [self._kill_leader, self._pause_leader, self._disturb_workers, self._fill_quota]
+        faults = [self._kill_leader, self._pause_leader, self._kill_all, self._pause_all]
+        faults += [self._disturb_workers, self._fill_quota]
         plan = [self._upgrade_partly, self._kill_leader, self._pause_leader]
         plan += [self._upgrade, *self._rng.sample([*faults, self._restore], len(faults) + 1)]
         while plan or time.monotonic() < ends:
@@ -72,7 +76,8 @@ class QueueCampaign:
         self.kill()
         dead = [name_of(job.value) for job in self._admin.queue(QUEUE).jobs("dead")]
         check_drained(self._events(), dead, self._rolled_back)
-        return Counter(event.kind for event in self._events()) + Counter(dead=len(dead))
+        repeats = check_finished(self._events(), dead, self._rolled_back)
+        return Counter(event.kind for event in self._events()) + Counter(dead=len(dead)) + repeats
 
     def _upgrade_partly(self) -> None:
         latest = checkout(RELEASES[-1])
@@ -101,10 +106,33 @@ class QueueCampaign:
         self._await_progress()
         self._cluster.resume(leader)
 
+    def _kill_all(self) -> None:
+        self._finish_jobs_in_outage(self._cluster.kill, self._cluster.start)
+
+    def _pause_all(self) -> None:
+        self._finish_jobs_in_outage(self._cluster.pause, self._cluster.resume)
+
+    def _finish_jobs_in_outage(self, stop: Callable[[str], object], start: Callable[[str], object]) -> None:
+        """In both clients, a handler of `work` returns just after the outage has begun."""
+        since, workers = time.monotonic(), {*self._named("work_in_loops"), *self._named("work_in_threads")}
+
+        def holders() -> set[str]:
+            return {each.client for each in self._events() if each.kind == "holding" and each.at > since}
+
+        self._hold.touch()
+        wait_until(lambda: holders() == workers, "a running job in both clients")
+        for name in self._cluster.names:
+            stop(name)
+        self._hold.unlink()
+        time.sleep(OUTAGE_S)
+        for name in self._cluster.names:
+            start(name)
+
     def _disturb_workers(self) -> None:
-        paused = self._clients[self._rng.choice(self._named("work"))]
+        paused = self._clients[name := self._rng.choice(self._named("work"))]
+        self._own_events.append(Event(time.monotonic(), name, "paused", "-"))
         paused.send_signal(signal.SIGSTOP)
-        time.sleep(2 * TTL_S)
+        time.sleep(LOOP_TTL_S + 2)
         paused.send_signal(signal.SIGCONT)
         self._await_progress()
         self.kill("work")
@@ -176,12 +204,15 @@ class QueueCampaign:
     def _events(self) -> list[Event]:
         files = self._directory.glob("*.events")
         lines = [line.split() for file in files for line in file.read_text().split("\n")[:-1]]
-        return self._own_events + [Event(float(at), *words) for at, *words in lines]
+        return self._own_events + [
+            Event(float(at), client, kind, job, *map(int, token)) for at, client, kind, job, *token in lines
+        ]
 
     def _start_workers(self) -> None:
         self._start("work", self._older, TODAY)
         self._start("work_in_tasks", TODAY)
-        self._start("work_in_loop", TODAY)
+        self._start("work_in_loops", TODAY)
+        self._start("work_in_threads", TODAY)
 
     def _start(self, role: str, *builds: Build) -> None:
         for build in builds:
@@ -191,13 +222,17 @@ class QueueCampaign:
                 (self._directory / f"{name}.events").open("w") as events,
                 (self._directory / f"{name}.log").open("w") as log,
             ):
-                self._clients[name] = subprocess.Popen(command, stdout=events, stderr=log)
+                self._clients[name] = subprocess.Popen(
+                    command, stdout=events, stderr=log, env=os.environ | {"QUEUE_HOLD": str(self._hold)}
+                )
 
     def _named(self, role: str) -> list[str]:
         return [name for name in self._clients if name.startswith(role)]
 
     def kill(self, role: str = "") -> None:
-        for process in map(self._clients.pop, self._named(role)):
+        for name in self._named(role):
+            self._own_events.append(Event(time.monotonic(), name, "killed", "-"))
+            process = self._clients.pop(name)
             process.kill()
             process.wait()
 

@@ -1,8 +1,9 @@
 """A producer and a worker that report what they do, for the oracle in `queue_history.py`.
 
-Except for `work_in_loop`, they use only the client's public interface, so an earlier release can run them:
+The roles `produce`, `work` and `work_in_tasks` use only the client's public interface, so an earlier release
+can run them:
 
-    python -m tests.model.queue_clients produce|work|work_in_tasks|work_in_loop NAME URL...
+    python -m tests.model.queue_clients produce|work|work_in_tasks|work_in_loops|work_in_threads NAME URL...
 """
 
 from __future__ import annotations
@@ -10,20 +11,27 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
+import logging
+import os
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from random import Random
 
-from raftkv.client import Client, ClientError, Job, LockLost
+from raftkv.client import Client, ClientError, Job, LockLost, SyncClient
 
 QUEUE = "shop/mail"
 TTL_S = 3.0
+LOOP_TTL_S = 8.0  # for `Queue.work` in the nemesis. No failover takes two thirds of it.
+LOOPS = 3  # on one client
 DELAY_S = 2.0
 LARGE_BYTES = 900_000
 
-Report = Callable[[str, str], None]  # takes an event, and the name of its job
+Report = Callable[..., None]  # takes an event, the name of its job, and perhaps the fencing token
 
 
 class JobFailed(Exception):
@@ -86,35 +94,99 @@ async def work_in_tasks(client: Client, _name: str, rng: Random, report: Report)
     await asyncio.gather(end_jobs(), *(_work(client, rng, report, tick.wait) for _ in range(3)))
 
 
-async def work_in_loop(client: Client, _name: str, rng: Random, report: Report) -> None:
+async def work_in_loop(client: Client, _name: str, rng: Random, report: Report, ttl_s: float = TTL_S) -> None:
     """Runs `Queue.work`, and stops it at random moments, as a deployment does."""
 
     async def handle(claimed: Job) -> None:
-        job, end_with, fails = name_of(claimed.value), claimed._attempt.lease.end_with, rng.random() < 0.3
-
-        async def end_and_report(request: Awaitable[None]) -> None:
-            """`work` does not tell its handler whether the completion has succeeded."""
-            try:
-                await end_with(request)
-                report("failed" if fails else "completed", job)
-            except LockLost:
-                report("failed" if fails else "lost", job)
-                raise
-            finally:
-                report("waiting", "-")
-
-        claimed._attempt.lease.end_with = end_and_report
-        report("started" if claimed.value == value_of(job) else "corrupt", job)
-        await asyncio.sleep(rng.choice((0, 0, 0.05, 1.2)))
-        if fails:
-            raise JobFailed
-        report("completing", job)
+        attempt = _ReportedAttempt(claimed, stop.is_set, rng, report)
+        await asyncio.sleep(attempt.duration_s)
+        while attempt.is_on_hold():  # noqa: ASYNC110 (another process decides)
+            await asyncio.sleep(0.1)
+        attempt.finish()
 
     while True:
         stop = asyncio.Event()
         asyncio.get_running_loop().call_later(rng.uniform(0, 30), stop.set)
         report("waiting", "-")
-        await client.queue(QUEUE, ttl_s=TTL_S, backoff_s=0.3, attempts_max=3).work(handle, stop=stop)
+        await client.queue(QUEUE, ttl_s=ttl_s, backoff_s=0.3, attempts_max=3).work(handle, stop=stop)
+
+
+async def work_in_loops(client: Client, name: str, rng: Random, report: Report) -> None:
+    """Its log handler blocks the event loop, but never for long enough to excuse a lost claim."""
+    logging.getLogger().addHandler(_SlowHandler(lambda: LOOP_TTL_S / 16))
+    await asyncio.gather(*(work_in_loop(client, name, rng, report, LOOP_TTL_S) for _ in range(LOOPS)))
+
+
+def work_in_threads(client: SyncClient, rng: Random, report: Report) -> None:
+    """Like `work_in_loops`. Here, a log handler may take any time."""
+    logging.getLogger().addHandler(_SlowHandler(lambda: rng.choice((0, 0, 0, 0.5, LOOP_TTL_S + 1))))
+
+    def handle(claimed: Job, is_stopped: Callable[[], bool]) -> None:
+        attempt = _ReportedAttempt(claimed, is_stopped, rng, report)
+        time.sleep(attempt.duration_s)
+        while attempt.is_on_hold():
+            time.sleep(0.1)
+        attempt.finish()
+
+    def run() -> None:
+        queue = client.queue(QUEUE, ttl_s=LOOP_TTL_S, backoff_s=0.3, attempts_max=3)
+        while True:
+            stop = threading.Event()
+            threading.Timer(rng.uniform(0, 90), stop.set).start()
+            queue.work(partial(handle, is_stopped=stop.is_set), stop=stop)
+
+    for _ in range(LOOPS - 1):
+        threading.Thread(target=run).start()
+    run()
+
+
+class _SlowHandler(logging.StreamHandler):
+    def __init__(self, delay_s: Callable[[], float]) -> None:
+        super().__init__()
+        self._delay_s = delay_s
+
+    def emit(self, record: logging.LogRecord) -> None:
+        super().emit(record)
+        time.sleep(self._delay_s())
+
+
+class _ReportedAttempt:
+    """Reports the steps of a job under `Queue.work`, including the end, which a handler is not told."""
+
+    def __init__(self, claimed: Job, is_stopped: Callable[[], bool], rng: Random, report: Report) -> None:
+        job, lease = name_of(claimed.value), claimed._attempt.lease
+        self._fails = rng.random() < 0.3
+        self.duration_s = rng.choice((0, 0, 0.05, 1.2))
+        self._report = lambda event: report(event, job, claimed.token)
+        end_with = lease.end_with
+
+        async def end_and_report(request: Awaitable[None]) -> None:
+            try:
+                await end_with(request)
+                self._report("failed" if self._fails else "completed")
+            except LockLost:
+                self._report("failed" if self._fails else "lost")
+                raise
+            except ClientError:
+                self._report("stopped" if is_stopped() else "unconfirmed")
+                raise
+            finally:
+                report("waiting", "-")
+
+        lease.end_with = end_and_report
+        self._report("started" if claimed.value == value_of(job) else "corrupt")
+
+    def is_on_hold(self) -> bool:
+        """While the file $QUEUE_HOLD exists, no job succeeds. The nemesis thus decides when they do."""
+        is_held = not self._fails and "QUEUE_HOLD" in os.environ and Path(os.environ["QUEUE_HOLD"]).exists()
+        if is_held:
+            self._report("holding")
+        return is_held
+
+    def finish(self) -> None:
+        if self._fails:
+            raise JobFailed
+        self._report("completing")
 
 
 async def _work(
@@ -127,7 +199,7 @@ async def _work(
             with suppress(JobFailed):
                 async with queue.take() as claimed:
                     job = name_of(claimed.value)
-                    report("started" if claimed.value == value_of(job) else "corrupt", job)
+                    report("started" if claimed.value == value_of(job) else "corrupt", job, claimed.token)
                     await run_job()
                     if rng.random() < 0.3:
                         raise JobFailed
@@ -139,13 +211,20 @@ async def _work(
             await asyncio.sleep(0.2)
 
 
-async def main(role: str, name: str, *urls: str) -> None:
-    async with Client(urls) as client:
-        run = {each.__name__: each for each in (produce, work, work_in_tasks, work_in_loop)}[role]
-        await run(
-            client, name, Random(name), lambda *words: print(time.monotonic(), name, *words, flush=True)
-        )
+def main(role: str, name: str, *urls: str) -> None:
+    def report(*words: object) -> None:
+        os.write(1, f"{time.monotonic()} {name} {' '.join(map(str, words))}\n".encode())
+
+    async def run() -> None:
+        roles = {each.__name__: each for each in (produce, work, work_in_tasks, work_in_loops)}
+        async with Client(urls) as client:
+            await roles[role](client, name, Random(name), report)
+
+    if role == "work_in_threads":
+        work_in_threads(SyncClient(urls), Random(name), report)
+    else:
+        asyncio.run(run())
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    main(*sys.argv[1:])

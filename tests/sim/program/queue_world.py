@@ -173,10 +173,10 @@ class QueueWorld(World):
 
     def _start(self, kind: str, role: Callable[..., Awaitable[None]]) -> None:
         async def run(name: str, rng: Random) -> None:
-            def report(event: str, job: str) -> None:
+            def report(event: str, job: str, token: int = 0) -> None:
                 self.log(name, event, job)
                 self.counts[event] += 1
-                self._events.append(Event(self.scheduler.now, name, event, job))
+                self._events.append(Event(self.scheduler.now, name, event, job, token))
 
             async with self.client(timeout_s=5.0) as client:
                 if kind == "worker" and rng.random() < 0.5:  # As behind a proxy, it may wait on a follower.
