@@ -25,9 +25,9 @@ pytestmark = pytest.mark.needs("linux")
 RAFTKV = """
 import sys
 from cluster import cli
-from cluster.commands.coordination import drain, supervisor
-from raftkv.client import coordination, queue_worker, queues
-coordination.KEEPALIVES_PER_TTL = 3000
+from cluster.commands.coordination import supervisor
+from raftkv.client import coordination, queues
+coordination.KEEPALIVES_PER_TTL = queues.KEEPALIVES_PER_TTL = 3000
 supervisor.KILL_AFTER_S = supervisor.FINISH_S = float(sys.argv.pop(1))
 cli.main()
 """
@@ -76,6 +76,10 @@ def counted(function, name):
 supervisor._Child.wait = counted(supervisor._Child.wait, "command")
 supervisor._Child.processes = counted(supervisor._Child.processes, "processes")
 supervisor._signal = counted(supervisor._signal, "sent")
+"""
+REPEATS_WITHIN = """
+from cluster.commands.coordination import drain
+drain.REPEAT_S = {}
 """
 
 
@@ -716,7 +720,7 @@ def test_a_draining_worker_records_its_result_and_claims_no_more(holder: Holder,
     [("1ms", [signal.SIGTERM]), ("1h", [signal.SIGTERM, signal.SIGTERM]), ("1h", [signal.SIGHUP])],
 )
 def test_an_overdue_drain_or_another_signal_interrupts_the_job(holder: Holder, duration, numbers) -> None:
-    setup = f"{COUNTS_POLLS}drain.REPEAT_S = 0.01"
+    setup = COUNTS_POLLS + REPEATS_WITHIN.format(0.01)
     holder.start(f"queue work --drain {duration}", "touch finish; exec sh child.sh", setup=setup)
     for number in numbers:
         holder.await_polls("command")
@@ -727,7 +731,7 @@ def test_an_overdue_drain_or_another_signal_interrupts_the_job(holder: Holder, d
 
 def test_a_repeated_sigterm_does_not_end_the_drain(holder: Holder) -> None:
     script = "echo $$ > child; until [ -e finish ]; do sleep 0.05; done"
-    holder.start("queue work --drain 1h", script, setup=f"{COUNTS_POLLS}drain.REPEAT_S = 3600")
+    holder.start("queue work --drain 1h", script, setup=COUNTS_POLLS + REPEATS_WITHIN.format(3600))
     for _ in range(2):
         holder.signal(signal.SIGTERM)
         holder.await_polls("command")
@@ -746,6 +750,7 @@ process_tree._read_proc = counted(process_tree._read_proc, "scans")"""
 
 
 FAILS_AT_FIRST = """
+from raftkv.client import queue_worker
 from raftkv.client.responses import deadline_exceeded
 queue_worker.PAUSE_S = (0.01, 0.01)
 async def failing(*arguments, step=queues.QueueRequests.{step}, errors=iter(range({times}))):
@@ -830,6 +835,7 @@ def test_a_drain_may_begin_during_a_claim_or_a_completion(holder: Holder, step, 
     setup = f"""
 import signal, threading, time
 from cluster.commands.coordination.drain import Drain
+from raftkv.client import queue_worker
 drains = []
 Drain.take = lambda self, queue, take=Drain.take: drains.append(self) or take(self, queue)
 async def signaled(*arguments, step=queue_worker.{step}):
