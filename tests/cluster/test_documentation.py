@@ -23,7 +23,6 @@ DOCS = Path(__file__).parents[2] / "docs"
 # Docker (test_container.py), and Helm a whole Kubernetes (scripts/campaigns/kubernetes.py).
 ELSEWHERE = {
     "reference/http-api.md",  # test_api_examples.py
-    "deploy/ceph.md",
     "deploy/docker.md",
     "guide/embed-in-python.md",
     "deploy/kubernetes-helm.md",
