@@ -1,6 +1,6 @@
 """Counts what a restored cluster will serve, which is less than the state that was read if locks were held.
 
-Its first leader revokes every lease that holds a lock or waits for one
+After a manual restore, its first leader revokes every lease that holds a lock or waits for one
 (`raftkv/raft/requests/first_commands.py`).
 """
 

@@ -34,7 +34,7 @@ from raftkv.kv.operations.forwarded import Forwarded
 from raftkv.kv.operations.get import Get, GetRange
 from raftkv.kv.operations.history import Adopt, BeginTerm, Compact, KeepHistory, MakeHistoryLast
 from raftkv.kv.operations.increment import ExpiringIncrement, Increment
-from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, RenewLeases
+from raftkv.kv.operations.leases import EndLease, GrantLease, GrantOwnedLease, RenewLeases, StopRenewals
 from raftkv.kv.operations.locks import AbandonLock, ClaimLock, OwnedClaim, ReleaseLock, RepeatableClaim
 from raftkv.kv.operations.operation import Condition, Idempotency
 from raftkv.kv.operations.outcomes import ExpireOutcomes
@@ -97,6 +97,7 @@ __all__ = [
     "SetRole",
     "SetTokenQuota",
     "Step",
+    "StopRenewals",
     "TokenCommand",
     "Touch",
     "Transaction",
@@ -119,6 +120,7 @@ Command = (
     | GrantLease
     | GrantOwnedLease
     | RenewLeases
+    | StopRenewals
     | EndLease
     | ClaimLock
     | RepeatableClaim

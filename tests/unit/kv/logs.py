@@ -110,6 +110,7 @@ TOPICS = {
         op.Transaction,
     ),
     "delayed_jobs": (AddJob, AddDelayedJob, ClaimJob, CompleteJob, op.EndLease, op.SetPrefixQuota),
+    "restored_locks": (*LEASES, *CLAIMS * 2, op.StopRenewals, AddJob, ClaimJob, CompleteJob),
     "objects": (*PUTS, op.DeleteRange, *UPLOADS, *get_args(values.ValueCommands)),
 }
 
