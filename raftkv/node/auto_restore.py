@@ -23,11 +23,12 @@ from typing import Final
 
 import msgspec
 
+from raftkv.backup.restore.moments import text_of
 from raftkv.encryption import DiskKeys
 from raftkv.model import Identity, Member, Membership
 from raftkv.node.data_directory import STAGING_DIRECTORY
 from raftkv.node.settings import AutoRestoreSettings, NodeSettings
-from raftkv.peers.forming import NO_BACKUP, Action, Forming
+from raftkv.peers.forming import NO_BACKUP, UNDECIDED, Action, Forming, HasBackup, NoBackup
 from raftkv.system.build import VersionReplaced, check_version
 from raftkv.system.clock import now_s
 
@@ -54,7 +55,7 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
 
 
 class Inspected(msgspec.Struct, frozen=True, tag=True):
-    source: str  # as in `forming.Ready`
+    finding: NoBackup | HasBackup
 
 
 class Staged(msgspec.Struct, frozen=True, tag=True):
@@ -115,7 +116,7 @@ class AutoRestore:
         elif isinstance(outcome, Blocked) and wanted is not None:
             self._failure = outcome.reason
         elif disks == forming.connected_disks:
-            self._act(forming.inspected(outcome.source if isinstance(outcome, Inspected) else None))
+            self._act(forming.inspected(outcome.finding if isinstance(outcome, Inspected) else UNDECIDED))
         # A slow attempt is followed by as long a pause, so that it can't keep the store busy.
         due_at = now_s() + max(RECHECK_S, now_s() - started_at)
         # This polls, because `Forming` is pure and has no event to wait for.
@@ -181,14 +182,18 @@ class AutoRestore:
         if isinstance(outcome, Blocked):
             log.error("auto_restore_blocked node=%s: %s", name, " ".join(outcome.reason.split()))
         elif isinstance(outcome, Staged):
+            record = outcome.founding.restored
             log.warning(
                 "auto_restored node=%s cluster=%s: all members were empty, so cluster %s was restored from "
-                "its backup, at revision %d of %s",
+                "its backup, at revision %d of %s%s",
                 name,
                 outcome.founding.cluster,
                 outcome.founding.predecessors[0].cluster,
                 outcome.revision,
                 outcome.time,
+                ""
+                if record is None
+                else f". The backup was complete up to {text_of(record.source_as_of_ms)}",
             )
-        elif outcome.source == NO_BACKUP:
+        elif outcome.finding == NO_BACKUP:
             log.info("auto_restore_skipped node=%s: the backup store has no backup", name)

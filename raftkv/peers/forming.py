@@ -44,7 +44,7 @@ over under the same instance. If it restarts after it, it has formed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -55,7 +55,24 @@ from raftkv.model import Identity, Member, Membership
 from raftkv.peers.admission import Hello
 from raftkv.raft import protocol
 
-NO_BACKUP: Final = ""  # see `Ready`
+
+class Undecided(msgspec.Struct, frozen=True, tag=True):
+    """A member can neither restore nor start empty, as long as its check of the store has not passed."""
+
+
+class NoBackup(msgspec.Struct, frozen=True, tag=True):
+    """A member would start empty, because it has found no backup or runs without `auto_restore`."""
+
+
+class HasBackup(msgspec.Struct, frozen=True, tag=True):
+    """A member would restore from the backup store with this ID."""
+
+    store: str
+
+
+Finding = Undecided | NoBackup | HasBackup
+UNDECIDED: Final = Undecided()
+NO_BACKUP: Final = NoBackup()
 
 
 class _Control(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
@@ -71,12 +88,24 @@ class Probe(_Control, frozen=True, tag="a"):
 class Ready(_Control, frozen=True, tag="r"):
     """The response to Probe from a member that is empty. It repeats the `round`.
 
-    `source` is the ID of the backup store from which the sender would restore, NO_BACKUP if it would start
-    empty, or None if it can do neither. Releases before 0.10.0 neither send nor read it.
+    `encoded_finding` is the ID of the store for HasBackup, "" for NoBackup, and None for Undecided. Releases
+    before 0.10.0 neither send nor read it.
     """
 
     round: str
-    source: str | None = NO_BACKUP
+    encoded_finding: str | None = ""
+
+    @classmethod
+    def of(cls, round: str, finding: Finding) -> Ready:
+        if isinstance(finding, HasBackup):
+            return cls(round, finding.store)
+        return cls(round, "" if finding == NO_BACKUP else None)
+
+    @property
+    def finding(self) -> Finding:
+        if self.encoded_finding is None:
+            return UNDECIDED
+        return HasBackup(self.encoded_finding) if self.encoded_finding else NO_BACKUP
 
 
 class Found(_Control, frozen=True, tag="f"):
@@ -150,12 +179,12 @@ class _ReceivedProbe(NamedTuple):
 class _Empty:
     """The node knows of no cluster, and so may help to bootstrap one."""
 
-    # On the coordinator: the round that was sent on each current connection, and each response's source.
+    # On the coordinator: the round that was sent on each current connection, and each response's finding.
     rounds: dict[str, str] = field(default_factory=dict)
-    ready: dict[str, str | None] = field(default_factory=dict)
+    ready: dict[str, Finding] = field(default_factory=dict)
     # On the others: the latest probe. It is kept, because the connection for the response may come later.
     probe: _ReceivedProbe | None = None
-    source: str | None = None  # With `auto_restore`: the latest inspection's result, as in `Ready`.
+    finding: Finding = UNDECIDED  # With `auto_restore`: the latest inspection's result.
     offered: Membership | None = None  # a restored cluster that this node joins once it has the state too
     staged: Membership | None = None  # the cluster whose state this node has restored
 
@@ -252,14 +281,23 @@ class Forming:
         if not isinstance(state, _Empty):
             return None
         proposed = self._proposed(state)
-        return proposed if proposed is not None and self._agreed_source(state) else state.offered
+        all_would_restore = proposed is not None and isinstance(self._agreed_finding(state), HasBackup)
+        return proposed if all_would_restore else state.offered
 
-    def inspected(self, source: str | None) -> tuple[Action, ...]:
-        """Handles the result of inspecting the backup store while `all_are_empty`. See `Ready`."""
+    @property
+    def restoring_peers(self) -> Collection[str]:
+        """The connected peers that have yet to restore the cluster that this node has formed."""
+        state = self._state
+        if not isinstance(state, _Durable) or not _needs_restore(state.founding, state.current):
+            return ()
+        return self._connected.keys() - self._formed_peers
+
+    def inspected(self, finding: Finding) -> tuple[Action, ...]:
+        """Handles the result of inspecting the backup store while `all_are_empty`."""
         state = self._state
         if not isinstance(state, _Empty):
             return ()
-        state.source = source
+        state.finding = finding
         return (*self._send_ready(state), *self._found_if_all_ready(state))
 
     def restored(self, founding: Membership) -> tuple[Action, ...]:
@@ -303,7 +341,7 @@ class Forming:
         if isinstance(self._state, _Empty):
             self._state.rounds.pop(name, None)
             self._state.ready.pop(name, None)
-            self._state.source = None  # The store may change before all members are present again.
+            self._state.finding = UNDECIDED  # The store may change before all members are present again.
 
     def membership_committed(self, membership: Membership) -> tuple[Action, ...]:
         """Handles a newly committed membership, whose new members may already be connected."""
@@ -354,26 +392,26 @@ class Forming:
         """Responds to the latest probe, but only to the instance of the coordinator that sent it."""
         if state.probe is None or not self._is_connected_to(self._coordinator, state.probe.instance):
             return ()
-        source = self._own_source(state)
-        if source != NO_BACKUP and not self._connected[self._coordinator].auto_restore:
+        finding = self._own_finding(state)
+        if finding != NO_BACKUP and not self._connected[self._coordinator].auto_restore:
             return ()  # An older release would take any Ready for consent to start empty.
-        return (SendControl(self._coordinator, Ready(state.probe.round, source)),)
+        return (SendControl(self._coordinator, Ready.of(state.probe.round, finding)),)
 
-    def _own_source(self, state: _Empty) -> str | None:
+    def _own_finding(self, state: _Empty) -> Finding:
         if state.offered is not None:
-            return None  # It is about to join that cluster, so it must not agree to another.
-        return state.source if self._auto_restore else NO_BACKUP
+            return UNDECIDED  # It is about to join that cluster, so it must not agree to another.
+        return state.finding if self._auto_restore else NO_BACKUP
 
-    def _agreed_source(self, state: _Empty) -> str | None:
-        own = self._own_source(state)
-        return own if all(source == own for source in state.ready.values()) else None
+    def _agreed_finding(self, state: _Empty) -> Finding:
+        own = self._own_finding(state)
+        return own if all(finding == own for finding in state.ready.values()) else UNDECIDED
 
     def _receive_ready(self, state: _Empty, sender: Hello, ready: Ready) -> tuple[Action, ...]:
         """Counts a Ready only if it responds to the probe on the current connection."""
         is_current = state.rounds.get(sender.name) == ready.round
         if not is_current or not self._is_connected_to(sender.name, sender.instance):
             return ()
-        state.ready[sender.name] = ready.source
+        state.ready[sender.name] = ready.finding
         return self._found_if_all_ready(state)
 
     def _found_if_all_ready(self, state: _Empty) -> tuple[Action, ...]:
@@ -385,7 +423,7 @@ class Forming:
         if staged is not None and staged.instances == proposed.instances and all_restore:
             return self._persist(staged)
         state.staged = None  # The next restore overwrites it.
-        if self._agreed_source(state) != NO_BACKUP:
+        if self._agreed_finding(state) != NO_BACKUP:
             return ()
         return self._persist(msgspec.structs.replace(proposed, cluster=self._generate()))
 
@@ -466,11 +504,12 @@ class Forming:
                 waits.append(f"{name}: {disagreement}")
             elif self._coordinates and name not in self._state.ready:
                 waits.append(f"{name}: has not connected back to this node yet")
-        if not waits and self._own_source(self._state) is None:
+        if not waits and self._own_finding(self._state) == UNDECIDED:
             return ("its check of the backup store",)
-        task = (
-            "restore the backup. Its log has the details" if self._state.source else "bootstrap the cluster"
-        )
+        if not waits and self._coordinates:
+            return ("its automatic restore to finish",)
+        has_backup = isinstance(self._state.finding, HasBackup)
+        task = "restore the backup. Its log has the details" if has_backup else "bootstrap the cluster"
         return tuple(waits) or (f"{self._coordinator}, the coordinator, to {task}",)
 
     def _option_advice(self, name: str) -> str:
@@ -480,17 +519,17 @@ class Forming:
 
     def _disagreement(self, state: _Empty, name: str) -> str:
         """Says how a connected, empty peer differs from this node about the backup, or returns ""."""
-        own, restores = self._own_source(state), self._connected[name].auto_restore
-        if own and not restores:
+        own, restores = self._own_finding(state), self._connected[name].auto_restore
+        if isinstance(own, HasBackup) and not restores:
             return (
                 "there is a backup to restore, but it runs without --auto-restore. Start every member with "
                 "that option, which needs release 0.10.0 or later"
             )
         if restores and not self._auto_restore and state.ready.get(name) != NO_BACKUP:
             return "it has --auto-restore. If there is a backup, start this node with that option too"
-        if own is None or state.ready.get(name, own) == own:
+        if own == UNDECIDED or state.ready.get(name, own) == own:
             return ""
-        if state.ready[name] is None:
+        if state.ready[name] == UNDECIDED:
             return "its check of the backup store has not passed yet. Its log has the details"
         return "it finds other backups than this node. Give both the same --snapshots, and mount that store"
 

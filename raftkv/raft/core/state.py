@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from raftkv.raft.core.election_timer import ElectionTimer, Timing
@@ -115,6 +115,15 @@ class Liveness:
         # The silent members and the duration of their silence, as the leader last announced them.
         self.announced_ms: tuple[tuple[str, int], ...] = ()
         self._quorum_lost = False  # Its loss was logged, and no leader has been known since.
+        self._restoring: list[str] = []  # the voters that the first election is waiting for
+        self._restoring_at = -math.inf  # when there last were any
+
+    def note_restoring(self, peers: Iterable[str]) -> None:
+        """Names the peers that are still restoring the backup. They can't vote yet, which is no fault."""
+        raft = self._raft
+        self._restoring = sorted(raft.members.voters.intersection(peers)) if raft.leader is None else []
+        if self._restoring:
+            self._restoring_at = raft.clock()
 
     def note_silent_peers(self) -> None:
         """On a leader, updates what its next messages tell the followers."""
@@ -160,7 +169,7 @@ class Liveness:
     def _since_contact_s(self, peer: str) -> float:
         """Returns how long the peer has not been heard. A pause of this process is not held against it."""
         raft = self._raft
-        listening_since = max(raft.timer.awake_since, self.last_leader_contact)
+        listening_since = max(raft.timer.awake_since, self.last_leader_contact, self._restoring_at)
         return raft.clock() - max(listening_since, raft.last_contact.get(peer, listening_since))
 
     def missing_quorum(self) -> str:
@@ -174,6 +183,8 @@ class Liveness:
     def why_no_leader(self) -> str:
         """Explains the missing leader to a client. The message announces an election only if one can succeed
         and is not overdue."""
+        if self._restoring:
+            return f"waiting for {', '.join(self._restoring)} to finish the automatic restore"
         if lost := self.missing_quorum():
             return lost
         raft = self._raft
@@ -185,7 +196,8 @@ class Liveness:
                 f"no leader is known here; an election needs {needed} of {len(voters)} voters, and this node "
                 f"has no connection to {', '.join(absent)}"
             )
-        if raft.expects_leader:
+        election_s = 2 * AWAITED_ELECTIONS * raft.timing.election_timeout_s_max
+        if raft.expects_leader or raft.clock() < self._restoring_at + election_s:
             return "no leader is known here; an election takes about a second"
         return "no leader is known here, and the election is overdue; check the members' network and disks"
 

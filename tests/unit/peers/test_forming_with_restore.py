@@ -1,15 +1,31 @@
 """With `auto_restore`, no member records a cluster without the backup's state, whatever crashes."""
 
+from types import SimpleNamespace
+
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from raftkv.model import Identity, Predecessor
+from raftkv.node import auto_restore
 from raftkv.peers.admission import AdmissionState
-from raftkv.peers.forming import NO_BACKUP, Forming, Found, Persist, Ready, SendControl
+from raftkv.peers.forming import (
+    NO_BACKUP,
+    UNDECIDED,
+    Forming,
+    Found,
+    HasBackup,
+    Persist,
+    Probe,
+    Ready,
+    SendControl,
+    decode_control,
+    encode_control,
+)
 from tests.support.seeds import seeds
 from tests.unit.peers.test_forming import Process, Simulation, members
 
-STORE, OFF = "store", "off"
+STORE, OFF = HasBackup("store"), "off"
 
 
 class RestoringProcess(Process):
@@ -64,8 +80,8 @@ class Restoring(Simulation):
             if isinstance(action, Persist) and STORE in self.finds.values():
                 assert action.membership == process.staged
             elif isinstance(action, SendControl) and isinstance(action.control, Ready):
-                # An older coordinator can't read the source.
-                assert action.control.source == NO_BACKUP or self.finds[action.peer] != OFF
+                # An older coordinator can't read the finding.
+                assert action.control.finding == NO_BACKUP or self.finds[action.peer] != OFF
         super().execute(process, actions)
 
     def form(self):
@@ -105,7 +121,7 @@ def test_a_second_loss_during_the_restore_starts_it_over():
     assert simulation.form().cluster != lost.cluster
 
 
-@pytest.mark.parametrize("other", [OFF, NO_BACKUP, None, "another store"])
+@pytest.mark.parametrize("other", [OFF, NO_BACKUP, UNDECIDED, HasBackup("another store")])
 @pytest.mark.parametrize("name", ["n1", "n3"])
 def test_one_member_that_disagrees_holds_up_all_until_it_is_corrected(name, other):
     simulation = Restoring(1, *(other if each == name else STORE for each in ("n1", "n2", "n3")))
@@ -142,3 +158,52 @@ def test_a_joining_member_says_that_it_prevents_the_restore(auto_restore):
         identity, members(3), founding=None, generate=str, joining=True, auto_restore=auto_restore
     )
     assert ("without --join" in forming.waiting_for(str)[0]) == auto_restore
+
+
+@pytest.mark.parametrize(("finding", "encoded"), [(STORE, "store"), (NO_BACKUP, ""), (UNDECIDED, None)])
+def test_a_finding_is_sent_as_in_earlier_releases(finding, encoded):
+    message = msgspec.msgpack.encode(["r", "round", encoded])
+    assert encode_control(Ready.of("round", finding)) == message
+    assert decode_control(message).finding == finding
+
+
+def hello(name, disk):
+    state = AdmissionState(Identity(name, disk * 32, ""), None, members(2), auto_restore=True)
+    return state.hello(target="n2", release="0")
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_an_inspection_counts_only_for_the_disks_that_it_began_with(monkeypatch, is_replaced):
+    """The replaced member may have formed a cluster and made a backup since the store was read."""
+    forming = Forming(
+        Identity("n2", "2" * 32, ""), members(2), founding=None, generate=str, auto_restore=True
+    )
+    forming.peer_connected(hello("n1", "a"))
+
+    async def inspect(*_):
+        coordinator = hello("n1", "b" if is_replaced else "a")
+        if is_replaced:
+            forming.peer_disconnected("n1")
+            forming.peer_connected(coordinator)
+        forming.receive(coordinator, Probe("round"))
+        return auto_restore.Inspected(NO_BACKUP)
+
+    monkeypatch.setattr(auto_restore.AutoRestore, "_run", inspect)
+    monkeypatch.setattr(auto_restore, "RECHECK_S", 0)
+    actions = []
+    await auto_restore.AutoRestore(
+        SimpleNamespace(name="n2", auto_restore=True), forming, actions.extend
+    ).step()
+    assert actions == ([] if is_replaced else [SendControl("n1", Ready.of("round", NO_BACKUP))])
+
+
+def test_members_wait_only_for_those_that_still_restore():
+    simulation = Restoring(1, STORE, STORE)
+    first = simulation.processes["n1"].forming
+    while first.wanted_restore is None:
+        simulation.step(faults=False)
+    assert first.waiting_for(str) == ("its automatic restore to finish",)
+    simulation.settle(lambda _: first.membership is not None)
+    assert set(first.restoring_peers) == {"n2"}
+    simulation.settle(lambda _: not first.restoring_peers)
+    assert simulation.disks["n2"].founding == first.membership
