@@ -129,10 +129,7 @@ class NodeSupervisor:
                 ending = cause_of(self._cluster.exit_code(dead[0]) or 0)
                 cause = f"{dead[0]} failed ({ending}). {end_of_log(self._cluster, dead[0])}"
             elif self._announcer.is_token_rejected:
-                cause = (
-                    "It rejects the administrator token. A restored cluster uses the tokens of the original "
-                    f"cluster: copy one to {self._cluster.token_path}, and start it without --restore-from."
-                )
+                cause = self._why_token_is_rejected()
             elif time.monotonic() > deadline and _is_restoring(notices):
                 deadline = time.monotonic() + READY_TIMEOUT_SECONDS
                 notices = BackupNotices(self._cluster.data_dir)
@@ -144,6 +141,14 @@ class NodeSupervisor:
                 continue
             self._cluster.stop_all()
             raise click.ClickException(f"the cluster did not start, and no node is left running. {cause}")
+
+    def _why_token_is_rejected(self) -> str:
+        token, up = _quoted(self._cluster.token_path), command_for("up", self._cluster.data_dir)
+        return (
+            "It rejects the administrator token. A restored cluster uses the tokens of the original "
+            f"cluster: copy one to {token}, and start it with `{up}`. If you have none, start it once with "
+            f"`{up} -- --auth off`, and put the token from `raftkv token create NAME --admin ''` there."
+        )
 
     def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:
         for node in self._nodes.values():
@@ -271,6 +276,7 @@ class Announcer:
         self.has_been_ready = False
         self._unready_since = time.monotonic()
         self._waits_for: dict[str, str] = {}  # The last reported reason why each node is not ready.
+        self._restoring: list[str] = []
         self._other_tokens = f"this cluster has other tokens: put yours into {cluster.token_path}"
         # This is set if every node rejects our token, so that waiting won't help.
         self.is_token_rejected = False
@@ -321,6 +327,7 @@ class Announcer:
 
     def _report_readiness(self) -> None:
         ready = rejecting = 0
+        is_restoring = not self.has_been_ready and self._report_restore()
         for name in filter(self._cluster.alive, self._cluster.names):
             reason = self._why_not_ready(name)
             if reason is None:
@@ -328,7 +335,8 @@ class Announcer:
                 self._waits_for.pop(name, None)
             else:
                 rejecting += reason == self._other_tokens
-                self._report_wait(name, reason)
+                if not is_restoring:
+                    self._report_wait(name, reason)
         self.is_token_rejected = rejecting == len(self._cluster.names)
         # The examples need the leader's pid, but the nodes may have elected it after the last poll.
         if ready == len(self._cluster.names) and self._leader is not None:
@@ -339,6 +347,17 @@ class Announcer:
             if not (self._brief and self.has_been_ready):
                 self.print_usage()
             self.has_been_ready = True
+
+    def _report_restore(self) -> bool:
+        """Names the members that are still restoring the backup. Returns whether there are any."""
+        if self._leader is not None or not _is_restoring(self._notices):
+            return False
+        names = [name for name in self._cluster.names if not self._notices.find("auto_restored", name)]
+        if names:
+            if names != self._restoring:
+                report(f"restoring the backup on {', '.join(names)}")
+            self._restoring, self._unready_since = names, time.monotonic()
+        return bool(names)
 
     def _report_wait(self, name: str, reason: str) -> None:
         if self._brief and time.monotonic() - self._unready_since < STUCK_SECONDS:

@@ -330,8 +330,14 @@ def _run_cluster(
     warn_if_auth_is_undecided(data_dir)
     warn_of_dropped_flags(data_dir, options.serve_flags.union(*store_options))
     notices = BackupNotices(data_dir)
+    token_path = settings.layout(data_dir).token_path
+    has_new_token = settings.auth and not token_path.exists()
 
     def on_ready() -> None:
+        if has_new_token and options.auto_restore:
+            warn(
+                f"keep a copy of {token_path} elsewhere: a restored cluster accepts only its original tokens."
+            )
         notices.show("auto_restored")
         notices.show("store_has_other_cluster")
         # A mistyped option must not replace settings that work, so they are saved only now.
