@@ -174,6 +174,9 @@ def membership_samples(status: NodeStatus) -> Samples:
         yield Sample("members", "Number of voters and learners.", float(count), {"role": role})
     help = "Number of additional voter failures that can be tolerated. Negative if quorum is lost."
     yield Sample("failures_tolerated", help, float(status.quorum.tolerance), labels={})
+    help = "Unix time of the automatic restore that created the cluster, or 0."
+    restored_at = 0.0 if status.restored is None else status.restored.time_ms / 1000
+    yield Sample("auto_restore_timestamp_seconds", help, restored_at, labels={})
     for role in ("leader", "follower", "candidate", "learner"):
         yield Sample(
             "role", "1 for the current role of this node.", float(status.role == role), {"role": role}

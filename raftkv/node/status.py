@@ -18,7 +18,15 @@ from raftkv.node.links import Links
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.engine import Engine
 from raftkv.raft.health.records import MemberRecord, quorum_of
-from raftkv.raft.status import JournalStatus, Leadership, NodeStatus, PeerStatus, Role, SnapshotStatus
+from raftkv.raft.status import (
+    AutoRestoreStatus,
+    JournalStatus,
+    Leadership,
+    NodeStatus,
+    PeerStatus,
+    Role,
+    SnapshotStatus,
+)
 from raftkv.system.clock import now_s
 
 
@@ -65,6 +73,11 @@ def node_status(
         disk_key=settings.disk_keys.newest_id,
         predecessors=leadership.predecessors,
         running_predecessor=links.succession.running_predecessor,
+        auto_restore=AutoRestoreStatus(
+            enabled=settings.auto_restore is not None,
+            join=settings.joining,
+            members=tuple(sorted(f"{member.name}={member.peer}" for member in settings.members)),
+        ),
     )
 
 
@@ -88,6 +101,7 @@ def with_engine(
         unfit=engine.health.defects,
         agreement=engine.agreement.status(),
         drill=drill,
+        restored=core.membership.restored,
     )
 
 

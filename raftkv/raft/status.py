@@ -17,6 +17,7 @@ from raftkv.backup.status import (
     MoveStatus,
     ScrubStatus,
 )
+from raftkv.model import AutomaticRestore
 from raftkv.raft.core.quorum import Quorum
 from raftkv.raft.health.assessment import Defect
 from raftkv.raft.health.records import MemberRecord
@@ -153,6 +154,18 @@ class AgreementStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class AutoRestoreStatus:
+    """Settings of this node that decide whether it can take part in an automatic restore."""
+
+    enabled: bool = False
+    """Whether `--auto-restore` is set."""
+    join: bool = False
+    """Whether `--join` is set, which prevents an automatic restore."""
+    members: tuple[str, ...] = ()
+    """The `--member` list, as `NAME=PEER`. An automatic restore needs it to match the membership."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """The status of one node."""
 
@@ -217,6 +230,9 @@ class NodeStatus:
     """IDs of the clusters from which this cluster was recovered or restored, most recent first."""
     running_predecessor: str = ""
     """Member of a predecessor cluster that recently tried to connect to this node, or empty."""
+    restored: AutomaticRestore | None = None
+    """None unless `--auto-restore` has created the cluster, with release 0.11.0 or later on every member."""
+    auto_restore: AutoRestoreStatus = AutoRestoreStatus()
 
 
 @dataclass(frozen=True, slots=True)

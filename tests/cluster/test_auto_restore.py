@@ -5,6 +5,7 @@ import secrets
 import shutil
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -147,14 +148,16 @@ def test_nodes_that_are_killed_during_the_restore_continue(cluster):
     assert "raftkv member replace n1" in cluster.log_path("n1").read_text()
 
 
+def run_in(directory, *arguments):
+    command = [sys.executable, "-m", "raftkv", *arguments]
+    result = subprocess.run(command, cwd=directory, capture_output=True, text=True)
+    return result.stdout + result.stderr
+
+
 def test_up_restores_only_on_request_and_doctor_names_the_ignored_backup(tmp_path):
     port = find_base_port(1)
     endpoint, up = f"--endpoints=http://127.0.0.1:{port}", ("up", "-d", "--nodes=1", f"--base-port={port}")
-
-    def raftkv(*arguments):
-        command = [sys.executable, "-m", "raftkv", *arguments]
-        result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-        return result.stdout + result.stderr
+    raftkv = partial(run_in, tmp_path)
 
     def restart_empty(*flags):
         raftkv("down")
@@ -169,6 +172,44 @@ def test_up_restores_only_on_request_and_doctor_names_the_ignored_backup(tmp_pat
         assert "warn  other backups" in raftkv("doctor", endpoint)
         assert "at revision 2 " in restart_empty("--auto-restore")
         assert raftkv("kv", "get", "hello", endpoint) == "world"
+
+        raftkv("down")
+        raftkv(*up, "--auto-restore")
+        assert "at revision 2 " in raftkv("status", endpoint)
+        assert "ok    restored" in raftkv("doctor", endpoint)
+        added = raftkv(
+            "member",
+            "add",
+            "n2",
+            f"--peer=127.0.0.1:{port + 5}",
+            f"--client-url=http://127.0.0.1:{port + 6}",
+            endpoint,
+        )
+        assert "--auto-restore works only if" in added
+        assert "in --member on n1" in raftkv("doctor", endpoint)
+    finally:
+        raftkv("down")
+
+
+def test_up_warns_that_a_restore_needs_the_token_and_says_how_to_replace_it(tmp_path):
+    port, token = find_base_port(1), tmp_path / "raftkv-data/admin-token"
+    client = (f"--endpoints=http://127.0.0.1:{port}", f"--token-file={token}")
+    up = ("up", "-d", "--nodes=1", f"--base-port={port}", "--snapshots=store", "--auto-restore", "--auth")
+    raftkv = partial(run_in, tmp_path)
+    try:
+        assert f"keep a copy of {token}" in raftkv(*up)
+        raftkv("kv", "put", "hello", "world", *client)
+        raftkv("down")
+        shutil.rmtree(token.parent)
+        failure = raftkv(*up)
+        assert "up -- --auth off`" in failure
+        assert "--restore-from" not in failure
+        raftkv("up", "-d", "--", "--auth", "off")
+        raftkv("token", "create", "new", "--admin", "", "--out=new-token", *client)
+        raftkv("down")
+        (tmp_path / "new-token").replace(token)
+        assert "ready: 1 of 1" in raftkv("up", "-d")
+        assert raftkv("kv", "get", "hello", *client) == "world"
     finally:
         raftkv("down")
 

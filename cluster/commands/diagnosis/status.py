@@ -17,6 +17,7 @@ import click
 from cluster.commands.connection import connection_options
 from cluster.commands.diagnosis.health import exit_if_denied, report_health, survey_cluster
 from cluster.commands.output import output_option, print_json, print_table, size
+from cluster.diagnosis.cluster_checks import describe_restore
 from cluster.diagnosis.health import assess_health, records_of
 from cluster.diagnosis.survey import Node, in_same_cluster
 from raftkv.model import LEADER_PRIORITY
@@ -70,6 +71,8 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     nodes = in_same_cluster(nodes)
     for line in _placement(nodes):
         click.echo(line, err=True)
+    if restore := describe_restore(nodes):
+        click.echo(f"restored: {restore}", err=True)
     if builds := _builds(nodes):
         click.echo(f"build: {builds}", err=True)
     if round_trips := _round_trips(nodes):

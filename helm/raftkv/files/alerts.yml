@@ -256,6 +256,18 @@ groups:
           description: If all disks failed now, the last {{ $value | humanizeDuration }} of writes would be lost.
           runbook: docs/operations.md#alert-raftkvbackupold
 
+      - alert: RaftkvRestoredAutomatically
+        expr: >-
+          time() - max by (namespace, job) (raftkv_auto_restore_timestamp_seconds > 0) < 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} was restored from its backup"
+          description: >-
+            All members had lost their data, and restored it {{ $value | humanizeDuration }} ago. Writes that had not
+            been backed up are lost.
+          runbook: docs/operations.md#alert-raftkvrestoredautomatically
+
       - alert: RaftkvDrillFailing
         expr: >-
           raftkv_alarm{alarm="drill_failing"} == 1

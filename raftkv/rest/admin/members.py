@@ -89,9 +89,13 @@ async def replace_member(request: Request) -> Response:
 async def _change(request: Request, change: Change) -> Response:
     dry_run: bool = request.query.get("dry_run", False)
     result = await request.service.change_membership(change, dry_run=dry_run, deadline=request.deadline)
-    return json_response(
-        200, schemas.MembershipChange(dry_run=dry_run, before=result.before, after=result.after)
+    body = schemas.MembershipChange(
+        dry_run=dry_run,
+        before=result.before,
+        after=result.after,
+        auto_restore=request.service.consensus.status().auto_restore.enabled,
     )
+    return json_response(200, body)
 
 
 def _parsed(field: str, parse: Callable[[str], str], text: str, allowed: str) -> str:

@@ -298,6 +298,11 @@ CASES = [
         minutes=60,
     ),
     Case(
+        "RaftkvRestoredAutomatically",
+        bad=per_node("raftkv_auto_restore_timestamp_seconds", "0x3 90x400", steady(0)),
+        good=per_node("raftkv_auto_restore_timestamp_seconds", steady(0)),
+    ),
+    Case(
         "RaftkvDrillFailing",
         bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="drill_failing"),
         good=per_node("raftkv_alarm", steady(0), steady(0), alarm="drill_failing"),

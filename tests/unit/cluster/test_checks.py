@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import resource
 from collections.abc import Mapping
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 
 from cluster.diagnosis.check import Check
 from cluster.diagnosis.cluster_checks import (
+    auto_restore_checks,
     backup_check,
     capacity_check,
     clocks_check,
@@ -217,3 +219,39 @@ def test_low_open_file_limit_is_reported() -> None:
     assert files_check(1024).state == "warn"
     assert files_check(65_536).state == "ok"
     assert files_check(resource.RLIM_INFINITY).state == "ok"
+
+
+MEMBERS = ["n1=h1:8401", "n2=h2:8401", "n3=h3:8401"]
+RESTORES = {"enabled": True, "join": False, "members": MEMBERS}
+
+
+@pytest.mark.parametrize(
+    ("third", "state", "detail"),
+    [
+        (RESTORES, "ok", "enabled on n1, n2, n3"),
+        (None, "ok", "enabled on n1, n2"),  # Its release does not report the settings.
+        (RESTORES | {"enabled": False}, "warn", "set --auto-restore on n3."),
+        (RESTORES | {"join": True}, "warn", "remove --join on n3."),
+        (RESTORES | {"members": MEMBERS[1:]}, "warn", "n3=h3:8401 in --member on n3."),
+        (RESTORES | {"members": [*MEMBERS, "n4=h4:8401"]}, "warn", "in --member on n3."),
+        (RESTORES | {"members": [*MEMBERS[:2], "n3=old:8401"]}, "warn", "in --member on n3."),
+    ],
+)
+def test_settings_that_would_block_an_automatic_restore_are_named(third, state: str, detail: str) -> None:
+    last = node(3) if third is None else node(3, auto_restore=third)
+    (check,) = auto_restore_checks(
+        [node(1, leads=True, auto_restore=RESTORES), node(2, auto_restore=RESTORES), last]
+    )
+    assert (check.state, detail in check.detail) == (state, True), check
+
+
+def test_stale_settings_do_not_matter_without_automatic_restore() -> None:
+    stale = {"enabled": False, "join": True, "members": []}
+    assert not list(auto_restore_checks([node(1, leads=True, auto_restore=stale, restored=None)]))
+
+
+def test_an_automatic_restore_is_reported_as_healthy_with_the_age_of_its_backup() -> None:
+    restored = {"time_ms": 9000, "revision": 57, "last_write_ms": 1000, "source_as_of_ms": 8000}
+    (check,) = auto_restore_checks([node(1, leads=True, restored=restored)])
+    assert check.state == "ok"
+    assert re.findall(r"revision 57|:0\d\.", check.detail) == [":09.", "revision 57", ":01.", ":08."]

@@ -229,6 +229,26 @@ def test_no_member_is_removed_if_its_replacement_cannot_be_added(
     assert {request.method for request in fake.requests} <= {"GET"}
 
 
+@pytest.mark.parametrize(
+    "words",
+    [("add", "n4", "--peer=h4:1", "--client-url=http://h4:2"), ("remove", "n3")],
+    ids=["add", "remove"],
+)
+@pytest.mark.parametrize(
+    ("fields", "warns"),
+    [
+        ({"auto_restore": True}, True),
+        ({"auto_restore": True, "dry_run": True}, False),
+        ({"auto_restore": False}, False),
+        ({}, False),
+    ],
+)
+def test_a_membership_change_warns_of_what_automatic_restore_needs(words, fields, warns: bool) -> None:
+    with node(Reply(200, json.dumps({"dry_run": False, **fields}).encode())) as fake:
+        result = run_against(fake, "member", *words, "-o", "json")
+    assert (result.exit_code, "--auto-restore" in result.stderr) == (0, warns), result.stderr
+
+
 def test_a_member_is_not_replaced_through_itself_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     def members(client):
         return {"members": [{"name": "n2", "peer": "10.0.0.2:8401", "client_url": client.endpoints[0]}]}
