@@ -55,7 +55,7 @@ def main() -> int:
     if os.environ.get("PYTHONHASHSEED") != "0":  # sets of names iterate in the order of their hashes
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, *sys.argv])
-    _prepare(options.program, options.level)
+    prepare(options.program, options.level)
     if options.list_mutants:
         for mutant in _mutants(_program_kind(options)):
             print(f"{mutant.name:28} {mutant.description}")
@@ -65,7 +65,7 @@ def main() -> int:
     return _simulate(options)
 
 
-def _prepare(program: bool, level: int | None) -> None:
+def prepare(program: bool, level: int | None) -> None:
     """Runs in each process before it imports raftkv."""
     gc.set_threshold(200_000)  # Imports and runs create many objects that stay.
     logging.disable(logging.CRITICAL)  # nodes log every fault; the transcript has them all in order
@@ -249,7 +249,7 @@ def _results(
     batch = SEEDS_PER_PROCESS * options.jobs
     for start in range(0, len(jobs), batch):
         # Unlike multiprocessing.Pool, this pool raises an error if one of its processes dies.
-        with ProcessPoolExecutor(options.jobs, context, _prepare, (options.program, options.level)) as pool:
+        with ProcessPoolExecutor(options.jobs, context, prepare, (options.program, options.level)) as pool:
             yield from pool.map(run, jobs[start : start + batch])
 
 

@@ -15,11 +15,10 @@ from collections.abc import Callable
 import pytest
 
 from raftkv.server import main  # noqa: F401  # It imports every module that has a threshold.
-from tests.sim.mutants import planted
+from tests.sim.launcher import SCRIPT, simulate, simulate_in_new_interpreter
 from tests.sim.program import thresholds
 from tests.sim.program.mutants import MUTANTS, plot, scenario
 from tests.sim.program.shape import SCENARIOS, Shape
-from tests.sim.test_simulation import SCRIPT, simulate
 
 # mutant -> the violations that it may cause. Any other violation is a real bug.
 EXPECTED_VIOLATIONS = {
@@ -146,7 +145,8 @@ def test_removing_a_lost_voter_ends_the_retention_alarm() -> None:
 
 def test_same_seed_gives_the_same_run() -> None:
     seed = first_seed(lambda shape: shape.busy and shape.scenario == "faults")
-    first, second = (simulate("--program", "--seed", str(seed), "--hashes").stdout for _ in range(2))
+    arguments = ("--program", "--seed", str(seed), "--hashes")
+    first, second = simulate(*arguments).stdout, simulate_in_new_interpreter(*arguments).stdout
 
     assert first.startswith(f"seed {seed} trace ")
     assert first.splitlines()[0] == second.splitlines()[0]
@@ -158,10 +158,8 @@ def test_every_threshold_exists() -> None:
     ] == []
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_every_bug_can_be_planted(mutant) -> None:
-    with planted(mutant):
-        assert any(map(mutant.can_show, range(500)))
+def test_every_planted_bug_has_a_seed_that_can_show_it() -> None:
+    assert [mutant.name for mutant in MUTANTS if not any(map(mutant.can_show, range(500)))] == []
 
 
 def test_a_queue_loses_and_repeats_no_job_through_faults() -> None:

@@ -1,27 +1,16 @@
 """The simulation finds no violation in raftkv, finds some in unmodified PySyncObj, and detects every mutant.
 
-Each test runs `simulate.py` in a subprocess, because replaying a seed requires PYTHONHASHSEED to be
-set before Python starts. `scripts/soak` runs more seeds.
+`scripts/soak` runs more seeds.
 """
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
+from tests.sim.launcher import simulate, simulate_in_new_interpreter
 from tests.sim.mutants import MUTANTS
-
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts/campaigns/simulate.py"
-
-
-def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, str(SCRIPT), *arguments], capture_output=True, text=True, check=False
-    )
 
 
 @pytest.mark.parametrize(("nodes", "seeds"), [(3, 30), (5, 12), (1, 5)])
@@ -107,7 +96,8 @@ def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
 
 
 def test_same_seed_gives_the_same_run() -> None:
-    first, second = (simulate("--seeds", "6", "--start", "20", "--hashes").stdout for _ in range(2))
+    arguments = ("--seeds", "6", "--start", "20", "--hashes")
+    first, second = simulate(*arguments).stdout, simulate_in_new_interpreter(*arguments).stdout
 
     hashes = [line for line in first.splitlines() if line.startswith("seed ")]
     assert len(hashes) == 6

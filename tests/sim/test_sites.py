@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.test_simulation import simulate
+from tests.sim.launcher import simulate
 
 
 @pytest.mark.slow

@@ -6,10 +6,10 @@ import re
 
 import pytest
 
+from tests.sim.launcher import simulate
 from tests.sim.mutants import planted
 from tests.sim.program.slow_mutants import MUTANTS, Mutant
 from tests.sim.program.slow_operator import EPISODES
-from tests.sim.test_simulation import simulate
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)

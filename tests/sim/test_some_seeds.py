@@ -6,7 +6,7 @@ that its annotation excludes.
 
 import pytest
 
-from tests.sim.test_simulation import simulate
+from tests.sim.launcher import simulate
 from tests.support.seeds import sample
 
 SEEDS = {

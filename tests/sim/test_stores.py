@@ -7,11 +7,11 @@ import re
 
 import pytest
 
+from tests.sim.launcher import simulate
 from tests.sim.mutants import planted
 from tests.sim.program.store_mutants import MUTANTS
 from tests.sim.program.store_operator import BACKUP_EPISODES, DAMAGE_EPISODES, EPISODES
 from tests.sim.program.store_world import Story
-from tests.sim.test_simulation import simulate
 
 # mutant -> how the violation begins. Any other violation is a real bug.
 EXPECTED_VIOLATIONS = {
