@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.node.links import HOLD_S, CommitDelay
+from raftkv.node.links import HOLD_S, CommitHold
 from raftkv.raft.messages import AppendEntries, Commit, Entry, Message, ReadIndexReply
 
 APPEND = AppendEntries(1, 1, 1, 1, 1, (Entry(1, b"\0"),))
@@ -18,7 +18,7 @@ class Link:
         self.now = 0.0
         self.sent: list[Message] = []
         self.timers: list[Callable[[], None]] = []
-        self.delay = CommitDelay(
+        self.commits = CommitHold(
             lambda _, message: self.sent.append(message),
             lambda: self.now,
             lambda _, call: self.timers.append(call),
@@ -28,7 +28,7 @@ class Link:
         """Sends the messages and returns those that are transmitted immediately."""
         self.sent.clear()
         for message in messages:
-            self.delay.send("n2", message)
+            self.commits.send("n2", message)
         return list(self.sent)
 
     def wait(self, seconds: float) -> list[Message]:
@@ -73,5 +73,5 @@ def test_a_read_index_is_preceded_by_the_commit_that_it_needs(busy_link: Link) -
 
 
 def test_a_follower_that_forwards_writes_gets_each_commit_immediately(busy_link: Link) -> None:
-    busy_link.delay.forwarded("n2")
+    busy_link.commits.forwarded("n2")
     assert busy_link.send(COMMIT, APPEND, COMMIT) == [COMMIT, APPEND, COMMIT]
