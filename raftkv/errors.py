@@ -27,6 +27,16 @@ import re
 from typing import ClassVar, Literal, Self
 
 Outcome = Literal["not_applied", "unknown"]
+# A cause tells apart errors that were released with the same code. `wire/problems.py` describes each.
+Cause = Literal[
+    "blocked_by_key",
+    "idempotency_full",
+    "no_quorum",
+    "response_too_large",
+    "too_many_keys",
+    "upgrade_required",
+    "value_unreadable",
+]
 
 # What to do about a member whose data can't be used. Emptying its directory is not enough, because the other
 # members would reject it.
@@ -44,13 +54,18 @@ class RaftkvError(Exception):
     """
 
     code: ClassVar[str] = "internal"
-    cause: str | None = None  # It tells apart errors that were released with the same code.
+    cause: Cause | None = None
     outcome: ClassVar[Outcome] = "not_applied"
     retryable: ClassVar[bool] = False
     settled = False
 
     def __reduce__(self) -> tuple[object, ...]:
         return reduce_error(self)
+
+    def with_cause(self, cause: Cause | None) -> Self:
+        if cause is not None:
+            self.cause = cause
+        return self
 
     def bare(self) -> Self:
         """Drops the traceback and chained exceptions. Call this before storing the error, or a reference
@@ -139,7 +154,7 @@ class LockHeld(RaftkvError):
 
     code = "lock_held"
 
-    def __init__(self, message: str, *, token: int, holder: str, cause: str | None = None) -> None:
+    def __init__(self, message: str, *, token: int, holder: str, cause: Cause | None = None) -> None:
         super().__init__(message)
         self.cause = cause
         self.token = token
@@ -358,7 +373,7 @@ class StoreUnavailable(Unavailable):
 
     code = "store_unavailable"
 
-    def __init__(self, message: str, *, reason: str, cause: str | None = None) -> None:
+    def __init__(self, message: str, *, reason: str, cause: Cause | None = None) -> None:
         super().__init__(message)
         self.cause = cause
         self.reason = reason

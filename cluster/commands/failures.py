@@ -36,7 +36,6 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
-from raftkv.client.releases import reports_lost_quorum
 from raftkv.client.responses import NO_RESPONSE, causes_of
 
 _EXIT_CODES: dict[type[ClientError], int] = {
@@ -72,11 +71,10 @@ _ADVICE_BY_LIBRARY_ERROR = (
         "port",
     ),
 )
-_NO_QUORUM = "no_quorum"
 # A cause is an error's code, or the `cause` that narrows it down. The first match wins.
 _ADVICE_BY_CAUSE = {
     NO_RESPONSE: "increase --timeout to wait longer; the operation may still be running",
-    _NO_QUORUM: (
+    "no_quorum": (
         "start or reconnect the unreachable members; if their disks are lost, see raftkv cluster recover "
         "--help"
     ),
@@ -174,8 +172,6 @@ def fail(error: ClientError) -> NoReturn:
 
 def advise(reason: str, causes: Collection[str] = ()) -> None:
     """Prints advice on stderr, if there is any for the failures that `reason` describes."""
-    if reports_lost_quorum(reason):
-        causes = (*causes, _NO_QUORUM)
     matches = [advice for error, advice in _ADVICE_BY_LIBRARY_ERROR if error in reason]
     matches += [advice for cause, advice in _ADVICE_BY_CAUSE.items() if cause in causes]
     if matches:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from raftkv.errors import Cause
+
 
 class _Feature(NamedTuple):
     name: str
@@ -59,16 +61,19 @@ _FEATURES: Final = (
     _Feature("replacing a voter by a learner", "0.6.0", _route("/v1/cluster/members/[^/]+/replace")),
 )
 
+# These nodes send no `cause`, so it is recognized by the start of "CODE: DETAIL".
+_OLDER_CAUSES: Final[dict[Cause, str]] = {
+    "response_too_large": ".*read less in one transaction$",  # before 0.8.0
+    "blocked_by_key": "lock_held: the lock is blocked by ",  # before 0.10.0
+    "no_quorum": "(no_leader|not_ready|commit_timeout): .*NO QUORUM",  # before 0.11.0
+    "upgrade_required": "not_ready: .*upgrade all members first$",  # before 0.11.0
+}
 
-def awaits_upgrade(detail: str) -> bool:
-    """Whether a node has rejected a feature that it knows, because another member is too old."""
-    return detail.endswith("upgrade all members first")
 
-
-def reports_lost_quorum(detail: str) -> bool:
-    """Whether a node has found a majority of the voters silent. Every release sends the same code for that as
-    for an election, so this marker is part of the protocol."""
-    return "NO QUORUM" in detail
+def older_cause(code: str, detail: str) -> Cause | None:
+    """Returns the cause that a current node would have sent with an older node's error."""
+    text = f"{code}: {detail}"
+    return next((cause for cause, pattern in _OLDER_CAUSES.items() if re.match(pattern, text)), None)
 
 
 def lacks_queues(detail: str) -> bool:

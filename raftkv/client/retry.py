@@ -35,6 +35,7 @@ from raftkv.client.responses import (
     Unavailable,
     deadline_exceeded,
     error_of,
+    has_cause,
     is_proxy_outage,
     not_a_raftkv,
     problem_of,
@@ -167,6 +168,11 @@ class Attempts:
         return self._last is not None and self._last.status == HTTPStatus.UNAUTHORIZED
 
     @property
+    def awaits_upgrade(self) -> bool:
+        """Whether the latest attempt was rejected because another member is too old for it."""
+        return self._last is not None and has_cause(self._last, "upgrade_required")
+
+    @property
     def last_outcome(self) -> Outcome | None:
         """The outcome of the last attempt that failed without a final rejection, or None if there is none."""
         return self._last.outcome if self._last is not None else None
@@ -221,7 +227,9 @@ def _is_limit(problem: Problem) -> bool:
 
 
 def _with_last_response(problem: Problem, response: Problem) -> Problem:
-    return replace(problem, detail=f"{problem.detail} (last response: {response.detail or response.code})")
+    detail = f"{problem.detail} (last response: {response.detail or response.code})"
+    cause = {"cause": "no_quorum"} if has_cause(response, "no_quorum") else {}
+    return replace(problem, detail=detail, fields={**problem.fields, **cause})
 
 
 def _redirected(response: Response) -> ClientError:

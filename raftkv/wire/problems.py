@@ -234,8 +234,9 @@ class Problem(msgspec.Struct, omit_defaults=True):
     token of the lock's holder, or 0 if it is free, and `holder` is the holder's value. `quota` names the
     quota that the request would have exceeded. `cause` refines `code`: it is `blocked_by_key` if an unrelated
     key blocks a lock, `too_many_keys` if a lock has too many keys to find its holder, `response_too_large` if
-    a transaction would return too much data, `value_unreadable` if the backup store serves other values, and
-    `idempotency_full` if there is no space for another idempotency key.
+    a transaction would return too much data, `value_unreadable` if the backup store serves other values,
+    `idempotency_full` if there is no space for another idempotency key, `no_quorum` if too many voters are
+    silent to elect a leader, and `upgrade_required` if a member is too old for the request.
     """
 
     type: str

@@ -20,6 +20,7 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import NotFound, SyncClient
 from tests.cluster.commands import run_text
+from tests.releases.workload.rest import fetch
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 
@@ -201,6 +202,9 @@ def test_all_commands_report_quorum_loss_consistently(nodes: LocalCluster) -> No
             result = raftkv(nodes, *command, through=leader)
             assert result.returncode == code, (command, result)
             assert re.search(pattern, result.stdout + result.stderr), (command, result)
+        for request in ("GET /v1/kv/seen", "DELETE /v1/kv/seen", "GET /readyz"):
+            _, text = fetch(nodes.api_port(leader), request, None, {})
+            assert json.loads(text)["cause"] == "no_quorum", request
         assert "quorum_lost" in nodes.log_path(leader).read_text()
         with SyncClient(nodes.api_url(leader)) as client:  # It has seen no leader since it stepped down.
             assert client.get("nothing", None, stale=True, max_staleness_ms=600_000) is None

@@ -107,7 +107,9 @@ async def test_a_lifetime_is_never_ignored(node: Node, http: Http) -> None:
         ("/v1/txn?lock=l&token=1", b'{"failure": [{"incr": {"key": "k", "ttl": 5}}]}'),
         ("/v1/batch", b'{"key": "k", "value": "", "idempotency_ttl": 500}'),
     ):
-        assert b"needs raftkv 0.6.0" in (await http("POST", target, body, {"Idempotency-Key": "k"})).body
+        reply = await http("POST", target, body, {"Idempotency-Key": "k"})
+        assert b"needs raftkv 0.6.0" in reply.body
+        assert b'"cause":"upgrade_required"' in reply.body
     assert not node.consensus.proposed
 
 

@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from raftkv.errors import NoLeader
 from raftkv.raft.core.election_timer import ElectionTimer, Timing
 from raftkv.raft.core.pysyncobj_adapter import Log, PySyncObjAdapter, Role, SendAppend
 from raftkv.raft.core.quorum import MembershipTracker, majority, missing_quorum
@@ -179,6 +180,9 @@ class Liveness:
             if self._raft.leader is not None
             else missing_quorum(self._raft.members.voters, self.silent_s())
         )
+
+    def no_leader_error(self) -> NoLeader:
+        return NoLeader(self.why_no_leader()).with_cause("no_quorum" if self.missing_quorum() else None)
 
     def why_no_leader(self) -> str:
         """Explains the missing leader to a client. The message announces an election only if one can succeed

@@ -128,7 +128,7 @@ class Forwarder:
         """Queues a write of the token `owner`. `done` gets its result once this node has applied it, or an
         error. It waits through an election. Raises NoLeader if there has been no leader for longer."""
         if not self._core.expects_leader:
-            raise NoLeader(self._core.liveness.why_no_leader())
+            raise self._core.liveness.no_leader_error()
         self.writes += 1
         self._queue.append(_Write(self.writes, command, owner, done, self._clock() + timeout_s))
 
@@ -249,7 +249,7 @@ class Forwarder:
             return
         self._expire_at = now + EXPIRE_S
         while self._queue and not self._core.expects_leader:
-            self._queue.popleft().done(NoLeader(self._core.liveness.why_no_leader()))
+            self._queue.popleft().done(self._core.liveness.no_leader_error())
         unsent = [write for write in self._queue if write.deadline <= now]
         if unsent:
             self._queue = deque(write for write in self._queue if write.deadline > now)

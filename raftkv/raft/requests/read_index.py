@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftkv.errors import NoLeader, NotReady, RaftkvError
+from raftkv.errors import NotReady, RaftkvError
 from raftkv.raft.core.core import Core
 from raftkv.raft.messages import AT_ONCE, NO_READ_INDEX, ReadIndexReply, ReadIndexRequest
 from raftkv.raft.requests.proposals import EXPIRE_S
@@ -97,7 +97,7 @@ class ReadIndex:
         The read waits through an election. Raises NoLeader if there has been no leader for longer.
         """
         if not self._core.expects_leader:
-            raise NoLeader(self._core.liveness.why_no_leader())
+            raise self._core.liveness.no_leader_error()
         self._read_count += 1
         self._new.append(_Read(self._clock() + timeout_s, timeout_s, done))
 
@@ -119,7 +119,7 @@ class ReadIndex:
         core = self._core
         if not core.expects_leader:
             reads, self._new = self._new, []
-            self._finish(reads, NoLeader(core.liveness.why_no_leader()))
+            self._finish(reads, core.liveness.no_leader_error())
         rounds = (*self._unconfirmed, *self._confirmed)
         self._expire(self._new, now)
         for each in rounds:
@@ -138,7 +138,7 @@ class ReadIndex:
 
     def _timed_out(self, timeout_s: float) -> RaftkvError:
         if self._core.leader is None:
-            return NoLeader(self._core.liveness.why_no_leader())
+            return self._core.liveness.no_leader_error()
         return NotReady(
             f"the read could not be confirmed by a majority within {round(timeout_s, 2):g} s; "
             "consistency=stale reads from this node alone"

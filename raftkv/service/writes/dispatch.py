@@ -336,7 +336,8 @@ class Writes:
         leader, url = leadership.leader, leadership.leader_url
         if leader is None or url is None or leader == self._name:
             reason = self._consensus.status().ready_reason or "no leader is known to this node"
-            return NoLeader(f"{reason}. The request was not applied; try again shortly")
+            error = NoLeader(f"{reason}. The request was not applied; try again shortly")
+            return error.with_cause("no_quorum" if self._consensus.has_lost_quorum else None)
         return NotLeader(f"{leader} is the leader; send writes to {url}", leader=leader, leader_url=url)
 
 

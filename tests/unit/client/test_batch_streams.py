@@ -137,6 +137,15 @@ async def test_all_lines_together_wait_for_an_upgrade_as_long_as_one_write() -> 
 
 
 @in_virtual_time
+async def test_an_upgrade_is_recognized_by_its_cause() -> None:
+    line = json.dumps(json.loads(LATER) | {"code": "not_ready", "cause": "upgrade_required"}).encode() + b"\n"
+    cluster = Cluster((0.1, line), (0.1, line), (5, *(0.1, line) * 3), timeout_s=5)
+    await cluster.run("aaa")
+    assert [type(result.error) for result in cluster.results] == [Unavailable] * 3
+    assert len(cluster.opened) == 3
+
+
+@in_virtual_time
 async def test_a_line_succeeds_if_the_upgrade_ends_in_time() -> None:
     cluster = Cluster((1, needs_upgrade()), (1, DONE), timeout_s=5)
     await cluster.run("a")

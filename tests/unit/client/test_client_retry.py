@@ -131,6 +131,14 @@ def test_a_write_that_is_in_doubt_says_if_the_cluster_has_no_leader() -> None:
     assert str(error) == "connection_lost: reset (last response: NO QUORUM)"
 
 
+@pytest.mark.parametrize("cause", ["no_quorum", None])
+def test_a_write_that_is_in_doubt_keeps_the_cause_of_a_lost_quorum(cause: str | None) -> None:
+    in_doubt = attempts()
+    in_doubt.lost("reset")
+    in_doubt.refused(Problem(503, "no_leader", "", "not_applied", True, fields={"cause": cause}), {})
+    assert in_doubt.out_of_time().problem.fields.get("cause") == cause
+
+
 def test_missing_key_is_not_retried() -> None:
     step = attempts(write=False, keyed=False).responded(rejection(404, "key_not_found"))
     assert isinstance(step, Fail)

@@ -1,6 +1,7 @@
 """What a command says while its client retries, and after a request fails."""
 
 import logging
+from dataclasses import replace
 
 import pytest
 
@@ -40,6 +41,11 @@ def test_advice_follows_the_error_code_and_not_a_key_in_the_message(code, advice
         (
             ClientError(transient("no_leader", missing_quorum(["n1", "n2"], {"n2": 9}))),
             transient("no_leader", "an election is in progress"),
+            "cluster recover",
+        ),
+        (
+            ClientError(replace(transient("no_leader", "any text"), fields={"cause": "no_quorum"})),
+            transient("forbidden", "cannot read 'NO QUORUM'"),
             "cluster recover",
         ),
     ],
