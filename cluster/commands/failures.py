@@ -36,7 +36,8 @@ from raftkv.client import (
     PreconditionFailed,
     Unavailable,
 )
-from raftkv.client.responses import NO_RESPONSE, causes_of
+from raftkv.client.responses import NO_RESPONSE, Problem, causes_of
+from raftkv.client.waiting import on_retry
 
 _EXIT_CODES: dict[type[ClientError], int] = {
     BadRequest: EXIT_USAGE,
@@ -121,42 +122,38 @@ def exit_on_error() -> Iterator[None]:
 
 @contextmanager
 def report_retries() -> Iterator[None]:
-    """Reports on stderr why requests are being retried."""
-    log, retries = logging.getLogger("raftkv.client"), _RetryReporter()
-    log.addHandler(retries)
-    log.setLevel(logging.DEBUG)
+    """Reports on stderr why requests are being retried, and hides the client's own log."""
+    log, silence = logging.getLogger("raftkv.client"), logging.NullHandler()
+    log.addHandler(silence)
     try:
-        yield
+        with on_retry.calling(_RetryReporter().report):
+            yield
     finally:
-        log.removeHandler(retries)
+        log.removeHandler(silence)
 
 
-class _RetryReporter(logging.Handler):
+class _RetryReporter:
     """Reports the client's retries once they persist, and then every few seconds."""
 
     def __init__(self) -> None:
-        super().__init__()
         self._last_retry_at = float("-inf")
         self._report_at = float("-inf")  # Retries before this time are not reported.
         self._has_advised = False  # Only the first report comes with advice.
 
-    def emit(self, record: logging.LogRecord) -> None:
-        """The client logs each retry with two arguments: the error's code and its reason."""
-        if not str(record.msg).startswith("retry "):
-            return
+    def report(self, problem: Problem) -> None:
         now = time.monotonic()
         is_new_outage = now > self._last_retry_at + RETRY_REPORT_GAP_S
         if is_new_outage:
             self._report_at = now + QUIET_RETRIES_S
         self._last_retry_at = now
-        if now < self._report_at or not isinstance(record.args, tuple):
+        if now < self._report_at:
             return
         self._report_at = now + RETRY_REPORT_GAP_S
-        reason = "{}: {}".format(*record.args)
+        reason = f"{problem.code}: {problem.detail}"
         click.echo(escaped(f"raftkv: still trying: {reason}"), err=True)
         if not self._has_advised:
             self._has_advised = True
-            advise(reason, [str(record.args[0])])
+            advise(reason, causes_of(problem))
 
 
 def fail(error: ClientError) -> NoReturn:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
+from types import MethodType
 from typing import Final
 
 from raftkv.system.threads import in_thread
@@ -34,7 +35,7 @@ class LogRelay:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.task: asyncio.Task[None] | None = None  # It exists while there is a backlog.
         self._loop = loop
-        self._backlog: deque[tuple[logging.LogRecord, Context]] = deque()
+        self._backlog: deque[tuple[Callable[[], object], Context]] = deque()
         self._waiters: list[Callable[[], None]] | None = None  # None while no call needs to wait
         _thread.relay = self
 
@@ -44,12 +45,12 @@ class LogRelay:
         else:
             self._waiters.append(callback)
 
-    def take(self, record: logging.LogRecord) -> bool:
+    def take(self, handle: Callable[[], object]) -> bool:
         """Returns False for a record that has come back, because no thread could be started for it."""
-        if self._backlog and record is self._backlog[0][0]:
+        if self._backlog and handle == self._backlog[0][0]:
             return False
         if len(self._backlog) < BACKLOG_MAX:
-            self._backlog.append((record, copy_context()))
+            self._backlog.append((handle, copy_context()))
         if self.task is None:
             self._waiters = []
             self.task = self._loop.create_task(self._deliver())
@@ -59,9 +60,9 @@ class LogRelay:
         timer = self._loop.call_later(WAIT_S, self._release_waiters)
         try:
             while self._backlog:
-                record, context = self._backlog[0]
+                handle, context = self._backlog[0]
                 with suppress(Exception):  # A faulty handler must not hold up the other records.
-                    await in_thread(partial(context.run, log.handle, record))
+                    await in_thread(partial(context.run, handle))
                 self._backlog.popleft()
         finally:
             self.task = None
@@ -74,9 +75,19 @@ class LogRelay:
             callback()
 
 
+def call_like_a_handler(callback: Callable[[], object]) -> None:
+    """Calls back immediately, or on the other thread if this is the thread of a `SyncClient`."""
+    if not _is_relayed(callback):
+        callback()
+
+
 def _is_handled_here(record: logging.LogRecord) -> bool:
+    return not _is_relayed(MethodType(log.handle, record))  # Unlike partial objects, these compare equal.
+
+
+def _is_relayed(handle: Callable[[], object]) -> bool:
     relay: LogRelay | None = getattr(_thread, "relay", None)
-    return relay is None or not relay.take(record)
+    return relay is not None and relay.take(handle)
 
 
 log.filters.insert(0, _is_handled_here)  # The program's own filters may block too.

@@ -41,6 +41,7 @@ from raftkv.client.responses import (
     problem_of,
     transient,
 )
+from raftkv.client.waiting import on_retry
 from raftkv.errors import Outcome
 
 log = logging.getLogger("raftkv.client")
@@ -209,6 +210,7 @@ class Attempts:
         ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_FIRST * 2**self._retries)
         self._retries = min(self._retries + 1, BACKOFF_DOUBLINGS_MAX)
         log.debug("retry code=%s reason=%s", problem.code, problem.detail)
+        on_retry.notify(problem)
         return Again(max(delay_s_min, ceiling * self._random.uniform(0.5, 1.0)))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import os
 import resource
 import socket
@@ -21,6 +20,8 @@ from cluster.cli import cli
 from cluster.commands import failures
 from cluster.commands.output import preview
 from raftkv.client import Client
+from raftkv.client.responses import transient
+from raftkv.client.waiting import on_retry
 from raftkv.wire.problems import TABLE
 from tests.unit.cluster.commands.running import node, run, run_against, terminal
 from tests.unit.fake_node import Drop, Reply, Word, problem, written
@@ -131,12 +132,11 @@ def test_only_prolonged_retries_are_reported(
     """An election is not reported. A wrong address is, within a second of the first failure."""
     now = [100.0]
     monkeypatch.setattr(failures.time, "monotonic", lambda: now[0])
-    log = logging.getLogger("raftkv.client")
     reported = []
     with failures.report_retries():
         for now_s in (100.0, 100.3, 200.0, 200.4, 201.0, 204.0, 205.5):
             now[0] = now_s
-            log.debug("retry code=%s reason=%s", "no_leader", "none")
+            on_retry.notify(transient("no_leader", "none"))
             if capsys.readouterr().err:
                 reported.append(now_s)
     assert reported == [200.4, 205.5]
