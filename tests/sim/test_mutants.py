@@ -21,6 +21,5 @@ ALL = (
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
 def test_a_planted_bug_fits_the_code(mutant: mutants.Mutant) -> None:
-    mutants.read_sources(ALL)
     with mutants.planted(mutant):
         pass
