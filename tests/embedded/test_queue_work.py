@@ -14,6 +14,7 @@ import pytest
 from raftkv.client import Client, Job, SyncClient
 from raftkv.client.queue_protocol import QueueRequests
 from raftkv.client.synchronous import SyncQueue
+from raftkv.client.transport.connections import Connections
 from tests.embedded.test_queues import HOUR_S, either_protocol, list_jobs  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("patient_take")]
@@ -139,3 +140,27 @@ def test_no_log_handler_runs_on_the_thread_that_renews(queue: SyncQueue, monkeyp
     queue.work(handle, stop=stop)
     assert threads["handler_failed"] == (threading.current_thread(), None)
     assert threads["job_lost"][1] is None
+
+
+@pytest.mark.team("mail/", proxy=True)
+async def test_workers_that_finish_together_run_each_job_once(client: Client, monkeypatch) -> None:
+    queue, barrier, stop = client.queue("mail", ttl_s=HOUR_S), asyncio.Barrier(4), asyncio.Event()
+    seen, batches = [], []
+
+    def record(connections, url, body, *arguments, multiplex=Connections.multiplex, **options):
+        batches.append(body)
+        return multiplex(connections, url, body, *arguments, **options)
+
+    async def handle(job: Job) -> None:
+        seen.append((job.id, job.attempt))
+        if len(seen) == 20:
+            stop.set()
+        await barrier.wait()
+
+    monkeypatch.setattr(Connections, "multiplex", record)
+    monkeypatch.setattr("raftkv.client.transport.pipelining.PROBE_WAIT_SHARE", 10)
+    monkeypatch.setattr("raftkv.client.transport.requests.ATTEMPT_SECONDS_FIRST", 100)
+    ids = await asyncio.gather(*(queue.put("") for _ in range(20)))
+    await asyncio.gather(*(queue.work(handle, stop=stop) for _ in range(4)))
+    assert (sorted(seen), await list_jobs(queue)) == ([(id, 1) for id in sorted(ids)], [])
+    assert any(b"/v1/queues/next" in body for body in batches)

@@ -82,6 +82,7 @@ class Call:
     body: bytes | None = None
     headers: dict[str, str] = field(default_factory=dict)
     message: Any = None  # Only an RPC has one.
+    is_multiplexed: bool = False  # whether it travels in `/v1/multiplex`, and is judged as if it did not
     # What the request names, which is what the audit log may name. A range counts as its common prefix.
     keys: set[bytes] = field(default_factory=set)
     prefixes: set[bytes] = field(default_factory=set)
@@ -405,6 +406,7 @@ class Generator:
 
     def next_job(self) -> None:
         self._call.headers = {"Idempotency-Key": str(self._serial)}
+        self._call.is_multiplexed = self._serial % 2 == 0
         job = self._running_job(reads_lock=True)  # The next claim is fenced by it.
         self._set(job, {"ttl": TTL_S} | self._some(lease=self._hex_lease, attempts_max=1))
 

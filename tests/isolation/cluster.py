@@ -162,7 +162,17 @@ class Cluster:
         self.audit.clear()
         self._leader.consensus.log_time_ms += 1  # A renewal then changes its lease.
         async with asyncio.timeout(HANG_S):
+            if call.is_multiplexed and (response := await self._send_multiplexed(call)):
+                return response
             return await (self._send_native(call) if call.message is None else self._send_rpc(call))
+
+    async def _send_multiplexed(self, call: Call) -> Response | None:
+        """Returns None if the node declines the call."""
+        inner = {"method": call.method, "target": call.target, "headers": call.headers}
+        body = json.dumps({"requests": [inner | {"body": base64.b64encode(call.body or b"").decode()}]})
+        outer = Call("multiplex", call.node, call.is_http2, "POST", "/v1/multiplex", body.encode())
+        (line,) = (await self._send_native(outer)).body
+        return Response(line["status"], line["headers"], line["body"]) if "status" in line else None
 
     async def _send_native(self, call: Call) -> Response:
         node = self._nodes[call.node]
