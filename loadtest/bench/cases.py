@@ -160,6 +160,7 @@ class QueueLoad:
     clients: int
     target: float | None = None
     shares_client: bool = False  # whether they are tasks that use one client
+    handler_s_max: float = 0.0  # Each job takes a random time up to this, so workers don't finish together.
 
     @property
     def against_nats(self) -> Comparison:
@@ -178,6 +179,14 @@ QUEUE_CASES: Final = (
     QueueLoad("one job at a time, 64 workers", "one at a time", 64),
     QueueLoad("add, 16 tasks on one client", "add", 16, shares_client=True),
     QueueLoad("drain with take, 16 tasks on one client", "drain", 16, shares_client=True),
+    QueueLoad("drain with work, 16 tasks on one client", "work", 16, shares_client=True),
+    QueueLoad(
+        "drain with work, 16 tasks on one client, jobs of 0 to 20 ms",
+        "work",
+        16,
+        shares_client=True,
+        handler_s_max=0.02,
+    ),
 )
 
 

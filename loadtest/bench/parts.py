@@ -277,7 +277,13 @@ def work_queues(run: Run, clusters: Sequence[Cluster], deadline: float) -> None:
 
 def _queue_load(case: QueueLoad, cluster: Cluster, figures: Figures) -> None:
     try:
-        turn = queues.turn(cluster, case.step, case.clients, shares_client=case.shares_client)
+        turn = queues.turn(
+            cluster,
+            case.step,
+            case.clients,
+            shares_client=case.shares_client,
+            handler_s_max=case.handler_s_max,
+        )
         figures[cases.RATE] = asyncio.run(turn).jobs_per_s
     except Exception as error:  # Each client has its own errors.
         raise Failed(repr(error)) from error

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -76,10 +77,16 @@ async def growths(ours: Raftkv, rounds: int) -> list[float]:
 
 
 async def turn(
-    cluster: Cluster, case: QueueStep, clients: int, name: str = "", *, shares_client: bool = False
+    cluster: Cluster,
+    case: QueueStep,
+    clients: int,
+    name: str = "",
+    *,
+    shares_client: bool = False,
+    handler_s_max: float = 0.0,
 ) -> Turn:
     name, address = name or next(_NAMES), cluster.addresses[cluster.leader()]
-    connect = _nats if isinstance(cluster, Nats) else _raftkv
+    connect = partial(_nats if isinstance(cluster, Nats) else _raftkv, handler_s_max)
     finished: asyncio.Queue[None] = asyncio.Queue()
 
     async def repeat(call: Callable[[], Awaitable[object]], count: int) -> None:
@@ -124,8 +131,15 @@ async def turn(
     return result
 
 
+async def _spend(duration_s_max: float) -> None:
+    if duration_s_max:
+        await asyncio.sleep(random.uniform(0, duration_s_max))
+
+
 @asynccontextmanager
-async def _raftkv(address: str, name: str, _is_first: bool, tasks: int) -> AsyncIterator[list[Calls]]:
+async def _raftkv(
+    handler_s_max: float, address: str, name: str, _is_first: bool, tasks: int
+) -> AsyncIterator[list[Calls]]:
     async with Client(f"http://{address}", timeout_s=TIMEOUT_S) as client:
         queue = client.queue(name, ttl_s=TIMEOUT_S)
         await client.status()  # Like the client of NATS, it connects before the turn.
@@ -133,12 +147,14 @@ async def _raftkv(address: str, name: str, _is_first: bool, tasks: int) -> Async
         async def process() -> None:
             async with queue.take() as job:
                 assert job.value == JOB
+                await _spend(handler_s_max)
 
         async def work(count: int) -> None:
             stop, values = asyncio.Event(), []
 
             async def handle(job: Job) -> None:
                 values.append(job.value)
+                await _spend(handler_s_max)
                 if len(values) == count:
                     stop.set()
 
@@ -149,7 +165,9 @@ async def _raftkv(address: str, name: str, _is_first: bool, tasks: int) -> Async
 
 
 @asynccontextmanager
-async def _nats(address: str, name: str, is_first: bool, tasks: int) -> AsyncIterator[list[Calls]]:
+async def _nats(
+    handler_s_max: float, address: str, name: str, is_first: bool, tasks: int
+) -> AsyncIterator[list[Calls]]:
     nats: Any = import_module("nats")
     async with await nats.connect(f"nats://{address}") as connection:
         stream = connection.jetstream()
@@ -165,6 +183,7 @@ async def _nats(address: str, name: str, is_first: bool, tasks: int) -> AsyncIte
         async def process(subscription: Any) -> None:
             (message,) = await subscription.fetch(1, timeout=TIMEOUT_S)
             assert message.data == JOB
+            await _spend(handler_s_max)
             await message.ack_sync(TIMEOUT_S)
 
         add = partial(stream.publish, name, JOB, timeout=TIMEOUT_S)
