@@ -58,7 +58,8 @@ def describe_suspension(client: SyncClient, status: Mapping[str, Any]) -> str:
         return ""
     return (
         "backups are suspended, because the backup store has another history than this cluster, as after a "
-        "rollback of its disks. The backup has none of the cluster's writes since then. Run `raftkv doctor`"
+        "rollback of its disks, or is too old to be compared. The backup has none of the cluster's writes "
+        "since then. Run `raftkv doctor`"
     )
 
 

@@ -74,7 +74,7 @@ def test_a_cluster_that_stops_right_after_an_outage_uploads_its_last_writes(
             client.create_snapshot()
             store.rename(tmp_path / "away")
             client.put("last", "write")
-        # By then, the cutoff is recorded, and the leader's next attempt is far off.
+        # By then, the leader's next attempt is far off.
         wait_until(lambda: cluster.status(cluster.wait_leader())["log_archive"]["failures_in_row"] >= 5)
         names = cluster.stopping_order()
         (tmp_path / "away").rename(store)

@@ -81,6 +81,16 @@ class HistoryOracle:
             self.offers.append((place, state))
         return machine
 
+    def on_saved(self, place: Place, index: int, *, has_other_history: bool) -> None:
+        """The operator has saved a snapshot there. Restores of another history's later entries then start
+        from it, and are refused."""
+        if place in self.frozen:
+            self.frozen[place] = dict(place.intact.objects)
+        if has_other_history:
+            self.offers = [
+                (each, state) for each, state in self.offers if each is not place or state.index < index
+            ]
+
     def names_other_store(self, place: Place) -> bool:
         """Whether the latest backup there is from a time when the cluster wrote to another store."""
         store = _store_at(place)

@@ -139,7 +139,7 @@ def test_only_a_new_entry_proves_a_disk(role: str, hangs: bool) -> None:
     engine = cluster.leader.engine
     after = engine.changes.plan(Remove(cluster.second.name))
     getattr(cluster, role).held_lanes = {"journal"} if hangs else set()
-    index = engine.probe_disks()
+    index = engine.append_no_op()
     assert engine.changes.lacking_for_quorum(after, index) == sorted(after.voters)
     cluster.wait(0.1)
     late = [getattr(cluster, role).name] if hangs else []

@@ -1,0 +1,106 @@
+"""Decides whether the backups in a store belong to this cluster's history. No I/O.
+
+They don't if the cluster's disks were rolled back or cloned since they were written. Adding to them would
+then join two histories, and a restore would give a state that never existed. Indexes and terms can't tell,
+because a rolled-back cluster uses the same ones again.
+
+So each leader's first entry has a random id, which begins an *epoch*. Every node lists the epochs of its log
+(`Machine.epochs`), and each backup names the epoch of its last entry. A backup is this cluster's if the list
+has the same id at that index. That needs no entry, so it survives compaction. Entries from before protocol
+level 13 have the id "".
+
+    this cluster's log     a: 1 ..... 50 | b: 51 ........ 900 | c: 901 ....
+    after an outage        a: 1 ... 48                                         a gap
+    after a rollback       a: 1 ........... 70                                 another history
+
+A leader that is rolled back with a VM's memory continues its epoch. It therefore begins a new one at the
+first sign of trouble with a store, which is usually its first upload. Ids can't reveal another history that
+ends before that, or one that is older than level 13, so `history_check.py` also compares the entries.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable
+from typing import Literal
+
+from raftkv.backup.layout.stored_log import OTHER_HISTORY, BackupEnds, other_history
+from raftkv.backup.older.cutoffs import OldCutoffs
+from raftkv.backup.shipping.position import Position
+from raftkv.errors import StoreUnavailable
+from raftkv.kv import machine
+from raftkv.model import Epoch, StoreIdentity
+
+Trouble = Literal["fails", "differs"]
+
+
+class Ancestry:
+    """A node's epochs as of the last tick. Only `epoch_at` and `objection` are for the threads of jobs."""
+
+    def __init__(self) -> None:
+        self._epochs: tuple[Epoch, ...] = ()
+        self.applied = 0
+        self.cutoffs = OldCutoffs()
+        self._doubted = ""  # the id of the latest epoch that is to end
+        self._troubles: dict[str, set[Trouble]] = {}  # by a store's URL, since that store last worked
+
+    def observe(self, now: Position) -> None:
+        self._epochs, self.applied = now.epochs, now.applied
+        self.cutoffs.observe(now)
+
+    def epoch_at(self, index: int) -> str:
+        """Returns "" for an entry from before the first epoch that is listed."""
+        epochs = self._epochs
+        begun = bisect_right(epochs, index, key=lambda each: each.first)
+        return epochs[begun - 1].id if begun else ""
+
+    def objection(
+        self,
+        store: StoreIdentity,
+        ends: BackupEnds,
+        describe: Callable[[str, str], StoreUnavailable] = other_history,
+    ) -> StoreUnavailable | None:
+        """Returns why these backups must not be continued, or None. They must end at an applied entry.
+        `describe(url, detail)` builds the error for another history.
+
+        Every backup counts, because a snapshot that a rolled-back cluster has saved into the store would
+        otherwise hide the other history before it."""
+        epochs = self._epochs
+        forgotten_before = epochs[0].first if len(epochs) >= machine.EPOCHS_MAX else 0
+        for index, epoch in reversed(ends.epochs):
+            if index >= forgotten_before and epoch != self.epoch_at(index):
+                return describe(store.url, f"has an entry {index} that is not in this cluster's history")
+        if 0 < ends.last_index < forgotten_before:
+            return StoreUnavailable(
+                f"the backups in {store.url} end at entry {ends.last_index}, and the cluster has had over "
+                f"{machine.EPOCHS_MAX - 1} elections and store failures since. It no longer knows whether "
+                "they belong to its history, so backups to that location are suspended. Keep it for "
+                "restores, and use a new, empty location",
+                reason=OTHER_HISTORY,
+            )
+        if index := self.cutoffs.excluded_entry(store, ends):
+            return describe(store.url, f"ends with an entry {index} that this cluster never sent")
+        return None
+
+    @property
+    def renewal_index(self) -> int:
+        """Where the newer half of a full list begins, or 0 for a short list. Backups that end earlier need a
+        new snapshot even if no data has changed, or else their epoch would leave the list."""
+        half = machine.EPOCHS_MAX // 2
+        return self._epochs[-half].first if len(self._epochs) > half else 0
+
+    def on_trouble(self, url: str, trouble: Trouble) -> None:
+        """Ends the current epoch, because this node may have been rolled back with its memory. Each kind of
+        trouble does so only once until the store works again, so that a long outage can't fill the list."""
+        seen = self._troubles.setdefault(url, set())
+        if trouble not in seen:
+            seen.add(trouble)
+            self._doubted = self.epoch_at(self.applied)
+
+    def on_working(self, url: str) -> None:
+        self._troubles.pop(url, None)
+
+    @property
+    def needs_new_epoch(self) -> bool:
+        """Also True while there is no epoch, because the cluster has reached level 13 within a term."""
+        return self.epoch_at(self.applied) in ("", self._doubted)
