@@ -18,7 +18,7 @@ SEEDS = {
     "--program": 3,
     "--program --stores": 1,
     "--program --recovery": 2,
-    "--program --histories": 4,
+    "--program --histories": 12,
 }
 MARKS = {
     "--large-state": (pytest.mark.slow, pytest.mark.interpreted),  # It patches the engine.
