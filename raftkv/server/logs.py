@@ -19,7 +19,7 @@ import json
 import logging
 import os
 import queue
-import select
+import selectors
 import threading
 import time
 from collections.abc import Iterable, Sequence
@@ -155,7 +155,9 @@ class LogWriter:
             try:
                 data = data[os.write(self._descriptor, data) :]
             except BlockingIOError:  # another process has set O_NONBLOCK
-                select.select([], [self._descriptor], [])
+                with selectors.DefaultSelector() as selector:
+                    selector.register(self._descriptor, selectors.EVENT_WRITE)
+                    selector.select()
             except OSError:  # the reader is gone, or the disk is full
                 return False
         return True
