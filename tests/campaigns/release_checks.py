@@ -100,6 +100,7 @@ def checks() -> Iterator[Check]:
         yield Check(_name("nemesis", mode), command, "" if "--queues" in mode else "partitions: yes")
 
     yield Check("ceph-faults", _command(campaigns["ceph-faults"]), r"restored all [1-9]\d* keys")
+    yield Check("rollbacks", [*_command(campaigns["rollbacks"]), "--no-skips"])
     yield Check("auto-restore", [*_command(campaigns["auto-restore"]), "--no-skips"])
     yield Check("helm", [*_command(campaigns["helm"]), "--no-skips"])
 

@@ -11,6 +11,7 @@
     ceph-18      scripts/campaigns/ceph: the tests that need Ceph, on Debian 13's; ceph-20 on Debian testing's
     ceph-faults  tests/campaigns/replicated_ceph: backups and offloaded values while a replicated Ceph fails
     runbook      tests/campaigns/test_runbook*.py: disaster recovery on systemd hosts and on pods
+    rollbacks    tests/campaigns/test_rollbacks.py: disks are rolled back, on a replicated Ceph and on S3
     auto-restore tests/campaigns/test_auto_restore.py: Compose and pods lose every volume, twice in a row
     helm         tests/campaigns/test_helm_pods.py: pods lose their namespace, and roll back an upgrade
     operator     tests/campaigns/careless_operator: random mistakes during a quorum recovery
@@ -320,6 +321,13 @@ def campaigns() -> list[Campaign]:
             is_random=False,
         ),
         Campaign("platforms", 0.005, platforms, overrun_s=3600, modes=len(PLATFORMS), is_random=False),
+        Campaign(
+            "rollbacks",
+            0.005,
+            pytest("-m", "soak", "tests/campaigns/test_rollbacks.py"),
+            overrun_s=3600,
+            is_random=False,
+        ),
         Campaign(
             "auto-restore",
             0.005,

@@ -26,6 +26,7 @@ LONG_BUILDS = {
     "platforms",
     "auto-restore",
     "helm",
+    "rollbacks",
     "docker-build",
     "installation",
     "ceph-18",

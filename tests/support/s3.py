@@ -10,6 +10,7 @@ import json
 import os
 import secrets
 import shutil
+import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -77,6 +78,11 @@ class S3Server:
             self._process.wait()
         for socket in Path("/tmp").glob(f"seaweedfs-*-{self._port // 10}[0-9].sock"):
             socket.unlink()
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Requests to a paused server hang."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP if is_paused else signal.SIGCONT)
 
     def new_url(self) -> str:
         """Returns the URL of an empty prefix."""
