@@ -226,7 +226,7 @@ drill:
   enabled: false
   # Restore drill schedule, in cron format.
   schedule: "17 3 * * *"
-  # ID prefix of the cluster to test. Set this if the backup store contains more than one cluster.
+  # ID prefix of the cluster to test, if the backup store has several. If empty, drills follow automatic restores.
   cluster: ""
   # Scratch space for the drill. It must fit one copy of the data and the log, including offloaded values.
   size: 10Gi

@@ -141,6 +141,28 @@ class MoveStatus:
     """Error that is blocking the migration, or empty (leader only)."""
 
 
+@dataclass(frozen=True, slots=True)
+class RelatedBackup:
+    """The backups of another cluster, in the backup store or the mirror."""
+
+    cluster: str
+    """ID of that cluster."""
+    options: str
+    """Options with which a `raftkv backup` command opens the store."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreSource:
+    """A backup that was restored automatically."""
+
+    cluster: str
+    """ID of the cluster that the backup belongs to."""
+    index: int
+    """Index of its last log entry."""
+    as_of_ms: int
+    """Unix time of its last heartbeat in milliseconds, or 0 without log archiving."""
+
+
 def as_setting(url: str) -> str:
     """Words a store's URL for advice to restart a node with it. Members exchange URLs without Ceph options,
     whose paths may differ from one machine to the next."""

@@ -53,9 +53,13 @@ class SourceCheck:
 
     def find_evident_losses(self) -> None:
         """Counts a branch only if the restore asks for the newest state, and this cluster evidently does not
-        have it. A scheduled drill must not fail because of an abandoned restore."""
+        have it. A scheduled drill must not fail because of an abandoned restore. But it does fail after an
+        automatic one, even before the first write, because nobody has pointed it at the new cluster."""
+        replacement = self._survey.replacement(self._own.cluster) if self._is_drill else None
         for relation, branch, text in self._branches(self._source, self._url, on_unreadable=lambda _: None):
-            if self._wants_newest and has_taken_over(relation, branch, self._own):
+            if self._wants_newest and (
+                branch.cluster == replacement or has_taken_over(relation, branch, self._own)
+            ):
                 self.losses[text] = branch.last_revision
             elif relation is not Relation.SUCCESSOR:  # Every read of a backup warns of those.
                 self._report(f"WARNING: {text}")

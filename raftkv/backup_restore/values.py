@@ -7,6 +7,7 @@ Each cluster deletes the objects that it no longer needs, so a restored cluster 
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -20,8 +21,9 @@ from raftkv.backup_restore.progress import ProgressBar
 from raftkv.errors import RaftkvError, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.image import Section
 from raftkv.kv.machine import Machine
+from raftkv.kv.operations.values import MoveValues, PutReference
 from raftkv.levels import WITH_STORED_VALUES
-from raftkv.model import Item
+from raftkv.model import BOOTSTRAP_INDEX, Item
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.loader import read_section
 from raftkv.snapshot.store import Reader
@@ -54,6 +56,26 @@ def _only_objects(reader: Reader, manifest: Manifest) -> Machine:
         for page in read_section(reader, manifest, Section.OBJECTS):
             machine.objects.table.extend(page.keys, page.records)
     return machine
+
+
+def value_bytes(backup: Timeline, numbers: Collection[int]) -> int | None:
+    """Returns the size of the values in these objects of a cluster, or None if damage hides it. The log is
+    read only for objects that are newer than the newest snapshot."""
+    sizes: dict[int, int] = {}
+    newest = backup.catalogue.newest_intact
+    try:
+        if numbers and newest is not None:
+            table = _only_objects(backup.snapshots, backup.snapshots.manifest(newest.snapshot)).objects
+            sizes = {each.number: each.size for each in table.scan() if each.state != "reserved"}
+        if not sizes.keys() >= set(numbers):
+            for command in backup.commands_after(BOOTSTRAP_INDEX if newest is None else newest.index):
+                if isinstance(command, PutReference):
+                    sizes[command.reference.object] = command.reference.length
+                elif isinstance(command, MoveValues):
+                    sizes[command.object] = command.size
+    except (SnapshotDamaged, SnapshotMissing, ValueError):
+        return None
+    return sum(sizes.get(number, 0) for number in numbers)
 
 
 def free_unused_values(snapshots: PublishedSnapshots) -> int:

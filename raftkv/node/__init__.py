@@ -17,6 +17,7 @@ its result to the loop as a callback. No code here needs a lock.
     threads.py             executor threads for blocking work
     snapshots.py           the operations on snapshots that the API offers
     store_jobs.py          runs the backup and the other jobs for the backup store, and probes that store
+    related_clusters.py    watches the other clusters in that store
     drill_schedule.py      schedules test restores of the backup, which `drill.py` runs
     status.py              the member's status; `measures.py` has its metrics
     restore.py             creates the data directories of a new cluster from a backup

@@ -15,6 +15,8 @@ from raftkv.backup.status import (
     LogArchiveStatus,
     MirrorStatus,
     MoveStatus,
+    RelatedBackup,
+    RestoreSource,
     ScrubStatus,
 )
 from raftkv.model import AutomaticRestore
@@ -218,8 +220,14 @@ class NodeStatus:
     """None unless a migration is in progress, or `--snapshots` on this node differs from the backup store
     that the cluster uses."""
     other_clusters: tuple[str, ...] = ()
-    """IDs of the clusters in the backup store that this one does not descend from, except for its copies.
-    Updated every 10 minutes."""
+    """IDs of the clusters in the backup store that this one does not descend from, except for its
+    copies."""
+    successors: tuple[RelatedBackup, ...] = ()
+    """The list contains the clusters that were restored automatically from this one's backups."""
+    expired_predecessors: tuple[RelatedBackup, ...] = ()
+    """The list contains the replaced clusters whose backups are older than the backup window."""
+    restore_sources: tuple[RestoreSource, ...] = ()
+    """The list contains the automatic restores that led to this cluster, most recent first."""
     cluster_secrets: int = 1
     """Number of cluster secrets accepted. Greater than 1 during a rotation."""
     disk_key: str | None = None

@@ -150,6 +150,17 @@ groups:
           description: Two clusters are using the same addresses, so clients might write to the wrong cluster.
           runbook: docs/operations.md#alert-raftkvpredecessorrunning
 
+      - alert: RaftkvSuccessorFound
+        expr: >-
+          raftkv_alarm{alarm="successor_found"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} is missing the writes of a cluster that was restored from its backup"
+          description: The old disks have returned after an automatic restore, or two deployments share a backup store.
+          runbook: docs/operations.md#alert-raftkvsuccessorfound
+
       - alert: RaftkvFollowerLagging
         expr: >-
           (min by (namespace, job, peer) (raftkv_member_dependable) == 0

@@ -57,12 +57,18 @@ def automatic_fork(store: BackupStore, cluster: str) -> Fork | None:
 
 
 def copy_fork(origin: BackupStore, copy: BackupStore, cluster: str) -> None:
-    """Copies the plan of an automatic restore. Without it, the cluster would pass for an operator's choice,
-    and prevail over a source that kept running. An unreadable plan must not hold up the backups."""
-    name = f"{cluster}.restore"
+    """Copies the plans of the automatic restores that led to the cluster. Without them, it would pass for an
+    operator's choice, and prevail over a source that kept running. An unreadable plan must not hold up the
+    backups."""
+    names: list[str] = []
     with suppress(SnapshotMissing, SnapshotDamaged):
-        if automatic_fork(origin.with_object_errors(), cluster) and not copy.guarded.has(name):
-            copy.guarded.rewrite(name, origin.guarded.read(name))
+        while (name := f"{cluster}.restore") not in names:
+            if (fork := automatic_fork(origin.with_object_errors(), cluster)) is None:
+                return
+            if not copy.guarded.has(name):
+                copy.guarded.rewrite(name, origin.guarded.read(name))
+            names.append(name)
+            cluster = fork.cluster
 
 
 def mark_copy(store: BackupStore, cluster: str, original: str) -> None:

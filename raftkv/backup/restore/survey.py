@@ -9,7 +9,9 @@ deployment's data, each with writes that the others are missing.
     Which cluster does a command read by default?        `defaults`
     Whose writes would a restore discard?                `branches`
     Which clusters may `--auto-restore` restore?         `candidates`
-    Which clusters does a running one not account for?   `unrelated_to`
+    Is a cluster's backup stale, with nobody to notice?  `replacement`
+    Does a running cluster lack the writes of another?   `automatic_successors`, `unrelated_to`
+    Whose backups are only taking up space?              `leftovers`
 
 `survey_reader.py` reads the facts, each of them once.
 """
@@ -40,8 +42,14 @@ class ClusterFacts:
     has_backups: bool = False
     last_index: int = 0
     as_of_ms: int = 0  # its last heartbeat, or 0
+    newest_ms: int = 0  # the time of that heartbeat or of its newest snapshot, whichever is later
+    is_pinned: bool = False  # An operator has pinned one of its snapshots.
     error: RaftkvError | None = None  # why its mark or its backup can't be read
     plan_error: RaftkvError | None = None  # why `fork` is unknown
+
+    @property
+    def is_readable(self) -> bool:
+        return not (self.error or self.plan_error)
 
     def continues_after(self, fork: Fork) -> bool:
         """Whether this cluster has run since another was restored from it. An idle leader adds no entries,
@@ -84,6 +92,12 @@ class Survey(Generic[_Backup]):
     stored: Sequence[str]  # the clusters that the store lists
     facts: Mapping[str, ClusterFacts]  # for those, and for every cluster that the facts name
     backup: Callable[[str], _Backup]
+
+    @property
+    def is_settled(self) -> bool:
+        """False while a read fails, or an automatic restore has not uploaded its first snapshot."""
+        stored = (self.facts[each] for each in self.stored)
+        return all(each.is_readable and (each.has_backups or not each.fork) for each in stored)
 
     def lineage(self, cluster: str) -> set[str]:
         """Returns the cluster and those that it has replaced. That ends at a copy, which replaced none.
@@ -134,8 +148,10 @@ class Survey(Generic[_Backup]):
         matching = [each for each in clusters if each in originals or self._has_outlived(each, originals)]
         continued = {
             fork.cluster
-            for facts in map(self.facts.__getitem__, matching)
-            if (fork := facts.fork) and facts.has_backups and self._ends_at(fork)
+            for each in matching
+            if self.facts[each].has_backups
+            for fork in self.forks(each)
+            if self._ends_at(fork)
         }
         return [each for each in matching if each not in continued]
 
@@ -148,6 +164,42 @@ class Survey(Generic[_Backup]):
     def _ends_at(self, fork: Fork) -> bool:
         source = self.facts[fork.cluster]
         return not source.error and not source.continues_after(fork)
+
+    def automatic_successors(self, cluster: str) -> list[str]:
+        """Returns the successors that `--auto-restore` has created, or may have if a read fails. An operator
+        knows of any other, and may have meant it as a test."""
+        by_snapshot = self.successors(cluster)
+        return [
+            each
+            for each in self.stored
+            if ((facts := self.facts[each]).has_backups or facts.error)
+            and (self._fork_from(cluster, each) or (each in by_snapshot and (facts.fork or facts.plan_error)))
+        ]
+
+    def replacement(self, cluster: str) -> str | None:
+        """Returns the latest automatic successor that has taken over from the cluster, if there is one.
+
+        A cluster that kept running, as beside a staging cluster with its settings, is not replaced until the
+        successor has outlived it. Its own nodes raise an alarm meanwhile.
+        """
+
+        def has_taken_over(successor: str) -> bool:
+            lead_ms = self.facts[successor].newest_ms - self.facts[cluster].newest_ms
+            fork = self._fork_from(cluster, successor)
+            return lead_ms > 0 if fork is None else self._ends_at(fork) or lead_ms > OUTLIVED_MS
+
+        found = filter(has_taken_over, self.automatic_successors(cluster))
+        return max(found, key=lambda each: (len(self.forks(each)), self.facts[each].newest_ms), default=None)
+
+    def _fork_from(self, source: str, cluster: str) -> Fork | None:
+        return next((fork for fork in self.forks(cluster) if fork.cluster == source), None)
+
+    def leftovers(self, predecessors: Collection[str]) -> dict[str, int]:
+        """Returns the stored predecessors and their ancestors, with the time at which each backup ends. A
+        cluster with a pin is kept on purpose, and is left out."""
+        replaced = set(predecessors).union(*(self._ancestors.get(each, ()) for each in predecessors))
+        facts = {each: self.facts[each] for each in self._ancestors if each in replaced}
+        return {each: found.newest_ms for each, found in facts.items() if not found.is_pinned}
 
     def unrelated_to(self, related: Collection[str]) -> list[str]:
         """Returns the stored clusters other than these, their ancestors, and declared copies of any of them.

@@ -11,6 +11,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.survey import ClusterFacts, Survey
 from raftkv.backup.restore.timeline import Timeline
 from raftkv.errors import RaftkvError
+from raftkv.snapshot.codec import time_of
 
 
 def read_survey(store: BackupStore) -> Survey[Timeline]:
@@ -35,12 +36,15 @@ def _read_facts(store: BackupStore, cluster: str, read: Callable[[str], Timeline
         if read is None:
             return facts
         backup = read(cluster)
+        snapshots = backup.catalogue.snapshots
         return replace(
             facts,
             predecessors=tuple(backup.predecessors()),
-            has_backups=bool(backup.catalogue.snapshots or backup.catalogue.log),
+            has_backups=bool(snapshots or backup.catalogue.log),
             last_index=backup.last_index,
             as_of_ms=backup.as_of_ms,
+            newest_ms=max([backup.as_of_ms, *(time_of(each.snapshot) for each in snapshots)]),
+            is_pinned=any(each.pinned for each in snapshots),
         )
     except RaftkvError as error:
         return replace(facts, error=error)

@@ -10,6 +10,7 @@ from raftkv.backup.status import (
     LogArchiveStatus,
     MirrorStatus,
     MoveStatus,
+    RelatedBackup,
     ScrubStatus,
 )
 from raftkv.config.limits import Limits
@@ -31,6 +32,7 @@ HEALTHY = {
 PROBLEMS = [
     ("no_leader", "leader", None),
     ("predecessor_running", "running_predecessor", "n9"),
+    ("successor_found", "successors", (RelatedBackup("b" * 32, "--from URL"),)),
     ("snapshot_failing", "snapshot", {"failures_in_row": 1}),
     ("archive_failing", "archive", {"state": "failing", "error": "cause"}),
     ("backup_damaged", "archive", {"damage": "cause"}),

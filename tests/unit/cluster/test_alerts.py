@@ -214,6 +214,11 @@ CASES = [
         good=per_node("raftkv_alarm", steady(0), steady(0), alarm="predecessor_running"),
     ),
     Case(
+        "RaftkvSuccessorFound",
+        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="successor_found"),
+        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="successor_found"),
+    ),
+    Case(
         "RaftkvFollowerLagging",
         bad={**per_node("raftkv_member_dependable", steady(0), peer="n2"), **REACHABLE},
         good={  # a distant member of a busy cluster
