@@ -23,16 +23,16 @@ SINCE_0_4 = ("operating", "failover")  # The gate runs these parts only from 0.4
 # A test is skipped when an internal name that it uses is gone. If a whole file depends on that name, the gate
 # would shrink unnoticed. So this many of the latest release's tests must pass: nine tenths of what did.
 PASSED_MIN = {
-    "commands": 259,
-    "import": 708,
-    "client": 396,
+    "commands": 324,
+    "import": 717,
+    "client": 440,
     "objects": 163,
     "embedding": 36,
-    "http": 376,
-    "etcd": 107,
-    "operating": 206,
+    "http": 390,
+    "etcd": 109,
+    "operating": 207,
     "failover": 84,
-    "chart": 214,
+    "chart": 260,
     "manual": 16,
 }
 
