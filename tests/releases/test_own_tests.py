@@ -37,7 +37,8 @@ PASSED_MIN = {
 }
 
 
-@pytest.mark.parametrize("part", own_tests.PARTS)
+# A single test runs every page of the manual, so any edit would repeat them all. The release checks run it.
+@pytest.mark.parametrize("part", [part for part in own_tests.PARTS if part != "manual"])
 def test_the_changed_tests_of_the_latest_release_pass(part: str, tmp_path: Path) -> None:
     if not (changed := own_tests.changed(RELEASES[-1], part)):
         pytest.skip("today's suite repeats all of them")
