@@ -79,6 +79,7 @@ def checks() -> Iterator[Check]:
     yield Check("ci", [".ci/run"], inputs=EVERYTHING)
     for name, selection in MOVED_OUT_OF_CI.items():
         yield Check(f"moved-{name}", _command(soak.pytest("-m", "soak", *selection)))
+    yield Check("pre-release", _command(soak.pytest("-m", "pre_release")))
     for number, (platform, *_) in enumerate(soak.PLATFORMS):
         if platform.startswith("3."):
             yield Check(f"python-{platform}", _command(soak.platforms, number))

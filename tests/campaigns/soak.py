@@ -308,7 +308,14 @@ def campaigns() -> list[Campaign]:
         Campaign(
             "cluster",
             0.05,
-            pytest("-m", "soak", "tests/cluster", "tests/chart", "tests/contract/test_h2spec.py"),
+            pytest(
+                "-m",
+                "soak",
+                "tests/cluster",
+                "tests/chart",
+                "tests/contract/test_h2spec.py",
+                "tests/contract/test_http_repeated_over_tls.py",
+            ),
             overrun_s=3 * 3600,
         ),
         Campaign("console", 0.005, pytest("-m", "soak", "tests/console"), is_random=False),

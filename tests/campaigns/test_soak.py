@@ -107,5 +107,6 @@ def test_the_manual_says_what_each_campaign_checks():
 
 def test_every_soak_test_belongs_to_a_campaign():
     paths = {ROOT / word for each in CAMPAIGNS.values() for word in each.command(random.Random(0), 0, 0.0)}
-    files = {file for file in ROOT.glob("tests/**/test_*.py") if "mark.soak" in file.read_text()}
+    texts = {file: file.read_text() for file in ROOT.glob("tests/**/test_*.py")}
+    files = {file for file, text in texts.items() if "mark.soak" in text or "mark.pre_release" in text}
     assert [file for file in files if paths.isdisjoint({file, *file.parents})] == []

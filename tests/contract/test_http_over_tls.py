@@ -1,4 +1,4 @@
-"""The API tests repeated over TLS, with and without the fast path."""
+"""The API over TLS: handshakes, renewals and slow readers, with and without the fast path."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ from raftkv.net.tls.port import SecurePort
 from raftkv.system.watched_files import Watcher
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Http, multi_get_request, request
-from tests.contract.test_http import *  # noqa: F403
 from tests.support.certificates import Certificates, old_tls
 from tests.support.waiting import until
 

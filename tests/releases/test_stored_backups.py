@@ -13,12 +13,10 @@ from raftkv.backup_repair.check import Check
 from raftkv.backup_restore.restore import open_store
 from raftkv.config.secrets import read_backup_keys
 from tests.releases import test_stored_data, test_stored_values
-from tests.releases.test_stored_data import archive_id, extract, raftkv
+from tests.releases.test_stored_data import extract, raftkv
 
 
-@pytest.mark.parametrize(
-    "archive", [*test_stored_data.ARCHIVES, *test_stored_values.ARCHIVES], ids=archive_id
-)
+@pytest.mark.parametrize("archive", [*test_stored_data.ARCHIVES, *test_stored_values.ARCHIVES])
 def test_every_offered_moment_is_sound(archive: Path, tmp_path: Path, monkeypatch) -> None:
     extract(archive, tmp_path, monkeypatch)
     for directory in (tmp_path / "store", *tmp_path.glob("mirror")):

@@ -68,6 +68,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     for item in items:
         for fixture in needs.OF_FIXTURES.keys() & item.fixturenames:
             item.add_marker(pytest.mark.needs(*needs.OF_FIXTURES[fixture]))
+        if item.get_closest_marker("pre_release"):
+            item.add_marker(pytest.mark.soak)
         if _is_slow_path(item.path) or _needs_of(item) - needs.COMMON:
             item.add_marker(pytest.mark.slow)
     if not config.option.markexpr:
