@@ -9,6 +9,8 @@ import pytest
 from tests.releases.history import RELEASES, ROOT, TODAY, Build, checkout, source_of
 
 PROGRAM = "tests/releases/random_log.py"
+# The fields of the state that the last release lacks, as they must remain. A new release empties this.
+NEW_FIELDS = ", epochs=()"
 
 
 @pytest.mark.needs("git history")
@@ -21,7 +23,7 @@ def test_a_random_log_has_the_same_effect_as_in_the_last_release(seeds: range) -
     expected = transcript(checkout(RELEASES[-1]), source_of(RELEASES[-1], PROGRAM))
     assert len(expected) > 100 * len(seeds)
     for ours, theirs in zip(transcript(TODAY, (ROOT / PROGRAM).read_text()), expected, strict=True):
-        assert ours == theirs
+        assert ours.replace(NEW_FIELDS, "") == theirs
 
 
 @pytest.mark.needs("git history")
@@ -33,4 +35,4 @@ def test_queue_commands_have_the_same_effect_as_in_the_last_release() -> None:
     )
     assert all(f"state='{state}'" in expected for state in ("completed", "ready", "delayed", "dead"))
     for ours, theirs in zip(actual.splitlines(), expected.splitlines(), strict=True):
-        assert ours == theirs
+        assert ours.replace(NEW_FIELDS, "") == theirs
