@@ -13,6 +13,7 @@ import inspect
 import os
 import re
 import signal
+import sys
 import threading
 import tomllib
 import traceback
@@ -21,7 +22,7 @@ from contextlib import ExitStack
 from functools import cache
 from operator import attrgetter
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 from unittest.mock import Mock
 
@@ -208,6 +209,25 @@ def _with_removed_constants() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _with_moved_constants() -> None:
+    """Tests patch these in `queues.py`, and rely on the effect."""
+    queues, worker = (
+        importlib.import_module("raftkv.client.queues"),
+        sys.modules.get("raftkv.client.queue_worker"),
+    )
+    moved = {name: getattr(worker, name) for name in ("CLAIM_S", "CANCELLED_S") if hasattr(worker, name)}
+
+    class Forwarding(ModuleType):
+        def __setattr__(self, name: str, value: object) -> None:
+            super().__setattr__(name, value)
+            if name in moved:
+                setattr(worker, name, value)
+
+    vars(queues).update(moved)
+    queues.__class__ = Forwarding
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _without_the_users_contexts(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
 
@@ -270,4 +290,4 @@ def _fail_on_hang() -> Iterator[None]:
 @pytest.fixture
 def patient_take(monkeypatch: pytest.MonkeyPatch) -> None:
     """The `tests/conftest.py` of 0.8.0 has this fixture."""
-    monkeypatch.setattr("raftkv.client.queue_worker.CLAIM_S", 3_600)
+    monkeypatch.setattr("raftkv.client.queues.CLAIM_S", 3_600, raising=False)
