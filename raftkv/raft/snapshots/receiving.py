@@ -112,6 +112,9 @@ class CatchUp:
         self._fetch: _Fetch | None = None  # the transfer to this node; there is at most one
         self._failure: _Failure | None = None  # the last snapshot that could not be fetched
         self._acknowledgement: _Acknowledgement | None = None  # confirms the last fetched snapshot
+        # Whether the leader has replaced the snapshot before it could send it. The next transfer then skips
+        # the backup store, because waiting for one that hangs could make every transfer too late.
+        self._was_too_late = False
         self.installed = 0  # snapshots received from a leader since startup
 
     @property
@@ -163,7 +166,7 @@ class CatchUp:
             core=core,
             ports=self._ports,
             handle=self._owner.handle,
-            backup_store=self._backup_store,
+            backup_store=None if self._was_too_late else self._backup_store,
         )
         self._fetch.begin(self._store)
 
@@ -182,6 +185,7 @@ class CatchUp:
             fetch.on_part(message)
         except SnapshotMissing:
             log.warning("snapshot_gone peer=%s snapshot=%s", peer, fetch.manifest.id)
+            self._was_too_late = True
             self._end(fetch)
 
     def bytes_arrived(self, peer: str) -> None:
@@ -277,6 +281,7 @@ class CatchUp:
     def _adopt(self, fetch: _Fetch) -> None:
         """Ends a transfer whose snapshot is durable. A restart may begin from it, installed or not."""
         self._end(fetch)
+        self._was_too_late = False
         self._compaction.adopt_received(fetch.manifest)
 
     def _replace_state(self, machine: Machine, manifest: Manifest) -> None:

@@ -223,6 +223,17 @@ def test_the_leader_is_asked_at_once_for_what_the_store_lacks(caplog, is_publish
     assert ("snapshot_from_leader" in events(caplog)) != is_published
 
 
+def test_a_hanging_store_does_not_make_every_transfer_too_late() -> None:
+    lagging = Lagging(SharedStore())
+    lagging.follower.held_lanes = {receiving.STORE_WORKER}
+    assert lagging.offer() == []
+    assert lagging.tick(receiving.STORE_WAIT_S + 1) == [lagging.fetch]
+
+    lagging.part(b"")  # The leader has replaced that snapshot meanwhile.
+
+    assert lagging.offer() == [lagging.fetch]
+
+
 @pytest.mark.parametrize("error", [OSError("no space"), Fatal("a sync has failed")])
 def test_only_a_fatal_error_of_a_transfer_stops_the_node(lagging: Lagging, caplog, error: Exception) -> None:
     lagging.follower.store.receive = mock.Mock(side_effect=error)
