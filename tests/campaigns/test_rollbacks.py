@@ -17,7 +17,7 @@ import pytest
 from raftkv.backup.buckets.urls import open_bucket
 from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout.store import BackupStore
-from tests.campaigns.replicated_ceph.ceph import ReplicatedCeph
+from tests.campaigns.replicated_ceph.ceph import NAMESPACE, ReplicatedCeph
 from tests.cluster.advice import STEADY, operating
 from tests.support.s3 import running_s3
 from tests.support.waiting import HANG_S, wait_until
@@ -58,10 +58,10 @@ def backend(request):
             return
         with closing(ReplicatedCeph(Path(root) / "ceph")) as ceph:
             ceph.create()
+            url = ceph.authorize("raftkv", "rw", whole_pool=True)
 
             def new_url():
-                name = f"test{os.urandom(4).hex()}"
-                return ceph.authorize(name, "rw", namespace=name)
+                return url.replace(f"/{NAMESPACE}?", f"/test{os.urandom(4).hex()}?")
 
             yield Backend(
                 new_url, lambda paused: ceph.command("osd set" if paused else "osd unset", key="pause")

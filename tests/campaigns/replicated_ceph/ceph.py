@@ -110,14 +110,15 @@ class ReplicatedCeph:
         self.run("ceph-osd", "-i", number, "--mkfs", "--no-mon-config", "--osd-uuid", identity)
         self.start(name)
 
-    def authorize(self, user: str, access: str, namespace: str = NAMESPACE) -> str:
+    def authorize(self, user: str, access: str, *, whole_pool: bool = False) -> str:
         """Creates a user and replaces its keyring. Returns the store's URL for that user."""
-        caps = ["mon", "allow r", "osd", f"allow {access} pool={POOL} namespace={namespace}"]
+        scope = f"pool={POOL}" if whole_pool else f"pool={POOL} namespace={NAMESPACE}"
+        caps = ["mon", "allow r", "osd", f"allow {access} {scope}"]
         new = self._root / "new.keyring"
         new.touch(0o600)
         new.write_text(self.command("auth get-or-create", entity=f"client.{user}", caps=caps))
         keyring = new.replace(self._root / f"{user}.keyring")
-        return f"rados://{POOL}/{namespace}?conf={self._root}/client.conf&keyring={keyring}&user={user}"
+        return f"rados://{POOL}/{NAMESPACE}?conf={self._root}/client.conf&keyring={keyring}&user={user}"
 
     def run(self, *command: object) -> str:
         words = list(map(str, command))
