@@ -4,7 +4,7 @@ The leader sends no results back. It puts a `Forwarded` marker in front of the c
 the follower finds the results when it applies that entry itself. So the log decides the fate of every write:
 
     the follower applies its marker                 applied; the result follows the marker
-    the leader rejects it                           not applied
+    the leader rejects it                           not applied, unless its error says "unknown"
     the follower applies an entry of a later term   not applied, because terms in a log never decrease
     its deadline passes, or a snapshot skips ahead  unknown
 
@@ -31,7 +31,16 @@ from operator import attrgetter
 from typing import Final
 
 from raftkv import errors
-from raftkv.errors import BadRequest, CommitTimeout, Draining, LeaderChanged, NoLeader, NotLeader, RaftkvError
+from raftkv.errors import (
+    BadRequest,
+    CommitTimeout,
+    Draining,
+    InternalErrorOnWrite,
+    LeaderChanged,
+    NoLeader,
+    NotLeader,
+    RaftkvError,
+)
 from raftkv.kv.command import decode
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.forwarded import ForwardedResults
@@ -57,7 +66,7 @@ _ERRORS: Final[dict[str, type[RaftkvError]]] = {
     kind.code: kind
     for kind in reversed(vars(errors).values())  # a base class wins over those that inherit its code
     if isinstance(kind, type) and issubclass(kind, RaftkvError)
-}
+} | {InternalErrorOnWrite.code: InternalErrorOnWrite}  # Its bases would promise "not applied".
 
 _Send = Callable[[str, Message], None]
 

@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from raftkv import errors
 from raftkv.errors import CommitTimeout, Draining, NoLeader, Overloaded
 from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
@@ -101,6 +102,16 @@ def test_an_overdue_write_is_neither_sent_nor_sent_again(follower: Follower) -> 
     assert list(map(type, unsent + sent)) == [NoLeader, CommitTimeout]
     assert "nothing was written" in str(unsent[0])
     assert "idempotency key" in str(sent[0])
+
+
+@pytest.mark.parametrize(
+    "kind", [each for each in vars(errors).values() if getattr(each, "outcome", None) == "unknown"]
+)
+def test_an_unknown_outcome_on_the_leader_stays_unknown(follower: Follower, kind) -> None:
+    outcome = follower.write()
+    follower.advance()
+    follower.reject(1, kind.code)
+    assert [type(error) for error in outcome] == [kind]
 
 
 def test_a_new_session_waits_until_the_old_one_is_decided_and_a_pause_has_passed(follower: Follower) -> None:
