@@ -138,3 +138,14 @@ async def test_a_late_read_keeps_its_place_at_the_mirror_when_a_stalled_store_ge
     reads = [read(store, mirror, number) for number in (*[0] * THREADS, *range(1, 16))]
     results = await asyncio.wait_for(asyncio.gather(*reads), 2 * LATE_S - PIECE_S)
     assert set(results[THREADS:]) == {"mirror"}
+
+
+@in_virtual_time
+async def test_a_pool_is_no_longer_stalled_once_its_stalled_read_ends() -> None:
+    store, mirror = Store("store", blocked=[1]), Store("mirror")
+    assert await read(store, mirror, 1) == "mirror"
+    assert store.pool.stalled
+    store.blocked.clear()
+    await asyncio.sleep(2 * PIECE_S)
+    assert not store.pool.stalled
+    assert await read(store, mirror, 1) == "store"
