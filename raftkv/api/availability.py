@@ -13,7 +13,7 @@ class Availability:
     """The server sets the state, and gRPC's health watches report it."""
 
     def __init__(self) -> None:
-        self.state: State = "serving"
+        self.state: State = "cut_off"  # until the node has reached a leader
         self._changed = asyncio.Event()
 
     def enter(self, state: State) -> None:

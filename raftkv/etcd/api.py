@@ -5,7 +5,7 @@ from functools import partial
 from raftkv.api.router import OtherApi
 from raftkv.api.routes import ROUTES
 from raftkv.etcd import errors, probes
-from raftkv.etcd.methods import BLOCKING, HEALTH_WATCH, KEEP_ALIVE
+from raftkv.etcd.methods import BLOCKING, HEALTH_WATCH, KEEP_ALIVE, methods
 from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.etcd.transport import gateway
 from raftkv.etcd.transport.grpc import Server, UnaryCalls, open_keepalive
@@ -21,6 +21,7 @@ def etcd_api() -> OtherApi:
         calls = UnaryCalls(server, metrics)
         keepalive = partial(open_keepalive, calls, server.pipeline.router.by_path(KEEP_ALIVE))
         serve = StreamingCalls(calls, server.pipeline).serve
-        return Grpc(calls.handlers(), serve, BLOCKING, {KEEP_ALIVE: keepalive}, HEALTH_WATCH)
+        writes = frozenset(method.path for method in methods() if method.effect == "write")
+        return Grpc(calls.handlers(), serve, BLOCKING, {KEEP_ALIVE: keepalive}, HEALTH_WATCH, writes)
 
     return OtherApi(handlers, errors.render_etcd_error, grpc, metrics.derive)

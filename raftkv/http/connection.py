@@ -12,15 +12,16 @@ from time import monotonic
 from typing import Final, Protocol, cast
 
 from raftkv.access.certificates import Certificate
-from raftkv.api.pipeline import Pipeline
+from raftkv.api.pipeline import Pipeline, error_response
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import Budget
-from raftkv.errors import RaftkvError
+from raftkv.errors import CommitTimeout, RaftkvError
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.net.tls.transports import client_certificate, send_progress
 from raftkv.wire.body import EVICTION_GRACE_S, BodyServer
 from raftkv.wire.pause_detector import PauseDetector
 from raftkv.wire.request_head import Heads
+from raftkv.wire.responses import Response
 
 log = logging.getLogger("raftkv.http")
 
@@ -57,6 +58,10 @@ class AnyConnection(Protocol):
 
     def close_if_idle(self) -> None:
         """Closes gracefully, unless a request is in progress."""
+
+    def fail_writes(self) -> None:
+        """Responds to each pending write that its outcome is unknown. Call this just before cutting the
+        connection: curl, nginx and gRPC's retry policies all repeat a request that gets no response."""
 
     def abort(self) -> None:
         """Closes immediately, and discards unsent output."""
@@ -148,6 +153,21 @@ class Stall:
             self._since, self._mark = now, mark
         elif now - self._since > seconds_max:
             transport.abort()
+
+
+def may_write(request: Request) -> bool:
+    """Until a request has been routed, only its method can rule out a write."""
+    return request.endpoint.effect == "write" and request.method not in ("GET", "HEAD")
+
+
+def outcome_unknown(request: Request) -> Response:
+    """Returns the response of `AnyConnection.fail_writes`."""
+    error = CommitTimeout(
+        "the node is closing the connection before the write has completed. It may still be applied: retry "
+        "with the same idempotency key, or read the key"
+    )
+    response, render = error_response(request, error), request.endpoint.render
+    return response if render is None else render(request, response)
 
 
 async def send_streamed(

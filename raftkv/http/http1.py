@@ -43,6 +43,8 @@ from raftkv.http.connection import (
     Stall,
     address_of,
     certificate_of,
+    may_write,
+    outcome_unknown,
     send_streamed,
 )
 from raftkv.net.tls.transports import bytes_acknowledged, chosen_protocol, secured, send_progress
@@ -146,6 +148,7 @@ class Http1Connection:
         "_idle_seconds_max",
         "_in_deferred_step",
         "_is_leaving",
+        "_is_streaming",
         "_long_response_bytes",
         "_loop",
         "_memory",
@@ -204,6 +207,7 @@ class Http1Connection:
         self._parsed_bytes = 0
         self._client_ended = False  # The client has sent EOF. It may still be reading.
         self._is_leaving = False  # The connection ends once it has responded to all that it has received.
+        self._is_streaming = False  # The first pending request has begun a streamed response.
         self.leaves_after_error = False  # The next 503 or 504 response ends the connection.
         self._planned = {} if ops else server.planned  # the endpoints that can do without a task
         self._find_head = server.heads.find
@@ -679,12 +683,12 @@ class Http1Connection:
         ends_by_closing = not (chunked or response.has_content_length)  # as for an HTTP/1.0 client
         if is_last or ends_by_closing or response.then is not None:
             request.ending = CLOSES
-        self._stream_bytes = response.held_bytes
+        self._is_streaming, self._stream_bytes = True, response.held_bytes
         try:
             send = partial(self._send_chunks, request, response, chunked=chunked)
             await send_streamed(self._pipeline, request, response, send)
         finally:
-            self._stream_bytes = 0
+            self._is_streaming, self._stream_bytes = False, 0
         if self._state is not CLOSED:
             self._end_stream(request, response, chunked=chunked)
 
@@ -856,6 +860,7 @@ class Http1Connection:
         elif self._body is not None and self._body.reject(self.overload_error()):
             pass  # The request's task responds with that error.
         elif self._state is not READY or self._pending:
+            self.fail_writes()
             self.abort()
         elif self._unparsed:
             self._reject(self.overload_error())
@@ -891,6 +896,18 @@ class Http1Connection:
             self._transport.close()
         self._stalled = Stall()
         self._end()
+
+    def fail_writes(self) -> None:
+        if self._is_streaming or (self._body is not None and not self._body.ended):
+            return
+        for request in self._pending:
+            if self.gone or not may_write(request):
+                return  # Responses must keep their order.
+            response, now = request.response or outcome_unknown(request), monotonic()
+            ending = CLOSES if request is self._pending[-1] else PERSISTENT
+            head = self.server.response_heads.http1(request, response, fields_of(response), ending, now)
+            self._write(head, response.body)
+            self._pipeline.measure(request, response, now)
 
     def abort(self) -> None:
         self._transport.abort()

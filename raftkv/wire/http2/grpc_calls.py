@@ -37,6 +37,7 @@ from raftkv.wire.parsing import body_too_large
 GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
 GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
 GRPC_UNAVAILABLE: Final[Headers] = (("grpc-status", "14"),)
+_OUTCOME_UNKNOWN: Final[Headers] = (*GRPC_UNAVAILABLE, ("grpc-message", "etcdserver: request timed out"))
 
 # The two HEADERS frames around a successful gRPC response are prepared, because only their stream varies.
 # Each is packed from its first five bytes (size, type and flags), the stream, and its header block.
@@ -64,11 +65,13 @@ class Grpc:
     # By path: called when the stream opens. It may pass the stream on to `serve` at any time.
     lazy: Mapping[str, Callable[[LazyStream], None]] = field(default_factory=lambda: MappingProxyType({}))
     health_watch: str | None = None  # the path of the call that a client may keep open on every connection
+    writes: frozenset[str] = frozenset()  # the unary paths whose calls must not be repeated
 
 
 class UnaryServer(BodyServer, Protocol):
     """What a unary stream needs of its server."""
 
+    grpc: Grpc
     requests_in_flight: int
 
 
@@ -148,6 +151,14 @@ class UnaryStream(Stream):
             head += HEAD.pack(PAYLOAD_BYTES_MAX >> 8, 0, DATA, 0, number) + prefix
             link.send(head, view[:first], *data_frames(number, view[first:]), tail)
         self._on_end()
+
+    @property
+    def is_unary_read(self) -> bool:
+        return self.path not in self._server.grpc.writes
+
+    def fail_write(self) -> None:
+        if self.client_ended and not self.has_begun and not self.is_unary_read:
+            self.end(_OUTCOME_UNKNOWN)
 
     def _on_end(self) -> None:
         self._incoming.clear()  # these bytes were already returned to the window
