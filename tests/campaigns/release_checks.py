@@ -49,6 +49,7 @@ MOVED_OUT_OF_CI = {
     "postman": ("tests/cluster/test_postman.py",),
     "schemathesis": ("tests/cluster/test_schemathesis.py",),
     "kubernetes": ("tests/etcd/test_kubernetes.py", "-k", "test_the_documented_kubernetes_setup"),
+    "go-example": ("tests/etcd/test_grpc_clients.py",),
     "pysyncobj": ("tests/sim/test_simulation.py", "-k", "test_stock_pysyncobj"),
     "older-release": ("tests/releases", "-k", f"{RELEASES[-2]} and not test_own_tests"),
 }
