@@ -12,5 +12,5 @@ monitoring/                 alert rules and a Grafana dashboard
 images/                     Ceph and Prometheus images for the compose file; `Dockerfile` builds raftkv's
 deployment/                 the files that `raftkv init` generates for several machines
 certificate_authority.py    a CA for `raftkv init` and for development
-private_files.py            creates files that only their owner can read
+private_files.py            writes secrets to private, durable files
 """

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cluster.private_files import replace_private, write_private
+from cluster.private_files import make_directory, replace_private, write_private
 from raftkv.net.tls.contexts import read_pem
 from raftkv.net.tls.members import PEER_SUFFIX
 
@@ -128,7 +128,7 @@ def make_all(
         for path in (directory / f"{name}.pem", directory / f"{name}.key"):
             if path.exists():
                 raise FileExistsError(path)
-    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    make_directory(directory)
     written: list[Path] = []
     ca = directory / "ca.pem", directory / "ca.key"
     if any(path.exists() for path in ca):  # Half of a CA is an error, and must not be overwritten.

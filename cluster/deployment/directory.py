@@ -27,7 +27,7 @@ import msgspec
 from cluster.certificate_authority import LOCAL_HOSTS, Authority
 from cluster.deployment import host_files
 from cluster.deployment.plan import DeploymentPlan
-from cluster.private_files import replace_private, write_private
+from cluster.private_files import make_directory, replace_private, sync_name, write_private
 from raftkv.access.secret import hash_token, new_token
 from raftkv.system.text_files import read_text
 
@@ -66,7 +66,7 @@ class ClusterDirectory:
             write_private(building.secret_file, f"{secrets.token_hex(32)}\n".encode())
             building.save_plan(plan)
             for name in plan.hosts:
-                (path / name).mkdir(mode=0o700)
+                make_directory(path / name)
                 write_private(path / name / host_files.TOKEN_HASH_FILE, f"{hash_token(token)}\n".encode())
                 _write_defaults(plan, name, path / name)
                 building._write_identity(plan, name, path / name)
@@ -234,9 +234,10 @@ def _edit_settings(folder: Path, edit: Callable[[str], str]) -> str:
 @contextmanager
 def _atomic_directory(path: Path) -> Iterator[Path]:
     """Yields a private directory that is renamed to `path` if the block succeeds."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_directory(path.parent, 0o777)
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".raftkv-init-") as temporary:
         building = Path(temporary, "new")
         building.mkdir(mode=0o700)
         yield building
         building.rename(path)
+    sync_name(path)

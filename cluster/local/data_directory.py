@@ -24,7 +24,7 @@ from cluster.commands.wording import warn
 from cluster.local.layout import Layout
 from cluster.local.ports import port_is_free, port_owner, ports_of
 from cluster.local.processes import nodes_in
-from cluster.private_files import replace_private
+from cluster.private_files import make_directory, replace_private
 
 NODES_MAX = 9
 DEFAULT_DATA_DIR = Path("raftkv-data")
@@ -57,7 +57,7 @@ def _relative(path: Path) -> Path:
 def locked(data_dir: Path) -> Iterator[None]:
     """Locks DATA_DIR/up.lock, which contains the holder's pid."""
     try:
-        data_dir.mkdir(parents=True, exist_ok=True)
+        make_directory(data_dir, 0o777)
         lock = (data_dir / "up.lock").open("a+")
     except OSError as error:
         raise click.ClickException(
