@@ -15,7 +15,8 @@ class ValueEditor extends Part {
     const edited = () => this.edited();
     const plain = { spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off' };
     const formats = Object.entries(FORMATS).map(([value, label]) => make('option', { value }, label));
-    this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: edited });
+    this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: (event) => this.afterInput(event) });
+    this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
     this.format = make('select', { onchange: () => this.convert() }, formats);
     this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
     this.indentButton = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
@@ -55,7 +56,22 @@ class ValueEditor extends Part {
   print(format, bytes) {
     this.shownAs = this.format.value = format;
     this.crlf = format === 'text' && textOf(bytes).includes('\r\n'); // a text field drops the \r
+    this.replacedText = null;
     this.area.value = print(format, bytes);
+    this.edited();
+  }
+
+  /** Deleting the whole value, or pasting LF text over it, discards its CRLF line endings. Typing keeps them. */
+  beforeInput({ inputType, data }) {
+    const { selectionStart, selectionEnd, value } = this.area;
+    const replacesAll = selectionEnd - selectionStart === value.length && !inputType.startsWith('history');
+    const isTypedEdit = inputType === 'insertText' && data !== value;
+    if (!this.crlf || !replacesAll || isTypedEdit || data?.includes('\r\n')) return;
+    Object.assign(this, { crlf: false, replacedText: value });
+  }
+
+  afterInput({ inputType }) {
+    if (inputType === 'historyUndo' && this.area.value === this.replacedText) this.crlf = true;
     this.edited();
   }
 

@@ -108,7 +108,14 @@ class KeyPage extends Part {
     const revision = await this.changes.load({ key: this.key });
     this.receive(await this.current(), revision);
     this.form.hidden = false;
+    if (this.awaitsFocus) this.focusIfNew();
     return revision;
+  }
+
+  /** Once the key has loaded, lets the user type its value, unless it exists already. */
+  focusIfNew() {
+    this.awaitsFocus = !this.base;
+    if (this.base?.revision === 0) this.editor.area.focus();
   }
 
   async current() {

@@ -76,7 +76,12 @@ class KeysView extends Part {
       warning,
     );
     const done = choose('New key', form, [['create', 'Continue', 'main']]);
-    if ((await done) && name.value) location.hash = addressOf(name.value);
+    if (!(await done) || !name.value) return;
+    location.hash = addressOf(name.value);
+    this.show({ name: name.value, folder: false });
+    const page = this.detail.firstChild;
+    await customElements.whenDefined('key-page');
+    page.focusIfNew();
   }
 }
 

@@ -119,3 +119,37 @@ def test_a_json_error_is_located_at_its_token(nodes, admin, open_page) -> None:
         "[[]^",
     ):
         assert page.evaluate(locate, marked.replace("^", "")) == marked.index("^"), marked
+
+
+def test_typing_continues_with_the_value_of_a_new_key(nodes, admin, open_page) -> None:
+    page = open_page(nodes.api_url("n1"), key="app/limits")
+    sign_in(page, nodes.token)
+    for name in ("fresh", "fresh"):  # The second time, its page is open already.
+        page.get_by_role("button", name="New key").click()
+        page.keyboard.type(name)
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("textbox", name="Value")).to_be_focused()
+
+
+@pytest.mark.parametrize(
+    ("pasted", "keys", "stored"),
+    [
+        ("a\nb\n", ["Control+a", "Control+v"], b"a\nb\n"),
+        ("a\nb\n", ["Control+a", "Delete", "Control+v"], b"a\nb\n"),
+        ("c\r\n", ["Control+a", "Control+v"], b"c\r\n"),
+        ("c\n", ["Control+End", "Control+v"], b"a\r\nb\r\nc\r\n"),
+        ("c\n", ["Control+a", "Delete", "Control+z", "Control+End", "Control+v"], b"a\r\nb\r\nc\r\n"),
+    ],
+)
+def test_only_a_replacement_changes_the_line_endings(nodes, admin, open_page, pasted, keys, stored) -> None:
+    admin.put("app/lines", "a\r\nb\r\n")
+    page = open_page(nodes.api_url("n1"), key="app/lines")
+    sign_in(page, nodes.token)
+    page.get_by_role("textbox", name="Value").click()
+    page.context.grant_permissions(["clipboard-write"])
+    page.evaluate("text => navigator.clipboard.writeText(text)", pasted)
+    for key in keys:
+        page.keyboard.press(key)
+    save(page)
+    expect(page.get_by_text("Saved as revision")).to_be_visible()
+    assert admin.get("app/lines").value == stored
