@@ -247,9 +247,10 @@ def _variable_name(key: str) -> str:
 
 
 def keys_with_escapes(entries: Sequence[Entry]) -> list[str]:
-    """Returns the keys whose values `write` must escape, which not every reader reverses."""
+    """Returns the keys whose values only a shell reads reliably: not every reader reverses the escapes of
+    `write`, and most drop a carriage return or turn it into a line feed."""
     values = {entry.key: entry.value.decode() for entry in entries}
-    return [key for key, value in values.items() if _quote(value)[1:-1] != value]
+    return [key for key, value in values.items() if "\r" in value or _quote(value)[1:-1] != value]
 
 
 def _quote(value: str) -> str:

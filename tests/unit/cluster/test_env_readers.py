@@ -13,6 +13,8 @@ from tests.support.needs import ROOT
 
 TEXTS = [
     *("".join(each) for length in range(4) for each in product("\\'\"$`n#\n ", repeat=length)),
+    "a\r\nb",
+    "a\rb",
     r'{"key":"a\nb\n","quote":"\""}',
     r"^\w+\.log$",
     r"C:\temp\new ${HOME}",
@@ -24,13 +26,14 @@ ENTRIES = [Entry(name, text.encode()) for name, text in VALUES.items()]
 def shell(path):
     script = '. "$0"; printf "%s\\0" ' + " ".join(f'"${name}"' for name in VALUES)
     return dict(
-        zip(VALUES, subprocess.check_output(["sh", "-c", script, path], text=True).split("\0"), strict=False)
+        zip(VALUES, subprocess.check_output(["sh", "-c", script, path]).decode().split("\0"), strict=False)
     )
 
 
 def importer(path):
     return {
-        each.key: each.operation["value"].decode() for each in env_file.read(path.read_text(), print, None)
+        each.key: each.operation["value"].decode()
+        for each in env_file.read(path.read_bytes().decode(), print, None)
     }
 
 
