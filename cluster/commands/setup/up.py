@@ -55,6 +55,7 @@ from cluster.local.supervisor import (
     report,
 )
 from raftkv.backup_restore.locations import new_store_url
+from raftkv.config.secrets import may_be_secret, read_backup_keys
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.etcd_directory import reject_etcd_directory
@@ -228,6 +229,11 @@ def up(**arguments: Any) -> None:
 def _checked(options: _UpOptions) -> _UpOptions:
     """Raises UsageError, or returns the options with `snapshots` as a URL."""
     url = options.snapshots
+    if options.serve_arguments and not options.serve_arguments[0].startswith("-"):
+        raise click.UsageError(
+            "`raftkv up` takes only options. For the number of nodes, use --nodes N. Options for `raftkv "
+            "serve` follow --"
+        )
     if options.copy and options.restore_from is None:
         raise click.UsageError("--copy needs --restore-from. A restored copy remains a copy without the flag")
     if options.no_snapshots and url is not None:
@@ -236,6 +242,8 @@ def _checked(options: _UpOptions) -> _UpOptions:
     try:
         if url is not None:
             SETTING_BY_NAME["snapshots"].parse(url)
+        if options.backup_key_file is not None and may_be_secret(options.backup_key_file):
+            read_backup_keys(options.backup_key_file, {})  # The nodes would log it as an absolute path.
         if options.restore_from is None and not has_members(options.data_dir):
             reject_etcd_directory(options.data_dir)
     except ConfigError as error:
@@ -370,7 +378,6 @@ def _warn_of_wrong_key(backups: BackupSettings) -> bool:
     if not (backups.key_file and backups.url.startswith("file:")):
         return False
     from raftkv.backup_restore.restore import open_store  # slow to import
-    from raftkv.config.secrets import read_backup_keys
 
     try:
         with open_store(backups.url, read_backup_keys(Path(backups.key_file), {})[0]) as store:
@@ -467,7 +474,6 @@ def _restore(
     from raftkv.backup.restore.recovery import Target
     from raftkv.backup_restore.restore import NewCluster, needs_auth_flag, restore_from
     from raftkv.backup_restore.values import Destination
-    from raftkv.config.secrets import read_backup_keys
     from raftkv.encryption import DiskKeys
 
     with exit_on_raftkv_error():

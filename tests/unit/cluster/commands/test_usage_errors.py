@@ -11,6 +11,7 @@ from tests.unit.cluster.commands.running import node, run
 SECRET = "Zq7xW"
 PEM = f"-----BEGIN KEY-----\n{SECRET}//{SECRET}==\n-----END KEY-----"
 TOKEN = f"rkv_01234567_{SECRET * 8}"
+SERVE = "serve --check --name n1 --data-dir data --member n1=127.0.0.1:1,http://127.0.0.1:2"
 
 
 def error_of(*words: str) -> str:
@@ -103,3 +104,50 @@ def test_a_node_that_stops_does_not_repeat_a_private_key(capfd):
     error = ConfigError(f"--tls-key {PEM.replace('KEY', 'PRIVATE KEY')}: cannot be read")
     _report(SimpleNamespace(log_format="text"), error, 2)
     assert "raftkv serve: --tls-key [redacted]: cannot be read" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "hidden", "advice"),
+    [
+        ("incr stock -1000", "1000", "Put -- before a negative number"),
+        ("put level -0.25", "0.25", "Put -- before a negative number"),
+        ("put delay -750ms", "750", "an argument begins with a dash"),
+        ("get a Zq7", "Zq7", "takes only KEY."),
+        ("status Zq7", "Zq7", "takes only options."),
+    ],
+)
+def test_an_error_says_what_is_wrong_without_the_value(line, hidden, advice):
+    message = error_of(*line.split())
+    assert (advice in message, hidden in message, "secret" in message) == (True, False, False), message
+
+
+def test_up_rejects_an_argument_before_it_starts_anything(tmp_path):
+    result = run("up", "--check-only", "--data-dir", str(tmp_path / "data"), "3")
+    assert (result.exit_code, "--nodes N" in result.stderr, list(tmp_path.iterdir())) == (2, True, [])
+
+
+@pytest.mark.parametrize(
+    ("variable", "secret", "line"),
+    [
+        *(("SECRET", each, "serve --check") for each in ("5e" * 32, "/Zq7/xW+" * 4, "correct horse battery")),
+        ("AUDIT_KEY", "5e" * 32, SERVE),
+        ("BACKUP_KEY", "5e" * 32, SERVE),
+        ("BACKUP_KEY", "5e" * 32, "backup list --from store"),
+        ("BACKUP_KEY", "5e" * 32, "up --check-only"),
+    ],
+)
+def test_a_secret_in_the_variable_for_its_file_is_not_repeated(tmp_path, monkeypatch, variable, secret, line):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "store").mkdir()
+    monkeypatch.setenv("RAFTKV_SECRET", "s" * 32)
+    monkeypatch.setenv(f"RAFTKV_{variable}_FILE", secret)
+    result = run(*line.split())
+    assert (result.exit_code, "cannot be read" in result.stderr) == (2, True), result.stderr
+    assert secret not in result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("path", ["secrte", "/etc/raftkv-missing/secret", "certs/missing-secret-file"])
+def test_a_missing_secret_file_is_named_if_it_is_certainly_a_path(tmp_path, monkeypatch, path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "certs").mkdir()
+    assert f"{path}: cannot be read" in run("serve", "--check", "--secret-file", path).stderr
