@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from raftkv.embedded import Node
@@ -105,8 +111,42 @@ def test_an_import_warns_once_if_the_prefix_merges_with_a_name(
     assert (prefix + key in created(client).split()) != ("--dry-run" in options)
 
 
-@pytest.mark.parametrize(("value", "warns"), [("it's", False), (r"\d$", False), ("it's $5", True)])
+@pytest.mark.parametrize(
+    ("value", "warns"),
+    [("it's", False), (r"\d$", False), ("it's $5", True), ("a\nb", False), ("a\r\nb", True)],
+)
 def test_an_env_export_warns_of_escapes(client, value, warns) -> None:
     client.put("app/a", value)
     done = run_text("kv", "export", "--format=env")
     assert (done.returncode, "'app/a'" in done.stderr) == (0, warns)
+
+
+@pytest.mark.parametrize("guess", ["kv get -keys app/", "get app/ --keys-only", "keys app/"])
+def test_the_advice_for_listing_keys_prints_only_keys(client, guess) -> None:
+    advised = re.search(r"`raftkv ([^`]*)`", run_text(*guess.split()).stderr)[1]
+    assert run_text(*advised.replace("PREFIX", "app/").split()).stdout == "app/a\napp/b\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "output", "advice"),
+    [((), b"t/a b\nt/\xff\n", b"--null"), (("--null",), b"t/a\nb\0t/a b\0t/\xff\0", b"-o json")],
+)
+def test_a_name_that_would_be_read_as_another_is_omitted(client, options, output, advice) -> None:
+    for key in ("t/a b", "t/a\nb", "t/a\0b", "t/\udcff"):
+        client.put(key, "")
+    done = run_bytes("kv", "list", "t/", "-o", "name", *options)
+    assert (done.returncode, done.stdout, advice in done.stderr) == (1, output, True)
+
+
+def test_null_needs_the_name_format(client) -> None:
+    assert run_text("kv", "list", "--null").returncode == 2
+
+
+def test_the_documented_pipe_deletes_exactly_the_listed_keys(client) -> None:
+    manual = (Path(__file__).parents[2] / "docs/guide/command-line.md").read_text()
+    (recipe,) = re.findall(r"(?m)^raftkv kv list .*xargs.*", manual)
+    for key in ("tmp/a user:1", "tmp/'b\napp/a"):
+        client.put(key, "")
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    subprocess.run(["sh", "-c", recipe], env=os.environ | {"PATH": path}, check=True)
+    assert {item.key for item in client.list()} == KEYS
