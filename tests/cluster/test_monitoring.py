@@ -202,6 +202,8 @@ class Prometheus:
                 {"targets": [nodes.api_url(name).removeprefix("https://") for name in nodes.names]}
             ],
         }
+        if nodes.token:
+            scrape["authorization"] = {"credentials": nodes.token}
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": [str(MONITORING / "alerts.yml")],
