@@ -997,7 +997,7 @@ def test_schema_covers_every_value() -> None:
     def check(values: Mapping[str, Any], schema: Mapping[str, Any], path: str) -> None:
         schema = definitions[schema["$ref"].rsplit("/", 1)[1]] if "$ref" in schema else schema
         properties = schema.get("properties")
-        if properties is None or path in ("values.config", "values.updateStrategy.rollingUpdate"):
+        if properties is None or path == "values.config":
             return
         assert schema["additionalProperties"] is False, path
         deprecated = {
