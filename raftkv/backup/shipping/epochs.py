@@ -20,29 +20,35 @@ ends before that, or one that is older than level 13, so `history_check.py` also
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_right
 from collections.abc import Callable
-from typing import Literal
+from typing import Final, Literal
 
 from raftkv.backup.layout.stored_log import OTHER_HISTORY, BackupEnds, other_history
 from raftkv.backup.older.cutoffs import OldCutoffs
 from raftkv.backup.shipping.position import Position
+from raftkv.backup.shipping.worker import LONG_AGO
 from raftkv.errors import StoreUnavailable
 from raftkv.kv import machine
 from raftkv.model import Epoch, StoreIdentity
 
 Trouble = Literal["fails", "differs"]
 
+# Trouble that returns within this time counts as the same. Otherwise a flaky store would fill the list.
+RECURRENCE_S: Final = 600.0
+
 
 class Ancestry:
     """A node's epochs as of the last tick. Only `epoch_at` and `objection` are for the threads of jobs."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
         self._epochs: tuple[Epoch, ...] = ()
         self.applied = 0
         self.cutoffs = OldCutoffs()
         self._doubted = ""  # the id of the latest epoch that is to end
-        self._troubles: dict[str, set[Trouble]] = {}  # by a store's URL, since that store last worked
+        self._troubled_at: dict[tuple[str, Trouble], float] = {}  # by a store's URL and the kind of trouble
 
     def observe(self, now: Position) -> None:
         self._epochs, self.applied = now.epochs, now.applied
@@ -90,15 +96,12 @@ class Ancestry:
         return self._epochs[-half].first if len(self._epochs) > half else 0
 
     def on_trouble(self, url: str, trouble: Trouble) -> None:
-        """Ends the current epoch, because this node may have been rolled back with its memory. Each kind of
-        trouble does so only once until the store works again, so that a long outage can't fill the list."""
-        seen = self._troubles.setdefault(url, set())
-        if trouble not in seen:
-            seen.add(trouble)
+        """Call this for as long as the trouble lasts. The first call ends the current epoch, because this
+        node may have been rolled back with its memory."""
+        now = self._clock()
+        if now - self._troubled_at.get((url, trouble), LONG_AGO) > RECURRENCE_S:
             self._doubted = self.epoch_at(self.applied)
-
-    def on_working(self, url: str) -> None:
-        self._troubles.pop(url, None)
+        self._troubled_at[url, trouble] = now
 
     @property
     def needs_new_epoch(self) -> bool:

@@ -16,7 +16,7 @@ from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.backup.restore.replay import apply_entry
 from raftkv.backup.shipping.backup import Backup
-from raftkv.backup.shipping.epochs import Ancestry
+from raftkv.backup.shipping.epochs import RECURRENCE_S, Ancestry
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.errors import RaftkvError, StoreUnavailable
@@ -50,7 +50,7 @@ class Node:
         apply_entry(self.machine, index, payload)
 
     def restart(self, epoch: bytes = b"") -> None:
-        self.term, self.ancestry = self.term + 1, Ancestry()
+        self.term, self.ancestry = self.term + 1, Ancestry(lambda: self.now_s)
         self.append(b"\1" + (epoch or os.urandom(8)) if self.level >= 13 else b"\1")
         self.backup = Backup(
             self.store, CLUSTER, self.local, node="n1", policy=ArchivePolicy(spacing_s=0), lease_s=1,
@@ -237,6 +237,19 @@ def test_an_outage_begins_one_epoch_however_long_it_lasts(tmp_path: Path, interv
 
         assert node.has_resumed
         assert len(node.machine.epochs) == 1 + outages
+        node.now_s += RECURRENCE_S
+
+
+def test_a_flaky_store_begins_one_epoch(tmp_path: Path) -> None:
+    bucket = Store("file:///store")
+    node = Node(tmp_path, bucket)
+    for second in range(40):
+        bucket.reachable = second % 4 != 0
+        node.write(1)
+        node.run(1)
+
+    assert node.backup.log_status().failures > 2
+    assert len(node.machine.epochs) == 2
 
 
 @either_kind
