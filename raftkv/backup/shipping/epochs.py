@@ -105,5 +105,4 @@ class Ancestry:
 
     @property
     def needs_new_epoch(self) -> bool:
-        """Also True while there is no epoch, because the cluster has reached level 13 within a term."""
-        return self.epoch_at(self.applied) in ("", self._doubted)
+        return bool(self._epochs) and self._epochs[-1].id == self._doubted
