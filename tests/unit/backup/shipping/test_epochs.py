@@ -158,6 +158,14 @@ def test_a_saved_snapshot_is_not_joined_to_another_log(tmp_path: Path, is_rolled
         assert state(Target()).machine.state_hash == node.machine.state_hash
 
 
+def drop_epochs(store: BackupStore) -> None:
+    """Acts like a command of 0.10.0 that rewrites the catalogue."""
+    store.change(
+        CLUSTER,
+        lambda known: replace(known, uploads=tuple(replace(each, epoch="") for each in known.uploads)),
+    )
+
+
 def preceding_entries(*log_times_ms: int) -> bytes:
     return b"".join(struct.pack("<BH", 1, each) for each in log_times_ms)
 
@@ -201,10 +209,7 @@ def test_a_catalogue_without_epochs_changes_no_verdict(
     writer = original if is_rolled_back else node
     writer.write(3)
     writer.run()
-    node.store.change(
-        CLUSTER,
-        lambda known: replace(known, uploads=tuple(replace(each, epoch="") for each in known.uploads)),
-    )
+    drop_epochs(node.store)
     node.level, bucket.reachable = 13, False
     node.restart()
     node.outgrow()
@@ -213,15 +218,26 @@ def test_a_catalogue_without_epochs_changes_no_verdict(
     assert node.has_resumed != is_rolled_back
 
 
-def test_a_snapshot_that_an_older_command_has_saved_is_not_taken_for_another_history(tmp_path: Path) -> None:
-    node = Node(tmp_path, Store("file:///store"), 0)
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_snapshot_that_an_older_command_has_saved_changes_no_verdict(
+    tmp_path: Path, is_rolled_back: bool
+) -> None:
+    """That command also drops the list from the manifest."""
+    bucket = Store("file:///store")
+    node, original = (Node(tmp_path / name, bucket, 0) for name in "ab")
+    writer = original if is_rolled_back else node
+    writer.write(3)
+    writer.run()
+    node.restart()
     epochs, node.machine.epochs = node.machine.epochs, ()
-    node.write(3)
+    node.write(30)
     node.save(node.store)
     node.machine.epochs = epochs
+    drop_epochs(node.store)
+    del node.journal[:-1]
     node.restart()
 
-    assert node.has_resumed
+    assert node.has_resumed != is_rolled_back
 
 
 @either_kind
