@@ -46,6 +46,8 @@ class Ancestry:
         self._clock = clock
         self._epochs: tuple[Epoch, ...] = ()
         self.applied = 0
+        self._forgotten_before = 0  # where a full list begins
+        self._comparable_from = 0  # From here on, the list or the journal can be compared with a backup.
         self.cutoffs = OldCutoffs()
         self._doubted = ""  # the id of the latest epoch that is to end
         self._troubled_at: dict[tuple[str, Trouble], float] = {}  # by a store's URL and the kind of trouble
@@ -53,6 +55,9 @@ class Ancestry:
     def observe(self, now: Position) -> None:
         self._epochs, self.applied = now.epochs, now.applied
         self.cutoffs.observe(now)
+        if len(now.epochs) >= machine.EPOCHS_MAX:
+            self._forgotten_before = now.epochs[0].first
+            self._comparable_from = min(self._forgotten_before, now.first_index)
 
     def epoch_at(self, index: int) -> str:
         """Returns "" for an entry from before the first epoch that is listed."""
@@ -71,12 +76,10 @@ class Ancestry:
 
         Every backup counts, because a snapshot that a rolled-back cluster has saved into the store would
         otherwise hide the other history before it."""
-        epochs = self._epochs
-        forgotten_before = epochs[0].first if len(epochs) >= machine.EPOCHS_MAX else 0
         for index, epoch in reversed(ends.epochs):
-            if index >= forgotten_before and epoch != self.epoch_at(index):
+            if index >= self._forgotten_before and epoch != self.epoch_at(index):
                 return describe(store.url, f"has an entry {index} that is not in this cluster's history")
-        if 0 < ends.last_index < forgotten_before:
+        if 0 < ends.last_index < self._comparable_from:
             return StoreUnavailable(
                 f"the backups in {store.url} end at entry {ends.last_index}, and the cluster has had over "
                 f"{machine.EPOCHS_MAX - 1} elections and store failures since. It no longer knows whether "

@@ -328,6 +328,7 @@ def test_a_store_that_ends_before_the_list_is_left_alone(tmp_path: Path, monkeyp
     node.run()
     for _ in range(elections):
         node.restart()
+    del node.journal[:-1]
 
     assert node.has_resumed == (elections == 3)
     assert ("over 3 elections" in node.backup.status().error) == (elections == 4)
@@ -344,3 +345,17 @@ def test_a_node_that_is_about_to_lead_does_not_read_the_store_twice(tmp_path: Pa
         node.backup.advance(now, None, node.identity)
 
     assert node.backup.is_confirmed != is_elected
+
+
+@pytest.mark.parametrize("has_backups", [False, True])
+def test_a_journal_that_is_longer_than_the_list_settles_it(
+    tmp_path: Path, monkeypatch, has_backups: bool
+) -> None:
+    monkeypatch.setattr(EPOCHS_MAX, 4)
+    node = Node(tmp_path, Store("file:///store"))
+    node.write(3)
+    node.run(80 * has_backups)
+    for _ in range(10):
+        node.restart()
+
+    assert node.has_resumed
