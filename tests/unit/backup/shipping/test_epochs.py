@@ -19,7 +19,7 @@ from raftkv.backup.shipping.backup import Backup
 from raftkv.backup.shipping.epochs import RECURRENCE_S, Ancestry
 from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
-from raftkv.errors import RaftkvError, StoreUnavailable
+from raftkv.errors import StoreUnavailable
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
@@ -153,9 +153,9 @@ def test_a_saved_snapshot_is_not_joined_to_another_log(tmp_path: Path, is_rolled
     with pytest.raises(StoreUnavailable, match="not in this") if is_rolled_back else nullcontext():
         compare(node.store, mirror, CLUSTER, lambda: node.machine.applied_index, node.ancestry)
     PublishedSnapshots(node.store, CLUSTER).copy(saved.local, snapshot.id)
-    state = History(node.store, CLUSTER).state
-    with pytest.raises(RaftkvError, match="different histories") if is_rolled_back else nullcontext():
-        assert state(Target()).machine.state_hash == node.machine.state_hash
+    restored = History(node.store, CLUSTER).state(Target())
+    assert restored.machine.state_hash == node.machine.state_hash
+    assert (restored.snapshot is None, "different histories" in str(restored.damage)) == (is_rolled_back,) * 2
 
 
 def drop_epochs(store: BackupStore) -> None:
