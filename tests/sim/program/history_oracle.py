@@ -82,13 +82,12 @@ class HistoryOracle:
         return machine
 
     def on_saved(self, place: Place, index: int, *, has_other_history: bool) -> None:
-        """The operator has saved a snapshot there. Restores of another history's later entries then start
-        from it, and are refused."""
+        """The operator has saved a snapshot there. A restore of exactly that index now gives its state."""
         if place in self.frozen:
             self.frozen[place] = dict(place.intact.objects)
         if has_other_history:
             self.offers = [
-                (each, state) for each, state in self.offers if each is not place or state.index < index
+                (each, state) for each, state in self.offers if each is not place or state.index != index
             ]
 
     def names_other_store(self, place: Place) -> bool:
