@@ -7,8 +7,11 @@ another one, in order, and with the context variables of the call that logged it
 from __future__ import annotations
 
 import asyncio
+import atexit
 import logging
+import os
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,8 +28,11 @@ log = logging.getLogger("raftkv.client")
 # calls wait no longer than this for a handler that is slow, or that itself calls the client.
 WAIT_S: Final = 1.0
 BACKLOG_MAX: Final = 10_000  # If a handler hangs, further records are dropped.
+EXIT_WAIT_S: Final = 30.0  # When the program exits, a record that takes longer than this counts as hung.
+EXIT_POLL_S: Final = 0.01
 
 _thread = threading.local()  # On the thread of a `SyncClient`, it has a `relay`.
+_busy: set[LogRelay] = set()  # the relays that have a backlog
 
 
 class LogRelay:
@@ -37,6 +43,7 @@ class LogRelay:
         self._loop = loop
         self._backlog: deque[tuple[Callable[[], object], Context]] = deque()
         self._waiters: list[Callable[[], None]] | None = None  # None while no call needs to wait
+        self._handled_at = 0.0  # when the oldest record of the backlog became due
         _thread.relay = self
 
     def after_backlog(self, callback: Callable[[], None]) -> None:
@@ -52,7 +59,8 @@ class LogRelay:
         if len(self._backlog) < BACKLOG_MAX:
             self._backlog.append((handle, copy_context()))
         if self.task is None:
-            self._waiters = []
+            self._waiters, self._handled_at = [], time.monotonic()
+            _busy.add(self)
             self.task = self._loop.create_task(self._deliver())
         return True
 
@@ -64,10 +72,16 @@ class LogRelay:
                 with suppress(Exception):  # A faulty handler must not hold up the other records.
                     await in_thread(partial(context.run, handle))
                 self._backlog.popleft()
+                self._handled_at = time.monotonic()
         finally:
+            _busy.discard(self)
             self.task = None
             timer.cancel()
             self._release_waiters()
+
+    @property
+    def is_hung(self) -> bool:
+        return time.monotonic() > self._handled_at + EXIT_WAIT_S
 
     def _release_waiters(self) -> None:
         waiters, self._waiters = self._waiters, None
@@ -81,6 +95,12 @@ def call_like_a_handler(callback: Callable[[], object]) -> None:
         callback()
 
 
+def _wait_for_backlogs() -> None:
+    """Runs at exit, where the daemon threads would otherwise be cut off."""
+    while not all(relay.is_hung for relay in _busy.copy()):
+        time.sleep(EXIT_POLL_S)
+
+
 def _is_handled_here(record: logging.LogRecord) -> bool:
     return not _is_relayed(MethodType(log.handle, record))  # Unlike partial objects, these compare equal.
 
@@ -91,3 +111,6 @@ def _is_relayed(handle: Callable[[], object]) -> bool:
 
 
 log.filters.insert(0, _is_handled_here)  # The program's own filters may block too.
+atexit.register(_wait_for_backlogs)  # This runs before `logging.shutdown`, which was registered earlier.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_busy.clear)

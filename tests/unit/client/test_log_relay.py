@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -95,3 +97,30 @@ def test_a_record_is_handled_once_if_no_thread_can_start(client, handler, monkey
     monkeypatch.setattr(threading.Thread, "start", fail)
     client.run(warn("last words"))
     assert handler.messages == ["last words"]
+
+
+EXITS_WITH_A_BACKLOG = """
+import atexit, logging, threading
+from raftkv.client import SyncClient, log_relay
+
+class Mail(logging.Handler):
+    def emit(self, record):
+        print(record.getMessage(), flush=True)
+
+async def warn():
+    for number in range(500):
+        log_relay.log.warning(number)
+
+is_exiting, log_relay.WAIT_S = threading.Event(), 0
+atexit.register(is_exiting.set)
+log_relay.log.addFilter(lambda _: is_exiting.wait())
+log_relay.log.addHandler(Mail())
+client = SyncClient("127.0.0.1:1")
+client.run(warn())
+"""
+
+
+@pytest.mark.slow
+def test_a_backlog_is_delivered_before_the_program_exits() -> None:
+    output = subprocess.check_output([sys.executable, "-c", EXITS_WITH_A_BACKLOG], text=True, timeout=HANG_S)
+    assert output.split() == list(map(str, range(500)))
