@@ -32,7 +32,7 @@ class Retries:
         self._quiet_until: dict[str, float] = {}
 
     def outlasts(self, error: ClientError) -> bool:
-        return self.forever and _is_temporary(error)
+        return self.forever and is_temporary(error)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
@@ -49,7 +49,7 @@ class Retries:
             time.sleep(RETRY_S * random.uniform(0.5, 1.0))
 
 
-def _is_temporary(error: ClientError) -> bool:
+def is_temporary(error: ClientError) -> bool:
     """Whether a retry may succeed. A rejected token counts as temporary, because its file may be about to be
     replaced. A missing permission does not.
 

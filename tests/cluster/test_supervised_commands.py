@@ -767,17 +767,28 @@ queues.QueueRequests.{step} = failing
     [
         ("complete", "--retry-forever", 0, []),
         ("fail", "--retry-forever --backoff 1h", 0, ["delayed"]),
-        ("complete", "", 5, ["ready"]),
+        ("complete", "", 0, []),
     ],
 )
-def test_a_result_outlasts_an_outage_with_retry_forever(holder: Holder, step, option, code, left) -> None:
+def test_a_result_outlasts_an_outage(holder: Holder, step, option, code, left) -> None:
     setup = FAILS_AT_FIRST.format(step=step, times=3)
     holder.start(f"{WORK} {option}", f"[ {step} = complete ]", setup=setup)
     assert holder.process.wait(HANG_S) == code
     assert [job.state for job in holder.client.queue("name").jobs()] == left
 
 
-@pytest.mark.parametrize(("option", "code"), [("", 128 + signal.SIGTERM), ("--drain 1h", 5)])
+NO_TIME_TO_RECORD = "import cluster.commands.coordination.queue as command; command.RECORD_TIMEOUTS = 0\n"
+
+
+@pytest.mark.parametrize(("option", "code", "left"), [("", 5, ["ready"]), ("--retry-forever", 0, [])])
+def test_a_lasting_outage_ends_a_worker_without_retry_forever(holder: Holder, option, code, left) -> None:
+    setup = NO_TIME_TO_RECORD + FAILS_AT_FIRST.format(step="complete", times=3)
+    holder.start(f"{WORK} {option}", "true", setup=setup)
+    assert holder.process.wait(HANG_S) == code
+    assert [job.state for job in holder.client.queue("name").jobs()] == left
+
+
+@pytest.mark.parametrize(("option", "code"), [("", 128 + signal.SIGTERM), ("--drain 1s", 5)])
 def test_sigterm_ends_the_retries_of_a_completion(holder: Holder, option: str, code: int) -> None:
     setup = FAILS_AT_FIRST.format(step="complete", times=10**9)
     holder.start(f"queue work --retry-forever {option}", "true", setup=setup)
@@ -828,7 +839,7 @@ def test_an_idle_worker_needs_no_time_to_drain(holder: Holder) -> None:
     [
         ("_JobLease.accept", False, [("ready", 0)]),
         ("QueueRequests.complete", False, []),
-        ("QueueRequests.complete", True, [("ready", 1)]),
+        ("QueueRequests.complete", True, []),
     ],
 )
 def test_a_drain_may_begin_during_a_claim_or_a_completion(holder: Holder, step, fails, left) -> None:
@@ -845,12 +856,13 @@ async def signaled(*arguments, step=queue_worker.{step}):
         assert time.monotonic() < deadline, "the drain did not begin"
         time.sleep(0.01)
     if {fails}:
+        queue_worker.{step} = step
         raise queue_worker.deadline_exceeded()
     return await step(*arguments)
 queue_worker.{step} = signaled
 """
     holder.start("queue work --drain 1h --retry-forever", "true", setup=setup)
-    assert bool(holder.process.wait(HANG_S)) == fails
+    assert holder.process.wait(HANG_S) == 0
     assert [(job.state, job.attempts) for job in holder.client.queue("name").jobs()] == left
 
 
