@@ -276,7 +276,7 @@ class Announcer:
         self.has_been_ready = False
         self._unready_since = time.monotonic()
         self._waits_for: dict[str, str] = {}  # The last reported reason why each node is not ready.
-        self._restoring: list[str] = []
+        self._restore_step = ""
         self._other_tokens = f"this cluster has other tokens: put yours into {cluster.token_path}"
         # This is set if every node rejects our token, so that waiting won't help.
         self.is_token_rejected = False
@@ -349,15 +349,20 @@ class Announcer:
             self.has_been_ready = True
 
     def _report_restore(self) -> bool:
-        """Names the members that are still restoring the backup. Returns whether there are any."""
-        if self._leader is not None or not _is_restoring(self._notices):
+        """Says how far an automatic restore has come. Returns whether one is being prepared or is running."""
+        find, step = self._notices.find, ""
+        if self._leader is not None or find("auto_restore_blocked"):
             return False
-        names = [name for name in self._cluster.names if not self._notices.find("auto_restored", name)]
-        if names:
-            if names != self._restoring:
-                report(f"restoring the backup on {', '.join(names)}")
-            self._restoring, self._unready_since = names, time.monotonic()
-        return bool(names)
+        if _is_restoring(self._notices):
+            if names := [name for name in self._cluster.names if not find("auto_restored", name)]:
+                step = f"restoring the backup on {', '.join(names)}"
+        elif find("auto_restore_checking") and not find("auto_restore_skipped"):
+            step = "looking for a backup to restore"
+        if step:
+            if step != self._restore_step:
+                report(step)
+            self._restore_step, self._unready_since = step, time.monotonic()
+        return bool(step)
 
     def _report_wait(self, name: str, reason: str) -> None:
         if self._brief and time.monotonic() - self._unready_since < STUCK_SECONDS:

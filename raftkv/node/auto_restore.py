@@ -105,6 +105,8 @@ class AutoRestore:
             return None
         if not self._has_work():
             return POLL_S
+        if self._outcome is None:
+            log.info("auto_restore_checking node=%s: looking for a backup in the store", self._node.name)
         wanted, started_at, disks = forming.wanted_restore, now_s(), forming.connected_disks
         outcome = await self._run(wanted)
         if outcome is None:

@@ -247,6 +247,28 @@ def test_cluster_is_not_ready_until_its_leader_is_known(
     assert (tmp_path / "leader.pid").read_text() == "57\n"
 
 
+def test_an_automatic_restore_is_reported_in_steps_unless_it_is_blocked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with LocalCluster(tmp_path, nodes=2) as cluster, monkeypatch.context() as patched:
+        patched.setattr(cluster, "alive", lambda name: True)
+        patched.setattr(cluster, "get", lambda name, path: (503, b"a peer"))
+        up = Announcer(cluster)
+
+        def printed_after(name: str, event: str) -> str:
+            cluster.node_dir(name).mkdir(exist_ok=True)
+            with (cluster.node_dir(name) / "node.log").open("a") as log:
+                log.write(f"{event} node={name}: text\n")
+            for _ in range(2):
+                up.report_changes({})
+            return capsys.readouterr().out.partition(" ")[2].strip()  # without the time
+
+        assert printed_after("n1", "auto_restore_checking") == "looking for a backup to restore"
+        assert printed_after("n1", "auto_restore_progress") == "restoring the backup on n1, n2"
+        assert printed_after("n1", "auto_restored") == "restoring the backup on n2"
+        assert "n2 waits" in printed_after("n2", "auto_restore_blocked")
+
+
 def test_missing_admin_token_is_requested(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens after a restore, which brings back the old cluster's tokens. A new one would not work."""
     base, data_dir = find_base_port(1), tmp_path / "data"
