@@ -177,18 +177,9 @@ class Survey(Generic[_Backup]):
         ]
 
     def replacement(self, cluster: str) -> str | None:
-        """Returns the latest automatic successor that has taken over from the cluster, if there is one.
-
-        A cluster that kept running, as beside a staging cluster with its settings, is not replaced until the
-        successor has outlived it. Its own nodes raise an alarm meanwhile.
-        """
-
-        def has_taken_over(successor: str) -> bool:
-            lead_ms = self.facts[successor].newest_ms - self.facts[cluster].newest_ms
-            fork = self._fork_from(cluster, successor)
-            return lead_ms > 0 if fork is None else self._ends_at(fork) or lead_ms > OUTLIVED_MS
-
-        found = filter(has_taken_over, self.automatic_successors(cluster))
+        """Returns the latest automatic successor, if there is one. That the cluster has run since then is no
+        exception, because it is still missing the successor's writes."""
+        found = self.automatic_successors(cluster)
         return max(found, key=lambda each: (len(self.forks(each)), self.facts[each].newest_ms), default=None)
 
     def _fork_from(self, source: str, cluster: str) -> Fork | None:
