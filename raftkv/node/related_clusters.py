@@ -12,6 +12,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.backup.expiry.retention import DEFAULT_RETENTION, Retention, horizon_ms
+from raftkv.backup.layout.damage import NO_END
+from raftkv.backup.layout.lineage import Fork
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.restore.survey_reader import read_survey
 from raftkv.backup.status import RelatedBackup, RestoreSource
@@ -34,11 +36,14 @@ class RelatedClusters:
     ) -> None:
         self._store, self._cluster, self._keep, self._copy_of = store, own.cluster, keep, copy_of
         self._predecessors = {each.cluster for each in own.predecessors}
+        self._source: Fork | None = None
+        if own.restored is not None:  # The membership has no index, so only later heartbeats count.
+            self._source = Fork(own.predecessors[0].cluster, NO_END, own.restored.source_as_of_ms)
         self._listed: list[str] = []
         self._survey_at = -math.inf
         self._leftovers: dict[str, int] = {}
         self.unrelated: tuple[str, ...] = ()
-        self.successors: tuple[RelatedBackup, ...] = ()
+        self.competitors: tuple[RelatedBackup, ...] = ()
         self.sources: tuple[RestoreSource, ...] = ()
 
     @property
@@ -67,22 +72,23 @@ class RelatedClusters:
     def _survey(self) -> bool:
         """Returns whether the findings are complete."""
         if self._listed == [self._cluster] and not self._predecessors:
-            self.unrelated, self.successors = (), ()
+            self.unrelated, self.competitors = (), ()
             return True
         survey = read_survey(self._store)
         # A failed read neither raises the alarm nor clears it.
-        found, before = survey.automatic_successors(self._cluster), {each.cluster for each in self.successors}
-        successors = [
+        found = survey.competitors(self._cluster, self._source)
+        before = {each.cluster for each in self.competitors}
+        competitors = [
             each for each in survey.stored if each in (found if survey.facts[each].is_readable else before)
         ]
-        for cluster in sorted(set(successors) - before):
+        for cluster in sorted(set(competitors) - before):
             log.error(
-                "successor_found cluster=%s store=%s: it was restored automatically from this cluster's "
-                "backup, and its writes are missing here",
+                "competing_cluster cluster=%s store=%s: it has diverged from this cluster through an "
+                "automatic restore, and its writes are missing here",
                 cluster,
                 self._store.url,
             )
-        self.successors = self._backups(successors)
+        self.competitors = self._backups(competitors)
         if self._cluster in survey.stored:
             forks = survey.forks(self._cluster)
             self.sources = tuple(RestoreSource(each.cluster, each.index, each.as_of_ms) for each in forks)

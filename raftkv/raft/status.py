@@ -222,8 +222,8 @@ class NodeStatus:
     other_clusters: tuple[str, ...] = ()
     """IDs of the clusters in the backup store that this one does not descend from, except for its
     copies."""
-    successors: tuple[RelatedBackup, ...] = ()
-    """The list contains the clusters that were restored automatically from this one's backups."""
+    competing_clusters: tuple[RelatedBackup, ...] = ()
+    """The list contains the clusters that have diverged from this one through an automatic restore."""
     expired_predecessors: tuple[RelatedBackup, ...] = ()
     """The list contains the replaced clusters whose backups are older than the backup window."""
     restore_sources: tuple[RestoreSource, ...] = ()

@@ -42,7 +42,7 @@ def commands(advice, name):
     return [shlex.split(each) for each in re.findall(rf"`raftkv (backup {name} .*?)`", advice)]
 
 
-@pytest.mark.advice("successor_found")
+@pytest.mark.advice("competing_cluster")
 @pytest.mark.parametrize("kept", ["old", "restored"])
 def test_either_history_is_kept_after_the_old_disk_returns(tmp_path, kept):
     store = f"--snapshots={tmp_path.as_uri()}/store"
@@ -52,13 +52,13 @@ def test_either_history_is_kept_after_the_old_disk_returns(tmp_path, kept):
         restored = write(operator, "history/restored")
         with open_store(f"{tmp_path.as_uri()}/mirror") as mirror:
             wait_until(lambda: mirror.has_backups(restored))
-        assert "successor_found" not in operator.alarms()
+        assert "competing_cluster" not in operator.alarms()
         swap_disk(operator, tmp_path / "scratch", tmp_path / "volume")
         write(operator, "history/old")
-        operator.sees("successor_found", "/mirror`")
-        operator.sees("successor_found", f"remove-cluster {restored} --from {tmp_path.as_uri()}/store`")
-        operator.sees_logged("n1", f"successor_found cluster={restored}")
-        advice = operator.alarms()["successor_found"]
+        operator.sees("competing_cluster", "/mirror`")
+        operator.sees("competing_cluster", f"remove-cluster {restored} --from {tmp_path.as_uri()}/store`")
+        operator.sees_logged("n1", f"competing_cluster cluster={restored}")
+        advice = operator.alarms()["competing_cluster"]
 
         if kept == "old":
             for command in commands(advice, "remove-cluster"):

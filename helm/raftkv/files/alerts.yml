@@ -150,16 +150,16 @@ groups:
           description: Two clusters are using the same addresses, so clients might write to the wrong cluster.
           runbook: docs/operations.md#alert-raftkvpredecessorrunning
 
-      - alert: RaftkvSuccessorFound
+      - alert: RaftkvCompetingCluster
         expr: >-
-          raftkv_alarm{alarm="successor_found"} == 1
+          raftkv_alarm{alarm="competing_cluster"} == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} is missing the writes of a cluster that was restored from its backup"
+          summary: "{{ $labels.instance }} is missing the writes of a cluster that has diverged from it"
           description: The old disks have returned after an automatic restore, or two deployments share a backup store.
-          runbook: docs/operations.md#alert-raftkvsuccessorfound
+          runbook: docs/operations.md#alert-raftkvcompetingcluster
 
       - alert: RaftkvFollowerLagging
         expr: >-

@@ -28,7 +28,7 @@ ALARMS = {
     ),
     "client_url_failing": "The node is not reachable at its advertised client URL.",
     "predecessor_running": "A member of the original cluster is still running after a recovery or restore.",
-    "successor_found": "This cluster is missing the writes of one that was restored from it automatically.",
+    "competing_cluster": "This cluster is missing the writes of one that diverged in an automatic restore.",
     "state_diverged": "This node's data differs from the leader's.",
     "disk_slow": "Journal sync latency is so high that the node avoids becoming the leader.",
     "store_unreachable": "The node cannot reach the backup store.",
@@ -241,20 +241,21 @@ def _backup_alarms(status: NodeStatus) -> Iterator[Alarm]:
         )
     if status.drill is not None and status.drill.error:
         yield Alarm("drill_failing", status.drill.error)
-    if status.successors:
-        yield Alarm("successor_found", _successor_advice(status.successors))
+    if status.competing_clusters:
+        yield Alarm("competing_cluster", _competitor_advice(status.competing_clusters))
 
 
-def _successor_advice(successors: Sequence[RelatedBackup]) -> str:
-    clusters, options = list(dict.fromkeys(each.cluster for each in successors)), successors[0].options
+def _competitor_advice(others: Sequence[RelatedBackup]) -> str:
+    clusters, options = list(dict.fromkeys(each.cluster for each in others)), others[0].options
     choice = clusters[0] if len(clusters) == 1 else "ID"
-    removals = (f"`raftkv backup remove-cluster {each.cluster} {each.options}`" for each in successors)
+    removals = (f"`raftkv backup remove-cluster {each.cluster} {each.options}`" for each in others)
     return (
-        f"cluster {' and '.join(clusters)} was restored automatically from this cluster's backup, and its "
-        "writes are missing here. Either these nodes have returned on their old disks, or another deployment "
-        f"uses their backup store. Compare the clusters with `raftkv backup status {options}`. To keep the "
-        "other cluster's data, stop these nodes, move their data directories aside, and run `raftkv backup "
-        f"restore {options} --cluster {choice} --data-dir DIR` with their --member and --snapshots options "
-        "(Kubernetes: `raftkv kubernetes recover`). To keep this cluster's data, stop the other cluster or "
-        f"move it to a store of its own. An hour later, run {' and '.join(removals)}"
+        f"cluster {' and '.join(clusters)} has diverged from this one through an automatic restore, and its "
+        "writes are missing here. Either the nodes have run on two sets of disks, or another deployment uses "
+        f"their backup store. Compare the clusters with `raftkv backup status {options}`. To keep the other "
+        "cluster's data, stop these nodes, move their data directories aside, run `raftkv backup restore "
+        f"{options} --cluster {choice} --data-dir DIR` with their --member and --snapshots options, and give "
+        "each node its subdirectory of DIR (Kubernetes: `raftkv kubernetes recover`). To keep this cluster's "
+        "data, move the other cluster to a store of its own, or stop it and erase its data directories, even "
+        f"under a mount point. An hour later, run {' and '.join(removals)}"
     )

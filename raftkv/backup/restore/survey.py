@@ -10,7 +10,7 @@ deployment's data, each with writes that the others are missing.
     Whose writes would a restore discard?                `branches`
     Which clusters may `--auto-restore` restore?         `candidates`
     Is a cluster's backup stale, with nobody to notice?  `replacement`
-    Does a running cluster lack the writes of another?   `automatic_successors`, `unrelated_to`
+    Does a running cluster lack the writes of another?   `competitors`, `unrelated_to`
     Whose backups are only taking up space?              `leftovers`
 
 `survey_reader.py` reads the facts, each of them once.
@@ -175,6 +175,15 @@ class Survey(Generic[_Backup]):
             if ((facts := self.facts[each]).has_backups or facts.error)
             and (self._fork_from(cluster, each) or (each in by_snapshot and (facts.fork or facts.plan_error)))
         ]
+
+    def competitors(self, cluster: str, source: Fork | None = None) -> list[str]:
+        """Returns the clusters whose writes this one is missing because of an automatic restore: its
+        successors, and those that it was restored from if they have run since. `source` stands in for the
+        cluster's plan, which is gone if its backups were removed."""
+        forks = (self.forks(cluster) if cluster in self.facts else []) or ([source] if source else [])
+        sources = (each for each in forks if each.cluster in self.stored)
+        continued = [each.cluster for each in sources if self.facts[each.cluster].continues_after(each)]
+        return [*self.automatic_successors(cluster), *continued]
 
     def replacement(self, cluster: str) -> str | None:
         """Returns the latest automatic successor, if there is one. That the cluster has run since then is no

@@ -32,7 +32,7 @@ HEALTHY = {
 PROBLEMS = [
     ("no_leader", "leader", None),
     ("predecessor_running", "running_predecessor", "n9"),
-    ("successor_found", "successors", (RelatedBackup("b" * 32, "--from URL"),)),
+    ("competing_cluster", "competing_clusters", (RelatedBackup("b" * 32, "--from URL"),)),
     ("snapshot_failing", "snapshot", {"failures_in_row": 1}),
     ("archive_failing", "archive", {"state": "failing", "error": "cause"}),
     ("backup_damaged", "archive", {"damage": "cause"}),

@@ -214,9 +214,9 @@ CASES = [
         good=per_node("raftkv_alarm", steady(0), steady(0), alarm="predecessor_running"),
     ),
     Case(
-        "RaftkvSuccessorFound",
-        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="successor_found"),
-        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="successor_found"),
+        "RaftkvCompetingCluster",
+        bad=per_node("raftkv_alarm", steady(0), steady(1), alarm="competing_cluster"),
+        good=per_node("raftkv_alarm", steady(0), steady(0), alarm="competing_cluster"),
     ),
     Case(
         "RaftkvFollowerLagging",
