@@ -133,6 +133,11 @@ class Survey(Generic[_Backup]):
             cluster = fork.cluster
         return forks
 
+    def links_others(self, cluster: str) -> bool:
+        """Whether the cluster's plan is part of the series from one stored cluster to another."""
+        has_successor = any(self._fork_from(cluster, each) for each in self.stored)
+        return has_successor and any(fork.cluster in self.stored for fork in self.forks(cluster))
+
     def without_copies(self, clusters: Sequence[str]) -> list[str]:
         """Leaves out each cluster whose original is among them too."""
         return [each for each in clusters if self.facts[each].original not in clusters]
