@@ -146,8 +146,9 @@ class NodeSupervisor:
         token, up = _quoted(self._cluster.token_path), command_for("up", self._cluster.data_dir)
         return (
             "It rejects the administrator token. A restored cluster uses the tokens of the original "
-            f"cluster: copy one to {token}, and start it with `{up}`. If you have none, start it once with "
-            f"`{up} -- --auth off`, and put the token from `raftkv token create NAME --admin ''` there."
+            f"cluster: copy one to {token}, and start it with `{up}` and any --auto-restore. If you have "
+            f"none, start it once with `{up} -- --auth off`, and put the token from `raftkv token create "
+            "NAME --admin ''` there."
         )
 
     def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:
