@@ -35,7 +35,7 @@ from raftkv.access.hasher import Hasher
 from raftkv.errors import ConfigError, NotReady, Unauthenticated
 from raftkv.net.tls.contexts import client_context, load_ca
 from raftkv.system.futures import wait_for_any
-from raftkv.system.text_files import read_text, strip_comments, strip_json_comments
+from raftkv.system.text_files import name_of, read_text, strip_comments, strip_json_comments
 
 log = logging.getLogger("raftkv.audit")
 
@@ -276,7 +276,10 @@ class JsonReader:
             return strip_json_comments(read_text(Path(location))).encode()
         headers = {"Accept": ACCEPT, "User-Agent": "raftkv"}  # some CDNs block urllib's default
         if self._token_file is not None:
-            headers["Authorization"] = f"Bearer {strip_comments(read_text(self._token_file))}"
+            try:
+                headers["Authorization"] = f"Bearer {strip_comments(read_text(self._token_file))}"
+            except OSError as error:
+                raise OSError(error.errno, error.strerror, name_of(self._token_file)) from None
         try:
             tls = client_context(self._ca_file)  # each time, since CAs get renewed too
         except ConfigError as error:

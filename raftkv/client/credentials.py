@@ -22,7 +22,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftkv.errors import ConfigError
 from raftkv.net.tls.contexts import client_context
-from raftkv.system.text_files import NotText, read_text, strip_comments
+from raftkv.system.text_files import NotText, name_of, read_text, strip_comments
 
 log = logging.getLogger("raftkv.client")
 
@@ -124,7 +124,7 @@ def read_token(file: Path) -> str:
     except NotText as error:
         raise ValueError(f"token file {file}: {error}") from None
     except OSError as error:
-        raise ValueError(f"token file {file}: cannot be read: {error.strerror}") from None
+        raise ValueError(f"token file {name_of(file)}: cannot be read: {error.strerror}") from None
 
 
 def checked_token(text: str, source: str = "token") -> str:

@@ -12,6 +12,10 @@ import codecs
 import re
 from pathlib import Path
 
+_TOKEN_ID = re.compile(r"rkv_[0-9a-z]{8,32}_(?=[\w-]{32})")
+# A hashed token, a JWT, a PEM block, or a backup key in hex.
+_CREDENTIAL = re.compile(r"scrypt:|eyJ[\w-]+\.[\w-]+\.|-----BEGIN|(?<![\w/])[0-9a-fA-F]{64}(?![\w/])")
+
 # The little-endian mark of UTF-32 begins with that of UTF-16, so it has to come first.
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -32,6 +36,17 @@ class NotText(ValueError):
     def __init__(self, line: int, encoding: str) -> None:
         name = "-".join(encoding.upper().split("-")[:2])  # without "-sig", "-le" or "-be"
         super().__init__(f"line {line} is not valid {name}; save the file as UTF-8")
+
+
+def name_of(path: Path) -> str:
+    """Returns the name of an unreadable file for an error message, unless it is a credential that was given
+    in place of its file. Raise that error `from None`, because an OSError quotes the name too."""
+    name = str(path)
+    if "\n" in name:
+        return "<several lines of text>"
+    if token := _TOKEN_ID.search(name):  # The ID says which token it is, and is no secret.
+        return f"{token[0]}[redacted]"
+    return "[redacted]" if _CREDENTIAL.search(name) else name
 
 
 def read_text(path: Path) -> str:

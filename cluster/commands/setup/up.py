@@ -55,10 +55,11 @@ from cluster.local.supervisor import (
     report,
 )
 from raftkv.backup_restore.locations import new_store_url
-from raftkv.config.secrets import may_be_secret, read_backup_keys
+from raftkv.config.secrets import read_backup_keys
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError, RaftkvError, StoreUnavailable, without_credentials
 from raftkv.system.etcd_directory import reject_etcd_directory
+from raftkv.system.text_files import name_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,8 +243,8 @@ def _checked(options: _UpOptions) -> _UpOptions:
     try:
         if url is not None:
             SETTING_BY_NAME["snapshots"].parse(url)
-        if options.backup_key_file is not None and may_be_secret(options.backup_key_file):
-            read_backup_keys(options.backup_key_file, {})  # The nodes would log it as an absolute path.
+        if (key_file := options.backup_key_file) is not None and name_of(key_file) != str(key_file):
+            read_backup_keys(key_file, {})  # The nodes would log it as an absolute path.
         if options.restore_from is None and not has_members(options.data_dir):
             reject_etcd_directory(options.data_dir)
     except ConfigError as error:

@@ -1,9 +1,11 @@
 """A misplaced argument may be a secret, so a usage error must not copy it into a log."""
 
+import traceback
 from types import SimpleNamespace
 
 import pytest
 
+from raftkv.client import SyncClient
 from raftkv.errors import ConfigError
 from raftkv.server.main import _report
 from tests.unit.cluster.commands.running import node, run
@@ -151,3 +153,25 @@ def test_a_missing_secret_file_is_named_if_it_is_certainly_a_path(tmp_path, monk
     monkeypatch.chdir(tmp_path)
     (tmp_path / "certs").mkdir()
     assert f"{path}: cannot be read" in run("serve", "--check", "--secret-file", path).stderr
+
+
+@pytest.mark.parametrize(
+    "path", ["raftkv-backup.key", "/missing/secrets/backup-key", f"/run/{'5e' * 32}/key"]
+)
+def test_a_missing_backup_key_file_is_named(tmp_path, monkeypatch, path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "store").mkdir()
+    assert (
+        f"{path}: cannot be read" in run("backup", "list", "--from=store", "--backup-key-file", path).stderr
+    )
+
+
+@pytest.mark.parametrize(
+    ("variable", "secret"), [("TOKEN", TOKEN), ("TOKEN", f"eyJhbGci.{SECRET}.c2ln"), ("CA", PEM)]
+)
+def test_the_python_client_does_not_repeat_a_secret_in_place_of_its_file(monkeypatch, variable, secret):
+    monkeypatch.setenv(f"RAFTKV_{variable}_FILE", secret)
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", "https://127.0.0.1:1")
+    with pytest.raises((ValueError, ConfigError), match="cannot be read") as raised:
+        SyncClient()
+    assert SECRET not in "".join(traceback.format_exception(raised.value))
