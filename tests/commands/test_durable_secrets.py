@@ -88,3 +88,9 @@ def test_a_failed_replacement_keeps_only_the_old_file(tmp_path, monkeypatch) -> 
     with pytest.raises(OSError, match="Input/output"):
         private_files.replace_private(tmp_path / "secret", b"new")
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"old"]
+
+
+def test_a_replacement_removes_the_secret_that_a_killed_one_has_left(tmp_path) -> None:
+    (tmp_path / "secret.new").write_bytes(b"left")
+    private_files.replace_private(tmp_path / "secret", b"new")
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"new"]
