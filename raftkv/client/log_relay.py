@@ -28,7 +28,7 @@ log = logging.getLogger("raftkv.client")
 # calls wait no longer than this for a handler that is slow, or that itself calls the client.
 WAIT_S: Final = 1.0
 BACKLOG_MAX: Final = 10_000  # If a handler hangs, further records are dropped.
-EXIT_WAIT_S: Final = 30.0  # When the program exits, a record that takes longer than this counts as hung.
+EXIT_WAIT_S: Final = 30.0  # in total, because a daemon thread may keep logging while the program exits
 EXIT_POLL_S: Final = 0.01
 
 _thread = threading.local()  # On the thread of a `SyncClient`, it has a `relay`.
@@ -43,7 +43,6 @@ class LogRelay:
         self._loop = loop
         self._backlog: deque[tuple[Callable[[], object], Context]] = deque()
         self._waiters: list[Callable[[], None]] | None = None  # None while no call needs to wait
-        self._handled_at = 0.0  # when the oldest record of the backlog became due
         _thread.relay = self
 
     def after_backlog(self, callback: Callable[[], None]) -> None:
@@ -59,7 +58,7 @@ class LogRelay:
         if len(self._backlog) < BACKLOG_MAX:
             self._backlog.append((handle, copy_context()))
         if self.task is None:
-            self._waiters, self._handled_at = [], time.monotonic()
+            self._waiters = []
             _busy.add(self)
             self.task = self._loop.create_task(self._deliver())
         return True
@@ -72,16 +71,11 @@ class LogRelay:
                 with suppress(Exception):  # A faulty handler must not hold up the other records.
                     await in_thread(partial(context.run, handle))
                 self._backlog.popleft()
-                self._handled_at = time.monotonic()
         finally:
             _busy.discard(self)
             self.task = None
             timer.cancel()
             self._release_waiters()
-
-    @property
-    def is_hung(self) -> bool:
-        return time.monotonic() > self._handled_at + EXIT_WAIT_S
 
     def _release_waiters(self) -> None:
         waiters, self._waiters = self._waiters, None
@@ -97,7 +91,8 @@ def call_like_a_handler(callback: Callable[[], object]) -> None:
 
 def _wait_for_backlogs() -> None:
     """Runs at exit, where the daemon threads would otherwise be cut off."""
-    while not all(relay.is_hung for relay in _busy.copy()):
+    deadline = time.monotonic() + EXIT_WAIT_S
+    while _busy and time.monotonic() < deadline:
         time.sleep(EXIT_POLL_S)
 
 
