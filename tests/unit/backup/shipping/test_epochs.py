@@ -158,6 +158,28 @@ def test_a_saved_snapshot_is_not_joined_to_another_log(tmp_path: Path, is_rolled
     assert (restored.snapshot is None, "different histories" in str(restored.damage)) == (is_rolled_back,) * 2
 
 
+@pytest.mark.parametrize("writes", [1, 30], ids=["behind the log", "ahead of it"])
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_restore_names_the_other_history(tmp_path: Path, writes: int, is_rolled_back: bool) -> None:
+    bucket = Store("file:///store")
+    node, original = (Node(tmp_path / name, bucket) for name in "ab")
+    writer = original if is_rolled_back else node
+    writer.write(10)
+    writer.snapshot = None
+    writer.run(3)
+    node.restart()
+    node.write(writes)
+    node.save(node.store)
+
+    latest = History(node.store, CLUSTER).state(Target())
+
+    assert bool(latest.other_history_index) == is_rolled_back
+    if is_rolled_back:
+        other = History(node.store, CLUSTER).state(Target(to_index=latest.other_history_index))
+        hashes = {latest.machine.state_hash, other.machine.state_hash}
+        assert hashes == {node.machine.state_hash, original.machine.state_hash}
+
+
 def drop_epochs(store: BackupStore) -> None:
     """Acts like a command of 0.10.0 that rewrites the catalogue."""
     store.change(
