@@ -6,9 +6,12 @@
 from __future__ import annotations
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
+from raftkv.kv.command import encode_entry
+from tests.sim.backups import WINDOW_S, BackupWorld
 from tests.sim.launcher import simulate, simulate_in_new_interpreter
 from tests.sim.mutants import MUTANTS
 
@@ -77,12 +80,16 @@ def test_a_gap_that_an_earlier_snapshot_covers_costs_only_its_own_restore_points
     assert "1 windows checked" in result.stdout, "find a new seed"
 
 
-def test_restore_points_expire_while_no_entry_is_committed() -> None:
-    result = simulate("--backups", "--seed", "4099060")
+@pytest.mark.parametrize(("idle_ms", "window_begins_at"), [(-1, 1), (0, 2)])
+def test_restore_points_expire_while_no_entry_is_committed(idle_ms: int, window_begins_at: int) -> None:
+    """The oracle must count the window back from the leader's log time, and not from the last entry."""
+    committed = [SimpleNamespace(payload=b"\0" + encode_entry(time_ms, [])) for time_ms in (1000, 2000)]
+    world = SimpleNamespace(
+        log_time_ms=2000 + int(WINDOW_S * 1000) + idle_ms,
+        invariants=SimpleNamespace(committed=committed, last_committed=2),
+    )
 
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "ranges expired" in result.stdout, "find a new seed"
-    assert "1 windows checked" in result.stdout, "find a new seed"
+    assert BackupWorld._last_before_window(world) == window_begins_at
 
 
 def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
