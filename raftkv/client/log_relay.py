@@ -22,7 +22,7 @@ from typing import Final
 
 from raftkv.system.threads import in_thread
 
-log = logging.getLogger("raftkv.client")
+_logger = logging.getLogger("raftkv.client")
 
 # A program expects a call's records to be logged when the call returns, for example if it then exits. But
 # calls wait no longer than this for a handler that is slow, or that itself calls the client.
@@ -96,8 +96,17 @@ def _wait_for_backlogs() -> None:
         time.sleep(EXIT_POLL_S)
 
 
-def _is_handled_here(record: logging.LogRecord) -> bool:
-    return not _is_relayed(MethodType(log.handle, record))  # Unlike partial objects, these compare equal.
+class _RelayingLogger(logging.Logger):
+    """Passes its records to the program's logger of the same name. A filter there could do the same, but an
+    import must not change the program's logging configuration."""
+
+    def isEnabledFor(self, level: int) -> bool:
+        return _logger.isEnabledFor(level)
+
+    def handle(self, record: logging.LogRecord) -> None:
+        call_like_a_handler(
+            MethodType(_logger.handle, record)
+        )  # Unlike partial objects, these compare equal.
 
 
 def _is_relayed(handle: Callable[[], object]) -> bool:
@@ -105,7 +114,7 @@ def _is_relayed(handle: Callable[[], object]) -> bool:
     return relay is not None and relay.take(handle)
 
 
-log.filters.insert(0, _is_handled_here)  # The program's own filters may block too.
+log: Final = _RelayingLogger(_logger.name)  # Every module of the client logs through this.
 atexit.register(_wait_for_backlogs)  # This runs before `logging.shutdown`, which was registered earlier.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_busy.clear)

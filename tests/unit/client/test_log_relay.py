@@ -47,7 +47,7 @@ def client(handler: Handler, monkeypatch) -> Iterator[SyncClient]:
 
 async def warn(*messages: str) -> None:
     for message in messages:
-        log.warning(message)
+        log_relay.log.warning(message)
 
 
 def test_a_call_returns_after_its_records_have_been_handled_in_its_context(client, handler) -> None:
@@ -113,8 +113,8 @@ async def warn():
 
 is_exiting, log_relay.WAIT_S = threading.Event(), 0
 atexit.register(is_exiting.set)
-log_relay.log.addFilter(lambda _: is_exiting.wait())
-log_relay.log.addHandler(Mail())
+logging.getLogger("raftkv.client").addFilter(lambda _: is_exiting.wait())
+logging.getLogger("raftkv.client").addHandler(Mail())
 client = SyncClient("127.0.0.1:1")
 client.run(warn())
 """
