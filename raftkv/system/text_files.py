@@ -40,13 +40,18 @@ class NotText(ValueError):
 
 def name_of(path: Path) -> str:
     """Returns the name of an unreadable file for an error message, unless it is a credential that was given
-    in place of its file. Raise that error `from None`, because an OSError quotes the name too."""
+    in place of its file."""
     name = str(path)
     if "\n" in name:
         return "<several lines of text>"
     if token := _TOKEN_ID.search(name):  # The ID says which token it is, and is no secret.
         return f"{token[0]}[redacted]"
     return "[redacted]" if _CREDENTIAL.search(name) else name
+
+
+def without_name(error: OSError) -> OSError:
+    """Returns the cause to raise beside `name_of`, because the original error quotes the name."""
+    return OSError(error.errno, error.strerror)
 
 
 def read_text(path: Path) -> str:

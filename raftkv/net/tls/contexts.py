@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO
 
 from raftkv.errors import ConfigError
-from raftkv.system.text_files import NotText, decode_text, name_of
+from raftkv.system.text_files import NotText, decode_text, name_of, without_name
 
 
 def client_context(
@@ -103,7 +103,8 @@ def _for_openssl(flag: str, path: Path) -> Iterator[str | Path]:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise ConfigError(f"{flag} {name_of(path)}: cannot be read: {error.strerror}") from None
+        cause = without_name(error)
+        raise ConfigError(f"{flag} {name_of(path)}: cannot be read: {error.strerror}") from cause
     pem = _as_ascii(data)
     if path.is_file() and pem in (data, data.replace(b"\r\n", b"\n")):
         yield path
