@@ -22,7 +22,9 @@ from raftkv.model import Membership
 
 log = logging.getLogger("raftkv.backup")
 
-LIST_INTERVAL_S: Final = 5.0  # The list of clusters costs one read, and a survey a few for each cluster.
+# The list of clusters costs one read, and a survey a few for each cluster. Stores may charge for each.
+LIST_INTERVAL_S: Final = 30.0
+REMOVAL_INTERVAL_S: Final = 5.0  # while the status advises an operator to remove a cluster
 SURVEY_INTERVAL_S: Final = 600.0
 RETRY_S: Final = 30.0
 
@@ -67,7 +69,7 @@ class RelatedClusters:
                     self._survey_at = now_s + SURVEY_INTERVAL_S
         except RaftkvError:
             return RETRY_S
-        return LIST_INTERVAL_S
+        return REMOVAL_INTERVAL_S if self.competitors or self.expired else LIST_INTERVAL_S
 
     def _survey(self) -> bool:
         """Returns whether the findings are complete."""
