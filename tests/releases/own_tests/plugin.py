@@ -30,6 +30,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 
 import raftkv
+from raftkv.access.caller import TokenBucket
 from raftkv.objects import Replica
 
 EXCEPTIONS = tomllib.loads(Path(__file__).resolve().with_name("exceptions.toml").read_text())
@@ -291,3 +292,10 @@ def _fail_on_hang() -> Iterator[None]:
 def patient_take(monkeypatch: pytest.MonkeyPatch) -> None:
     """The `tests/conftest.py` of 0.8.0 has this fixture."""
     monkeypatch.setattr("raftkv.client.queues.CLAIM_S", 3_600, raising=False)
+
+
+@pytest.fixture
+def frozen_rate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The `tests/conftest.py` of 0.10.0 has this fixture."""
+    take = TokenBucket.take
+    monkeypatch.setattr(TokenBucket, "take", lambda bucket, now: take(bucket, 0))
