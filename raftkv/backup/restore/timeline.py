@@ -23,6 +23,7 @@ from raftkv.backup.layout.ranges import TimeBounds
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
 from raftkv.backup.layout.stored_log import LogReader
+from raftkv.backup.layout.uploads import Upload
 from raftkv.backup.restore.moments import (
     AmbiguousTime,
     Block,
@@ -37,7 +38,7 @@ from raftkv.backup.restore.moments import (
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.operations import Command, CreateToken
-from raftkv.model import BOOTSTRAP_INDEX, Membership
+from raftkv.model import BOOTSTRAP_INDEX, Epoch, Membership
 from raftkv.snapshot.codec import time_of
 
 
@@ -104,6 +105,27 @@ class Timeline:
         """
         log_expected = bool(self.catalogue.log) or self.catalogue.rebuilt
         return log_expected and (self.newest is None or not self.newest.stated)
+
+    def is_other_history(self, epochs: Sequence[Epoch], index: int) -> bool:
+        """Whether the state with these epochs at this index is known to have diverged from the log."""
+        if self.newest is None:
+            return False
+        index = min(index, self.newest.last)
+        if not (begun := [each.id for each in epochs if each.first <= index]):
+            return False
+        found = self.newest.range
+        if index < found.head.first - 1:
+            found = next(self.log.ranges_after(self.catalogue, index - 1, self.newest), found)
+        return index >= found.head.first - 1 and found.epoch_at(index) != begun[-1]
+
+    @cached_property
+    def diverged_snapshot(self) -> Upload | None:
+        """The newest snapshot, if a rolled-back cluster has saved it beside the log of another history."""
+        if (upload := self.catalogue.newest_intact) is not None:
+            with suppress(SnapshotDamaged, SnapshotMissing):
+                if self.is_other_history(self.snapshots.manifest(upload.snapshot).epochs or (), upload.index):
+                    return upload
+        return None
 
     def last_membership(self) -> Membership | None:
         """Returns the newest membership in the readable part of the store."""

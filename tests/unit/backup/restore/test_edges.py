@@ -281,7 +281,9 @@ def test_an_entry_without_commands_is_a_state_too(source: Source) -> None:
 def test_a_restore_warns_if_a_revocation_may_be_missing(
     monkeypatch, has_tokens, problem, end_is_unknown, log, warning
 ) -> None:
-    monkeypatch.setattr(tokens, "_closest_tokens", lambda *_: (Mock(tokens=["a token"] * has_tokens), 1))
+    monkeypatch.setattr(
+        tokens, "_closest_tokens", lambda *_, **__: (Mock(tokens=["a token"] * has_tokens), 1)
+    )
     monkeypatch.setattr(tokens, "_replay_tokens", lambda *_: problem)
     monkeypatch.setattr(tokens, "_apply_download", lambda *_: 0)
     timeline, reports = Mock(end_is_unknown=end_is_unknown, catalogue=Mock(log=log)), []
@@ -296,7 +298,9 @@ def test_tokens_come_from_the_newest_readable_snapshot_up_to_the_index(source: S
         source.publish(index)
     source.memory.remove([source.snapshots.catalogue().snapshots[1].manifest_object])
 
-    _, index = tokens._closest_tokens(Timeline(source.store, CLUSTER), 7, Machine(), on_damage := Mock())
+    _, index = tokens._closest_tokens(
+        Timeline(source.store, CLUSTER), 7, Machine(), on_damage := Mock(), is_other_history=False
+    )
 
     assert (index, on_damage.call_count) == (4, 1)
 

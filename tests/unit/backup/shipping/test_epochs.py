@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cluster.commands.backups.snapshot_sources import _StoreSnapshots
 from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -22,9 +23,10 @@ from raftkv.backup.shipping.snapshot_shipper import ArchivePolicy
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Put
+from raftkv.kv.operations import CreateToken, Put, RevokeToken
 from raftkv.model import Cutoff, StoreIdentity
 from raftkv.snapshot.directory import DirectoryStore
+from tests.contract.tokens import make_token
 from tests.sim.program.store import Store
 from tests.unit.leader import run_now
 from tests.unit.snapshot_samples import CLUSTER, publish
@@ -174,10 +176,38 @@ def test_a_restore_names_the_other_history(tmp_path: Path, writes: int, is_rolle
     latest = History(node.store, CLUSTER).state(Target())
 
     assert bool(latest.other_history_index) == is_rolled_back
+    assert bool(_StoreSnapshots(node.store, CLUSTER).suspension()) == is_rolled_back
     if is_rolled_back:
         other = History(node.store, CLUSTER).state(Target(to_index=latest.other_history_index))
         hashes = {latest.machine.state_hash, other.machine.state_hash}
         assert hashes == {node.machine.state_hash, original.machine.state_hash}
+
+
+@pytest.mark.parametrize("writes", [1, 30], ids=["behind the log", "ahead of it"])
+def test_a_restore_takes_no_tokens_from_the_other_history(tmp_path: Path, writes: int) -> None:
+    bucket = Store("file:///store")
+    node, original = (Node(tmp_path / name, bucket) for name in "ab")
+    first, second = (make_token(("admin", b"")).record for _ in range(2))
+    for each in (node, original):
+        each.append(b"\0" + encode_entry(1, [encode(CreateToken(first)), encode(CreateToken(second))]))
+    shared = node.machine.applied_index
+    node.restart()
+    for each, token in ((original, first), (node, second)):
+        each.append(b"\0" + encode_entry(2, [encode(RevokeToken(token.id))]))
+    original.write(10)
+    original.snapshot = None
+    original.run(3)
+    node.write(writes)
+    node.save(node.store)
+
+    def valid(tokens):
+        return {each.id for each in tokens}
+
+    history = History(node.store, CLUSTER)
+    for index in (shared, original.machine.applied_index):
+        assert valid(history.recover(Target(to_index=index)).machine.tokens) == {second.id}
+    assert second.id not in valid(history.recover(Target(snapshot=node.snapshot.id)).machine.tokens)
+    assert valid(history.newest_tokens()) == valid(history.state(Target()).machine.tokens)
 
 
 def drop_epochs(store: BackupStore) -> None:
