@@ -2,6 +2,12 @@
 
 A handler may send mail or write to a database. So a record that the client logs on that thread is handled on
 another one, in order, and with the context variables of the call that logged it.
+
+All clients share that other thread, and it lasts as long as the process. A handler may keep state for each
+thread, as Django keeps a database connection, and nothing would release the state of a thread that ends.
+
+Under gevent, nothing is relayed. A greenlet runs only while its hub does, and with another real thread, the
+process occasionally crashed at exit.
 """
 
 from __future__ import annotations
@@ -13,14 +19,14 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from functools import partial
-from types import MethodType
+from queue import SimpleQueue
 from typing import Final
 
-from raftkv.system.threads import in_thread
+from raftkv.system.threads import threads_are_greenlets
 
 _logger = logging.getLogger("raftkv.client")
 
@@ -31,8 +37,11 @@ BACKLOG_MAX: Final = 10_000  # If a handler hangs, further records are dropped.
 EXIT_WAIT_S: Final = 30.0  # in total, because a daemon thread may keep logging while the program exits
 EXIT_POLL_S: Final = 0.01
 
+_Job = Callable[[], object]
+
 _thread = threading.local()  # On the thread of a `SyncClient`, it has a `relay`.
 _busy: set[LogRelay] = set()  # the relays that have a backlog
+_shared: dict[str, SimpleQueue[_Job]] = {}  # It has the "jobs" of the shared thread once that has started.
 
 
 class LogRelay:
@@ -41,9 +50,10 @@ class LogRelay:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.task: asyncio.Task[None] | None = None  # It exists while there is a backlog.
         self._loop = loop
-        self._backlog: deque[tuple[Callable[[], object], Context]] = deque()
+        self._backlog: deque[_Job] = deque()
         self._waiters: list[Callable[[], None]] | None = None  # None while no call needs to wait
-        _thread.relay = self
+        if not threads_are_greenlets():
+            _thread.relay = self
 
     def after_backlog(self, callback: Callable[[], None]) -> None:
         if self._waiters is None:
@@ -51,25 +61,21 @@ class LogRelay:
         else:
             self._waiters.append(callback)
 
-    def take(self, handle: Callable[[], object]) -> bool:
-        """Returns False for a record that has come back, because no thread could be started for it."""
-        if self._backlog and handle == self._backlog[0][0]:
-            return False
+    def take(self, handle: _Job) -> None:
         if len(self._backlog) < BACKLOG_MAX:
-            self._backlog.append((handle, copy_context()))
+            self._backlog.append(partial(copy_context().run, handle))
         if self.task is None:
             self._waiters = []
             _busy.add(self)
             self.task = self._loop.create_task(self._deliver())
-        return True
 
     async def _deliver(self) -> None:
         timer = self._loop.call_later(WAIT_S, self._release_waiters)
         try:
             while self._backlog:
-                handle, context = self._backlog[0]
-                with suppress(Exception):  # A faulty handler must not hold up the other records.
-                    await in_thread(partial(context.run, handle))
+                handled = asyncio.Event()
+                _submit(self._backlog[0], partial(self._loop.call_soon_threadsafe, handled.set))
+                await handled.wait()
                 self._backlog.popleft()
         finally:
             _busy.discard(self)
@@ -83,10 +89,34 @@ class LogRelay:
             callback()
 
 
-def call_like_a_handler(callback: Callable[[], object]) -> None:
+def call_like_a_handler(callback: _Job) -> None:
     """Calls back immediately, or on the other thread if this is the thread of a `SyncClient`."""
-    if not _is_relayed(callback):
+    if hasattr(_thread, "relay"):
+        _thread.relay.take(callback)
+    else:
         callback()
+
+
+def _submit(*jobs: _Job) -> None:
+    """Runs the jobs on the shared thread, or immediately if that can't be started."""
+    new: SimpleQueue[_Job] = SimpleQueue()
+    queue = _shared.setdefault("jobs", new)
+    for job in jobs:
+        queue.put(job)
+    if queue is not new:
+        return
+    work = partial(_run_each, iter(queue.get, None))
+    try:
+        threading.Thread(target=work, name="raftkv-log", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no threads from an `atexit` handler.
+        _shared.clear()
+        _run_each(queue.get() for _ in range(queue.qsize()))
+
+
+def _run_each(jobs: Iterable[_Job]) -> None:
+    for job in jobs:
+        with suppress(BaseException):  # A faulty handler must not hold up the other records.
+            job()
 
 
 def _wait_for_backlogs() -> None:
@@ -103,18 +133,16 @@ class _RelayingLogger(logging.Logger):
     def isEnabledFor(self, level: int) -> bool:
         return _logger.isEnabledFor(level)
 
-    def handle(self, record: logging.LogRecord) -> None:
-        call_like_a_handler(
-            MethodType(_logger.handle, record)
-        )  # Unlike partial objects, these compare equal.
-
-
-def _is_relayed(handle: Callable[[], object]) -> bool:
-    relay: LogRelay | None = getattr(_thread, "relay", None)
-    return relay is not None and relay.take(handle)
+    @property
+    def handle(self) -> Callable[[logging.LogRecord], None]:
+        """A method would add a frame to the stack, from which loguru takes the origin of a record."""
+        if not hasattr(_thread, "relay"):
+            return _logger.handle
+        return lambda record: _thread.relay.take(partial(_logger.handle, record))
 
 
 log: Final = _RelayingLogger(_logger.name)  # Every module of the client logs through this.
 atexit.register(_wait_for_backlogs)  # This runs before `logging.shutdown`, which was registered earlier.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_busy.clear)
+    os.register_at_fork(after_in_child=_shared.clear)

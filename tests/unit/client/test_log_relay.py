@@ -7,6 +7,7 @@ import logging
 import subprocess
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
@@ -89,11 +90,35 @@ def test_the_records_of_other_threads_are_handled_there(client, handler) -> None
     assert threads == [threading.current_thread()]
 
 
+def test_all_clients_use_one_thread_because_a_handler_may_keep_a_connection_for_each(client, handler) -> None:
+    threads = set()
+    handler.before = lambda _: threads.add(threading.current_thread())
+    client.run(warn("a", "b"))
+    with SyncClient(N1) as other:
+        other.run(warn("c"))
+    client.run(warn("d"))
+    assert (len(threads), handler.messages) == (1, [*"abcd"])
+
+
+def test_the_stack_names_the_origin_of_a_record(client, handler) -> None:
+    """That is where loguru looks for it."""
+
+    def note_origin(_: logging.LogRecord) -> None:
+        modules = [frame.f_globals["__name__"] for frame, _ in traceback.walk_stack(sys._getframe())]
+        origins.append(next(each for each in modules[modules.index("logging") :] if each != "logging"))
+
+    origins, handler.before = [], note_origin
+    asyncio.run(warn("asynchronous"))
+    client.run(warn("relayed"))
+    assert origins == [__name__, "raftkv.client.log_relay"]
+
+
 def test_a_record_is_handled_once_if_no_thread_can_start(client, handler, monkeypatch) -> None:
     def fail(_: threading.Thread) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
     client.run(asyncio.sleep(0))
+    monkeypatch.setattr(log_relay, "_shared", {})
     monkeypatch.setattr(threading.Thread, "start", fail)
     client.run(warn("last words"))
     assert handler.messages == ["last words"]
@@ -124,3 +149,48 @@ client.run(warn())
 def test_a_backlog_is_delivered_before_the_program_exits() -> None:
     output = subprocess.check_output([sys.executable, "-c", EXITS_WITH_A_BACKLOG], text=True, timeout=HANG_S)
     assert output.split() == list(map(str, range(500)))
+
+
+LOGS_FROM_ELSEWHERE = """
+import sys
+if sys.argv[1] == "gevent":
+    from gevent import monkey; monkey.patch_all()
+import asyncio, logging, os, threading
+from raftkv.client import SyncClient, log_relay
+
+async def warn(message, after=None):
+    if after is not None:
+        await after.wait()
+    log_relay.log.warning(message)
+
+async def warn_later(after):
+    return asyncio.create_task(warn("first", after))
+
+async def finish(task, after):
+    after.set()
+    await task
+
+log_relay.WAIT_S = 3600
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+client = SyncClient("127.0.0.1:1")
+if sys.argv[1] == "gevent":  # The task belongs to a thread whose hub never runs again.
+    from gevent.threadpool import ThreadPoolExecutor
+    task = ThreadPoolExecutor(1).submit(client.run, warn_later(event := asyncio.Event())).result()
+    client.run(finish(task, event))
+else:
+    client.run(warn("first"))
+    if os.fork():
+        os.wait()
+        sys.exit()
+    client = SyncClient("127.0.0.1:1")
+client.run(warn("second"))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", ["gevent", "fork"])
+def test_records_are_handled_under_gevent_and_after_a_fork(host: str) -> None:
+    if host == "gevent":
+        pytest.importorskip("gevent", reason="only the `dev` extra has it")
+    command = [sys.executable, "-c", LOGS_FROM_ELSEWHERE, host]
+    assert subprocess.check_output(command, text=True, timeout=HANG_S).split() == ["first", "second"]
