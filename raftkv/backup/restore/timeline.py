@@ -38,7 +38,7 @@ from raftkv.backup.restore.moments import (
 from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.operations import Command, CreateToken
-from raftkv.model import BOOTSTRAP_INDEX, Epoch, Membership
+from raftkv.model import BOOTSTRAP_INDEX, Epoch, Membership, epoch_at
 from raftkv.snapshot.codec import time_of
 
 
@@ -111,12 +111,12 @@ class Timeline:
         if self.newest is None:
             return False
         index = min(index, self.newest.last)
-        if not (begun := [each.id for each in epochs if each.first <= index]):
+        if (epoch := epoch_at(epochs, index)) is None:
             return False
         found = self.newest.range
         if index < found.head.first - 1:
             found = next(self.log.ranges_after(self.catalogue, index - 1, self.newest), found)
-        return index >= found.head.first - 1 and found.epoch_at(index) != begun[-1]
+        return index >= found.head.first - 1 and found.epoch_at(index) != epoch
 
     @cached_property
     def diverged_snapshot(self) -> Upload | None:

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.commands.backups.snapshot_sources import _StoreSnapshots
+from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
@@ -28,6 +29,7 @@ from raftkv.model import Cutoff, StoreIdentity
 from raftkv.snapshot.directory import DirectoryStore
 from tests.contract.tokens import make_token
 from tests.sim.program.store import Store
+from tests.unit.cluster.commands.running import run
 from tests.unit.leader import run_now
 from tests.unit.snapshot_samples import CLUSTER, publish
 
@@ -206,8 +208,33 @@ def test_a_restore_takes_no_tokens_from_the_other_history(tmp_path: Path, writes
     history = History(node.store, CLUSTER)
     for index in (shared, original.machine.applied_index):
         assert valid(history.recover(Target(to_index=index)).machine.tokens) == {second.id}
-    assert second.id not in valid(history.recover(Target(snapshot=node.snapshot.id)).machine.tokens)
+    assert valid(history.recover(Target(snapshot=node.snapshot.id)).machine.tokens) == {first.id}
+    assert valid(history.newest_tokens(node.snapshot)) == {first.id}
     assert valid(history.newest_tokens()) == valid(history.state(Target()).machine.tokens)
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
+    tmp_path: Path, is_rolled_back
+) -> None:
+    node, original = (Node(tmp_path / name, Store(f"file:///{name}")) for name in "ab")
+    copies = tmp_path / "copies"
+
+    def save(writer: Node, writes: int, day: int) -> str:
+        writer.local._clock = lambda: 1_700_000_000 + day * 86_400
+        writer.write(writes)
+        source = DirectoryBucket(tmp_path / f"source-{day}")
+        source.prepare()
+        writer.save(BackupStore(source))
+        return run("backup", "download", "latest", str(copies), f"--from={source.url}").stderr
+
+    save(original if is_rolled_back else node, 10, day=1)
+    node.restart()
+    assert ("another history" in save(node, 1, day=2)) == is_rolled_back
+    assert run("snapshot", "prune", "--keep=1", f"--from={copies}").exit_code == 0
+    kept = BackupStore(DirectoryBucket(copies)).catalogue(CLUSTER).snapshots
+    assert (kept[0].snapshot, len(kept)) == (node.snapshot.id, 1 + is_rolled_back)
+    assert run("backup", "verify", "--strict", f"--from={copies}").exit_code == is_rolled_back
 
 
 def drop_epochs(store: BackupStore) -> None:
