@@ -47,7 +47,7 @@ import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qs, unquote, urlencode, urlsplit
@@ -568,7 +568,12 @@ class _Handle:
         # librados applies the options for its log only after it has read a file. Without one, it would print
         # any key that it can't decode to stderr.
         conf = os.devnull if listed else location.conf or DEFAULT_CONF
-        self._cluster = rados.Rados(conffile=conf, rados_id=location.user, conf=options)
+        was_blocking = _stderr_was_blocking()
+        try:
+            self._cluster = rados.Rados(conffile=conf, rados_id=location.user, conf=options)
+        finally:
+            if was_blocking:
+                os.set_blocking(2, True)
         try:
             self._cluster.connect()
             self.io = self._cluster.open_ioctx(location.pool)
@@ -633,6 +638,15 @@ def _current_monitors(location: Location) -> str:
         return handle.monitors()
     finally:
         handle.release()
+
+
+@cache
+def _stderr_was_blocking() -> bool:
+    """librados makes stderr non-blocking if it is a pipe. After `2>&1`, that is stdout too, and output
+    would be lost whenever the pipe is full."""
+    with contextlib.suppress(OSError):
+        return os.get_blocking(2)
+    return False
 
 
 def _check_readable(name: str, path: str | None) -> None:
