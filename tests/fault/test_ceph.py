@@ -620,7 +620,7 @@ def test_librados_leaves_a_pipe_on_stderr_blocking(location: Location) -> None:
     """Otherwise `backup export 2>&1 | slow-reader` loses keys."""
     program = (
         "import os, sys; from raftkv.backup.buckets.urls import open_bucket; "
-        "open_bucket(sys.argv[1]).names(''); print(os.get_blocking(1))"
+        "open_bucket(sys.argv[1], {}).names(''); print(os.get_blocking(1))"
     )
     command = [sys.executable, "-c", program, location.url_with_options]
     assert subprocess.check_output(command, stderr=subprocess.STDOUT, text=True).split()[-1] == "True"
