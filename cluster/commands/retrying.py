@@ -42,11 +42,14 @@ class Retries:
         except ClientError as error:
             if not self.outlasts(error):
                 raise
-            code, now = error.problem.code, time.monotonic()
-            if isinstance(error, LockLost) or now >= self._quiet_until.get(code, now):
-                self._quiet_until[code] = now + REPORT_INTERVAL_S
-                click.echo(f"raftkv: retrying after {describe(error)}", err=True)
+            self.report(error)
             time.sleep(RETRY_S * random.uniform(0.5, 1.0))
+
+    def report(self, error: ClientError) -> None:
+        code, now = error.problem.code, time.monotonic()
+        if isinstance(error, LockLost) or now >= self._quiet_until.get(code, now):
+            self._quiet_until[code] = now + REPORT_INTERVAL_S
+            click.echo(f"raftkv: retrying after {describe(error)}", err=True)
 
 
 def is_temporary(error: ClientError) -> bool:

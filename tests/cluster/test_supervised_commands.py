@@ -797,6 +797,40 @@ def test_sigterm_ends_the_retries_of_a_completion(holder: Holder, option: str, c
     assert holder.process.wait(HANG_S) == code
 
 
+HANGS_AT_FIRST = """
+import asyncio
+async def hanging(*arguments, step=queues.QueueRequests.complete):
+    queues.QueueRequests.complete = step
+    print("once", file=open("failures", "a"), flush=True)
+    await asyncio.Event().wait()
+queues.QueueRequests.complete = hanging
+"""
+
+
+def test_a_signal_leaves_a_pending_completion_a_whole_try(holder: Holder) -> None:
+    setup = f"{HANGS_AT_FIRST}from raftkv.client import queue_worker; queue_worker.CANCELLED_S = 0\n"
+    holder.start("queue work", "true", setup=setup)
+    holder.read("failures")
+    holder.process.terminate()
+    assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (
+        128 + signal.SIGTERM,
+        [],
+    )
+
+
+@pytest.mark.parametrize(("option", "code", "left"), [("", 2, ["ready"]), ("--retry-forever", 0, [])])
+def test_a_rejected_token_is_no_outage(holder: Holder, option, code, left) -> None:
+    error = "ClientError(Problem(401, 'unauthenticated', 'revoked', 'not_applied', False))"
+    setup = FAILS_AT_FIRST.format(step="complete", times=3).replace("deadline_exceeded()", error)
+    holder.start(
+        f"{WORK} {option}",
+        "true",
+        setup=f"from raftkv.client import BadRequest as ClientError, Problem{setup}",
+    )
+    assert holder.process.wait(HANG_S) == code
+    assert [job.state for job in holder.client.queue("name").jobs()] == left
+
+
 def test_a_signal_to_the_group_of_a_draining_worker_spares_its_job(holder: Holder) -> None:
     script = "trap 'exit 0' TERM; echo $$ > child; until [ -e finish ]; do sleep 0.05; done; touch done"
     holder.start("queue work --drain 1h", script)
