@@ -4,7 +4,7 @@ A handler may send mail or write to a database. So a record that the client logs
 another one, in order, and with the context variables of the call that logged it.
 
 All clients share that other thread, and it lasts as long as the process. A handler may keep state for each
-thread, as Django keeps a database connection, and nothing would release the state of a thread that ends.
+thread, and nothing would release the state of a thread that ends.
 
 Under gevent, nothing is relayed. A greenlet runs only while its hub does, and with another real thread, the
 process occasionally crashed at exit.
@@ -16,6 +16,7 @@ import asyncio
 import atexit
 import logging
 import os
+import sys
 import threading
 import time
 from collections import deque
@@ -74,7 +75,8 @@ class LogRelay:
         try:
             while self._backlog:
                 handled = asyncio.Event()
-                _submit(self._backlog[0], partial(self._loop.call_soon_threadsafe, handled.set))
+                report = partial(self._loop.call_soon_threadsafe, handled.set)
+                _submit(self._backlog[0], _close_django_connections, report)
                 await handled.wait()
                 self._backlog.popleft()
         finally:
@@ -117,6 +119,13 @@ def _run_each(jobs: Iterable[_Job]) -> None:
     for job in jobs:
         with suppress(BaseException):  # A faulty handler must not hold up the other records.
             job()
+
+
+def _close_django_connections() -> None:
+    """Django opens one for each thread, and closes only those of its own threads. An open one would keep a
+    test database from being dropped, and would never recover from a restart of the database."""
+    if "django.db.backends.base.base" in sys.modules:
+        sys.modules["django.db"].connections.close_all()
 
 
 def _wait_for_backlogs() -> None:

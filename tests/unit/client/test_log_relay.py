@@ -10,6 +10,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from types import SimpleNamespace
 
 import pytest
 
@@ -98,6 +99,16 @@ def test_all_clients_use_one_thread_because_a_handler_may_keep_a_connection_for_
         other.run(warn("c"))
     client.run(warn("d"))
     assert (len(threads), handler.messages) == (1, [*"abcd"])
+
+
+def test_the_connections_of_django_are_closed_after_each_record(client, handler, monkeypatch) -> None:
+    events = []
+    handler.before = lambda _: events.append(("handled", threading.get_ident()))
+    connections = SimpleNamespace(close_all=lambda: events.append(("closed", threading.get_ident())))
+    monkeypatch.setitem(sys.modules, "django.db", SimpleNamespace(connections=connections))
+    monkeypatch.setitem(sys.modules, "django.db.backends.base.base", SimpleNamespace())
+    client.run(warn("a", "b"))
+    assert events == [(event, events[0][1]) for event in ("handled", "closed") * 2]
 
 
 def test_the_stack_names_the_origin_of_a_record(client, handler) -> None:
