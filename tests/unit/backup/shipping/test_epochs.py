@@ -6,6 +6,7 @@ import os
 import struct
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from raftkv.backup.buckets.directory import DirectoryBucket
 from raftkv.backup.comparison import StoreContents, compare
 from raftkv.backup.layout.snapshots import PublishedSnapshots
 from raftkv.backup.layout.store import BackupStore
+from raftkv.backup.older.cutoffs import OldCutoffs
 from raftkv.backup.restore.recovery import History, Target
 from raftkv.backup.restore.replay import apply_entry
 from raftkv.backup.shipping.backup import Backup
@@ -275,6 +277,13 @@ def test_an_upgrade_keeps_the_verdict_of_a_cutoff(
     node.save(node.store)
 
     assert (node.has_resumed, not node.cutoffs) == (resumes, resumes)
+
+
+def test_the_cutoff_for_a_url_is_removed_once_the_listed_store_there_is_written() -> None:
+    store, cutoffs = StoreIdentity("file:///store", "id"), OldCutoffs()
+    own, other = (Cutoff(StoreIdentity(url, ""), 5) for url in (store.url, "file:///other"))
+    cutoffs.observe(Mock(cutoffs=(own, other), stores=Mock(written=[store])))
+    assert (cutoffs.admit(store), cutoffs.obsolete) == (True, {own})
 
 
 @pytest.mark.parametrize("is_rolled_back", [False, True])
