@@ -99,6 +99,14 @@ class Workload:
         # Labels only narrow a search, because other objects may have them too. Names and owners decide.
         self.labels = {name: value for name, value in self._selector.items() if name != _COMPONENT}
 
+    @property
+    def has_paused_upgrade(self) -> bool:
+        rolling = self.statefulset["spec"].get("updateStrategy", {}).get("rollingUpdate", {})
+        status = self.statefulset.get("status", {})
+        return bool(rolling.get("partition")) and status.get("currentRevision") != status.get(
+            "updateRevision"
+        )
+
     @staticmethod
     def check_version(pod: Object) -> None:
         if "valueFrom" not in variables_of(pod).get("RAFTKV_JOIN", {}):

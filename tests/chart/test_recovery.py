@@ -226,3 +226,12 @@ def test_a_request_that_the_hook_has_rejected_is_not_decided_again():
         objects(values, existing=[*requested, failed]),
     ):
         assert one(unaffected, "Job")["metadata"]["name"] == "kv-raftkv-membership"
+
+
+@pytest.mark.parametrize(
+    ("partition", "update", "is_paused"), [(1, "b", True), (1, "a", False), (0, "b", False)]
+)
+def test_only_a_partition_with_two_revisions_is_a_paused_upgrade(partition, update, is_paused):
+    manifests = objects({"updateStrategy": {"rollingUpdate": {"partition": partition}}})
+    one(manifests, "StatefulSet")["status"] = {"currentRevision": "a", "updateRevision": update}
+    assert workload_of(manifests).has_paused_upgrade == is_paused
