@@ -3,8 +3,8 @@
 A handler may send mail or write to a database. So a record that the client logs on that thread is handled on
 another one, in order, and with the context variables of the call that logged it.
 
-All clients share that other thread, and it lasts as long as the process. A handler may keep state for each
-thread, and nothing would release the state of a thread that ends.
+That other thread starts with the first record, and lasts as long as the client's, because a handler may keep
+state for each thread.
 
 Under gevent, nothing is relayed. A greenlet runs only while its hub does, and with another real thread, the
 process occasionally crashed at exit.
@@ -19,6 +19,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -42,7 +43,6 @@ _Job = Callable[[], object]
 
 _thread = threading.local()  # On the thread of a `SyncClient`, it has a `relay`.
 _busy: set[LogRelay] = set()  # the relays that have a backlog
-_shared: dict[str, SimpleQueue[_Job]] = {}  # It has the "jobs" of the shared thread once that has started.
 
 
 class LogRelay:
@@ -53,6 +53,8 @@ class LogRelay:
         self._loop = loop
         self._backlog: deque[_Job] = deque()
         self._waiters: list[Callable[[], None]] | None = None  # None while no call needs to wait
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._worker: threading.Thread | None = None
         if not threads_are_greenlets():
             _thread.relay = self
 
@@ -70,13 +72,32 @@ class LogRelay:
             _busy.add(self)
             self.task = self._loop.create_task(self._deliver())
 
+    def close(self) -> None:
+        """Call this once the loop has stopped."""
+        if self._worker is not None:
+            self._jobs.put(None)
+            self._worker.join(WAIT_S)
+
+    def _submit(self, *jobs: _Job) -> None:
+        if self._worker is None:
+            work = partial(_run_each, iter(self._jobs.get, None))
+            worker = threading.Thread(target=work, name="raftkv-log", daemon=True)
+            try:
+                worker.start()
+            except RuntimeError:  # Python 3.12 starts no threads from an `atexit` handler.
+                _run_each(jobs)
+                return
+            self._worker = worker
+        for job in jobs:
+            self._jobs.put(job)
+
     async def _deliver(self) -> None:
         timer = self._loop.call_later(WAIT_S, self._release_waiters)
         try:
             while self._backlog:
                 handled = asyncio.Event()
                 report = partial(self._loop.call_soon_threadsafe, handled.set)
-                _submit(self._backlog[0], _close_django_connections, report)
+                self._submit(self._backlog[0], _close_django_connections, report)
                 await handled.wait()
                 self._backlog.popleft()
         finally:
@@ -99,26 +120,13 @@ def call_like_a_handler(callback: _Job) -> None:
         callback()
 
 
-def _submit(*jobs: _Job) -> None:
-    """Runs the jobs on the shared thread, or immediately if that can't be started."""
-    new: SimpleQueue[_Job] = SimpleQueue()
-    queue = _shared.setdefault("jobs", new)
-    for job in jobs:
-        queue.put(job)
-    if queue is not new:
-        return
-    work = partial(_run_each, iter(queue.get, None))
-    try:
-        threading.Thread(target=work, name="raftkv-log", daemon=True).start()
-    except RuntimeError:  # Python 3.12 starts no threads from an `atexit` handler.
-        _shared.clear()
-        _run_each(queue.get() for _ in range(queue.qsize()))
-
-
 def _run_each(jobs: Iterable[_Job]) -> None:
     for job in jobs:
-        with suppress(BaseException):  # A faulty handler must not hold up the other records.
+        try:
             job()
+        except BaseException:  # noqa: BLE001 (a faulty handler must not hold up the other records)
+            with suppress(Exception):  # stderr may be closed
+                traceback.print_exc()
 
 
 def _close_django_connections() -> None:
@@ -154,4 +162,3 @@ log: Final = _RelayingLogger(_logger.name)  # Every module of the client logs th
 atexit.register(_wait_for_backlogs)  # This runs before `logging.shutdown`, which was registered earlier.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_busy.clear)
-    os.register_at_fork(after_in_child=_shared.clear)

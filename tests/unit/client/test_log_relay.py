@@ -91,14 +91,13 @@ def test_the_records_of_other_threads_are_handled_there(client, handler) -> None
     assert threads == [threading.current_thread()]
 
 
-def test_all_clients_use_one_thread_because_a_handler_may_keep_a_connection_for_each(client, handler) -> None:
+def test_one_thread_handles_all_records_until_the_client_is_closed(client, handler) -> None:
     threads = set()
     handler.before = lambda _: threads.add(threading.current_thread())
     client.run(warn("a", "b"))
-    with SyncClient(N1) as other:
-        other.run(warn("c"))
-    client.run(warn("d"))
-    assert (len(threads), handler.messages) == (1, [*"abcd"])
+    client.run(warn("c"))
+    client.close()
+    assert ([each.is_alive() for each in threads], handler.messages) == ([False], [*"abc"])
 
 
 def test_the_connections_of_django_are_closed_after_each_record(client, handler, monkeypatch) -> None:
@@ -129,7 +128,6 @@ def test_a_record_is_handled_once_if_no_thread_can_start(client, handler, monkey
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
     client.run(asyncio.sleep(0))
-    monkeypatch.setattr(log_relay, "_shared", {})
     monkeypatch.setattr(threading.Thread, "start", fail)
     client.run(warn("last words"))
     assert handler.messages == ["last words"]
