@@ -797,6 +797,20 @@ def test_sigterm_ends_the_retries_of_a_completion(holder: Holder, option: str, c
     assert holder.process.wait(HANG_S) == code
 
 
+LOSES_A_RESPONSE = """
+from raftkv.client import OutcomeUnknown
+async def losing(*arguments, step=queues.QueueRequests.complete):
+    await step(*arguments)
+    raise OutcomeUnknown("lost")
+queues.QueueRequests.complete = losing
+"""
+
+
+def test_a_completion_whose_response_is_lost_ends_no_worker(holder: Holder) -> None:
+    holder.start(WORK, "true", setup=LOSES_A_RESPONSE)
+    assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (0, [])
+
+
 HANGS_AT_FIRST = """
 import asyncio
 async def hanging(*arguments, step=queues.QueueRequests.complete):
