@@ -70,9 +70,12 @@ class Ancestry:
         store: StoreIdentity,
         ends: BackupEnds,
         describe: Callable[[str, str], StoreUnavailable] = other_history,
+        *,
+        shares_snapshot: bool = False,
     ) -> StoreUnavailable | None:
         """Returns why these backups must not be continued, or None. They must end at an applied entry.
-        `describe(url, detail)` builds the error for another history.
+        `describe(url, detail)` builds the error for another history. With `shares_snapshot`, the cluster's
+        own store has the newest snapshot too, so a cutoff applies only to the log.
 
         Every backup counts, because a snapshot that a rolled-back cluster has saved into the store would
         otherwise hide the other history before it."""
@@ -87,7 +90,9 @@ class Ancestry:
                 "restores, and use a new, empty location",
                 reason=OTHER_HISTORY,
             )
-        if index := self.cutoffs.excluded_entry(store, ends):
+        if index := self.cutoffs.excluded_entry(
+            store, ends._replace(catalogue=None) if shares_snapshot else ends
+        ):
             return describe(store.url, f"ends with an entry {index} that this cluster never sent")
         return None
 

@@ -279,6 +279,20 @@ def test_an_upgrade_keeps_the_verdict_of_a_cutoff(
     assert (node.has_resumed, not node.cutoffs) == (resumes, resumes)
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_snapshot_that_the_own_store_has_too_outweighs_a_cutoff(tmp_path: Path, is_shared: bool) -> None:
+    node, former = Node(tmp_path, Store("file:///store"), level=12), BackupStore(Store("file:///former"))
+    node.cutoffs = (Cutoff(former.identify(CLUSTER, None), 3),)
+    node.run(1)
+    node.write(3)
+    node.save(former)
+    if is_shared:
+        node.save(node.store)
+
+    with nullcontext() if is_shared else pytest.raises(StoreUnavailable, match="never sent"):
+        compare(node.store, former, CLUSTER, lambda: node.machine.applied_index, node.ancestry)
+
+
 def test_the_cutoff_for_a_url_is_removed_once_the_listed_store_there_is_written() -> None:
     store, cutoffs = StoreIdentity("file:///store", "id"), OldCutoffs()
     own, other = (Cutoff(StoreIdentity(url, ""), 5) for url in (store.url, "file:///other"))
