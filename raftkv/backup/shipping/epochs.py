@@ -46,7 +46,7 @@ class Ancestry:
         self._clock = clock
         self._epochs: tuple[Epoch, ...] = ()
         self.applied = 0
-        self._forgotten_before = 0  # where a full list begins
+        self.forgotten_before = 0  # where a full list begins
         self._comparable_from = 0  # From here on, the list or the journal can be compared with a backup.
         self.cutoffs = OldCutoffs()
         self._doubted = ""  # the id of the latest epoch that is to end
@@ -56,8 +56,8 @@ class Ancestry:
         self._epochs, self.applied = now.epochs, now.applied
         self.cutoffs.observe(now)
         if len(now.epochs) >= machine.EPOCHS_MAX:
-            self._forgotten_before = now.epochs[0].first
-            self._comparable_from = min(self._forgotten_before, now.first_index)
+            self.forgotten_before = now.epochs[0].first
+            self._comparable_from = min(self.forgotten_before, now.first_index)
 
     def epoch_at(self, index: int) -> str:
         """Returns "" for an entry from before the first epoch that is listed."""
@@ -80,7 +80,7 @@ class Ancestry:
         Every backup counts, because a snapshot that a rolled-back cluster has saved into the store would
         otherwise hide the other history before it."""
         for index, epoch in reversed(ends.epochs):
-            if index >= self._forgotten_before and epoch != self.epoch_at(index):
+            if index >= self.forgotten_before and epoch != self.epoch_at(index):
                 return describe(store.url, f"has an entry {index} that is not in this cluster's history")
         if 0 < ends.last_index < self._comparable_from:
             return StoreUnavailable(

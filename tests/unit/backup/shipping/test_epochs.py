@@ -461,3 +461,15 @@ def test_a_journal_that_is_longer_than_the_list_settles_it(
         node.restart()
 
     assert node.has_resumed
+
+
+def test_a_new_store_gets_a_snapshot_whose_epoch_is_still_listed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(EPOCHS_MAX, 4)
+    node = Node(tmp_path, Store("file:///store"))
+    node.write(3)
+    del node.journal[:-1]
+    for _ in range(10):
+        node.restart()
+    node.run()
+
+    assert History(node.store, CLUSTER).state(Target()).machine.state_hash == node.machine.state_hash
