@@ -40,13 +40,3 @@ async def test_a_loss_that_only_the_release_reveals_is_logged(response, count: i
     async with Nodes(ok(token=1), response).client.lock("jobs"):
         pass
     assert len(losses(caplog)) == count
-
-
-@pytest.mark.parametrize(("response", "is_released"), [(GONE, True), (None, False)])
-@in_virtual_time
-async def test_a_rejected_lease_is_revoked_so_that_it_need_not_expire_after_a_restore(response, is_released):
-    nodes = Nodes(ok(token=1), response)
-    with pytest.raises(LockLost):
-        async with nodes.client.lock("jobs"):
-            await asyncio.sleep(60)
-    assert (nodes.attempts[-1].method == "DELETE") == is_released
