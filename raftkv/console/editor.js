@@ -56,18 +56,20 @@ class ValueEditor extends Part {
   print(format, bytes) {
     this.shownAs = this.format.value = format;
     this.crlf = format === 'text' && textOf(bytes).includes('\r\n'); // a text field drops the \r
-    this.replacedText = null;
+    this.replacedText = this.cutText = null;
     this.area.value = print(format, bytes);
     this.edited();
   }
 
-  /** Deleting the whole value, or pasting LF text over it, discards its CRLF line endings. Typing keeps them. */
+  /** Deleting the whole value, or pasting LF text over it, discards its CRLF line endings. Typing keeps them, and
+   * pasting CRLF text or what was cut brings them back. */
   beforeInput({ inputType, data }) {
     const { selectionStart, selectionEnd, value } = this.area;
     const replacesAll = selectionEnd - selectionStart === value.length && !inputType.startsWith('history');
     const isTypedEdit = inputType === 'insertText' && data !== value;
-    if (!this.crlf || !replacesAll || isTypedEdit || data?.includes('\r\n')) return;
-    Object.assign(this, { crlf: false, replacedText: value });
+    if (!replacesAll || isTypedEdit) return;
+    if (data && (data.includes('\r\n') || data === this.cutText)) this.crlf ||= this.replacedText !== null;
+    else if (this.crlf) Object.assign(this, { crlf: false, replacedText: value, cutText: inputType === 'deleteByCut' ? value : null });
   }
 
   afterInput({ inputType }) {

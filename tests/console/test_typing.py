@@ -137,6 +137,8 @@ def test_typing_continues_with_the_value_of_a_new_key(nodes, admin, open_page) -
         ("a\nb\n", ["Control+a", "Control+v"], b"a\nb\n"),
         ("a\nb\n", ["Control+a", "Delete", "Control+v"], b"a\nb\n"),
         ("c\r\n", ["Control+a", "Control+v"], b"c\r\n"),
+        ("c\r\n", ["Control+a", "Delete", "Control+v"], b"c\r\n"),
+        ("", ["Control+a", "Control+x", "Control+v", "c"], b"a\r\nb\r\nc"),
         ("c\n", ["Control+End", "Control+v"], b"a\r\nb\r\nc\r\n"),
         ("c\n", ["Control+a", "Delete", "Control+z", "Control+End", "Control+v"], b"a\r\nb\r\nc\r\n"),
     ],
