@@ -147,8 +147,8 @@ class NodeSupervisor:
         return (
             "It rejects the administrator token. A restored cluster uses the tokens of the original "
             f"cluster: copy one to {token}, and start it with `{up}` and any --auto-restore. If you have "
-            f"none, start it once with `{up} -- --auth off`, and put the token from `raftkv token create "
-            "NAME --admin ''` there."
+            f"none, start it once with `{up} -- --auth off`, run `raftkv token create NAME --admin '' "
+            "--out FILE`, and move FILE there."
         )
 
     def _retry_failed_nodes(self, number: int, frame: FrameType | None) -> None:
