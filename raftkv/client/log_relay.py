@@ -20,12 +20,12 @@ import sys
 import threading
 import time
 import traceback
+from _queue import SimpleQueue  # gevent can replace the one in `queue` without patching threads.
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from queue import SimpleQueue
 from typing import Final
 
 from raftkv.system.threads import threads_are_greenlets
@@ -55,8 +55,7 @@ class LogRelay:
         self._waiters: list[Callable[[], None]] | None = None  # None while no call needs to wait
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._worker: threading.Thread | None = None
-        if not threads_are_greenlets():
-            _thread.relay = self
+        _thread.relay = self
 
     def after_backlog(self, callback: Callable[[], None]) -> None:
         if self._waiters is None:
@@ -112,9 +111,14 @@ class LogRelay:
             callback()
 
 
+def _is_relayed() -> bool:
+    """This can't be decided in advance, because gevent may patch after the client has started."""
+    return hasattr(_thread, "relay") and not threads_are_greenlets()
+
+
 def call_like_a_handler(callback: _Job) -> None:
     """Calls back immediately, or on the other thread if this is the thread of a `SyncClient`."""
-    if hasattr(_thread, "relay"):
+    if _is_relayed():
         _thread.relay.take(callback)
     else:
         callback()
@@ -132,7 +136,7 @@ def _run_each(jobs: Iterable[_Job]) -> None:
 def _close_django_connections() -> None:
     """Django opens one for each thread, and closes only those of its own threads. An open one would keep a
     test database from being dropped, and would never recover from a restart of the database."""
-    if "django.db.backends.base.base" in sys.modules:
+    if "django.db.backends.base.base" in sys.modules and sys.modules["django.conf"].settings.configured:
         sys.modules["django.db"].connections.close_all()
 
 
@@ -153,7 +157,7 @@ class _RelayingLogger(logging.Logger):
     @property
     def handle(self) -> Callable[[logging.LogRecord], None]:
         """A method would add a frame to the stack, from which loguru takes the origin of a record."""
-        if not hasattr(_thread, "relay"):
+        if not _is_relayed():
             return _logger.handle
         return lambda record: _thread.relay.take(partial(_logger.handle, record))
 

@@ -100,14 +100,18 @@ def test_one_thread_handles_all_records_until_the_client_is_closed(client, handl
     assert ([each.is_alive() for each in threads], handler.messages) == ([False], [*"abc"])
 
 
-def test_the_connections_of_django_are_closed_after_each_record(client, handler, monkeypatch) -> None:
+@pytest.mark.parametrize("is_configured", [True, False])
+def test_the_connections_of_django_are_closed_after_each_record(client, handler, monkeypatch, is_configured):
     events = []
     handler.before = lambda _: events.append(("handled", threading.get_ident()))
     connections = SimpleNamespace(close_all=lambda: events.append(("closed", threading.get_ident())))
+    monkeypatch.setitem(
+        sys.modules, "django.conf", SimpleNamespace(settings=SimpleNamespace(configured=is_configured))
+    )
     monkeypatch.setitem(sys.modules, "django.db", SimpleNamespace(connections=connections))
     monkeypatch.setitem(sys.modules, "django.db.backends.base.base", SimpleNamespace())
     client.run(warn("a", "b"))
-    assert events == [(event, events[0][1]) for event in ("handled", "closed") * 2]
+    assert events == [(event, events[0][1]) for event in ("handled", "closed")[: 1 + is_configured] * 2]
 
 
 def test_the_stack_names_the_origin_of_a_record(client, handler) -> None:
@@ -186,6 +190,10 @@ if sys.argv[1] == "gevent":  # The task belongs to a thread whose hub never runs
     from gevent.threadpool import ThreadPoolExecutor
     task = ThreadPoolExecutor(1).submit(client.run, warn_later(event := asyncio.Event())).result()
     client.run(finish(task, event))
+elif sys.argv[1] == "late gevent":  # A hook of the server creates the client before the worker patches.
+    client.run(asyncio.sleep(0))
+    from gevent import monkey; monkey.patch_all(ssl=False)
+    client.run(warn("first"))
 else:
     client.run(warn("first"))
     if os.fork():
@@ -197,9 +205,9 @@ client.run(warn("second"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("host", ["gevent", "fork"])
+@pytest.mark.parametrize("host", ["gevent", "late gevent", "fork"])
 def test_records_are_handled_under_gevent_and_after_a_fork(host: str) -> None:
-    if host == "gevent":
+    if "gevent" in host:
         pytest.importorskip("gevent", reason="only the `dev` extra has it")
     command = [sys.executable, "-c", LOGS_FROM_ELSEWHERE, host]
     assert subprocess.check_output(command, text=True, timeout=HANG_S).split() == ["first", "second"]
