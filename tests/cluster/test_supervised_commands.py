@@ -811,25 +811,29 @@ def test_a_completion_whose_response_is_lost_ends_no_worker(holder: Holder) -> N
     assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (0, [])
 
 
-HANGS_AT_FIRST = """
-import asyncio
-async def hanging(*arguments, step=queues.QueueRequests.complete):
-    queues.QueueRequests.complete = step
-    print("once", file=open("failures", "a"), flush=True)
-    await asyncio.Event().wait()
-queues.QueueRequests.complete = hanging
+COMPLETES_AFTER_A_SIGNAL = """
+import asyncio, os, signal, threading
+from raftkv.client import SyncClient, queue_worker
+queue_worker.CANCELLED_S = 0
+is_waiting_again, requests = threading.Event(), []
+def run(self, call, run=SyncClient.run):
+    if requests:
+        is_waiting_again.set()
+    return run(self, call)
+async def pending(*arguments, step=queues.QueueRequests.complete):
+    requests.append(arguments)
+    assert len(requests) == 1, "the first request was given up"
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    await asyncio.to_thread(is_waiting_again.wait)
+    await step(*arguments)
+SyncClient.run, queues.QueueRequests.complete = run, pending
 """
 
 
-def test_a_signal_leaves_a_pending_completion_a_whole_try(holder: Holder) -> None:
-    setup = f"{HANGS_AT_FIRST}from raftkv.client import queue_worker; queue_worker.CANCELLED_S = 0\n"
-    holder.start("queue work", "true", setup=setup)
-    holder.read("failures")
-    holder.process.terminate()
-    assert (holder.process.wait(HANG_S), list(holder.client.queue("name").jobs())) == (
-        128 + signal.SIGTERM,
-        [],
-    )
+def test_a_signal_lets_a_pending_completion_finish(holder: Holder) -> None:
+    holder.start("queue work", "true", setup=COMPLETES_AFTER_A_SIGNAL)
+    assert holder.process.wait(HANG_S) == 128 + signal.SIGTERM
+    assert list(holder.client.queue("name").jobs()) == []
 
 
 @pytest.mark.parametrize(("option", "code", "left"), [("", 2, ["ready"]), ("--retry-forever", 0, [])])
