@@ -107,8 +107,14 @@ class Timeline:
         return log_expected and (self.newest is None or not self.newest.stated)
 
     def is_other_history(self, epochs: Sequence[Epoch], index: int) -> bool:
-        """Whether the state with these epochs at this index is known to have diverged from the log."""
+        """Whether the state with these epochs at this index is known to have diverged from the log or,
+        without one, from the newest snapshot."""
         if self.newest is None:
+            upload = self.catalogue.newest_intact
+            if upload is None or index >= upload.index or (epoch := epoch_at(epochs, index)) is None:
+                return False
+            with suppress(SnapshotDamaged, SnapshotMissing):
+                return self.snapshots.manifest(upload.snapshot).epoch_at(index) not in (None, epoch)
             return False
         index = min(index, self.newest.last)
         if (epoch := epoch_at(epochs, index)) is None:

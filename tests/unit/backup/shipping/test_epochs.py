@@ -215,11 +215,25 @@ def test_a_restore_takes_no_tokens_from_the_other_history(tmp_path: Path, writes
     assert valid(history.newest_tokens()) == valid(history.state(Target()).machine.tokens)
 
 
+def test_a_restore_from_a_directory_of_copies_takes_no_tokens_from_the_other_history(tmp_path: Path) -> None:
+    bucket, token = Store("file:///copies"), make_token(("admin", b"")).record
+    node, original = (Node(tmp_path / name, bucket) for name in "ab")
+    node.restart()
+    node.append(b"\0" + encode_entry(1, [encode(CreateToken(token))]))
+    for each, writes in ((original, 10), (node, 1)):
+        each.write(writes)
+        each.save(node.store)
+
+    restored = History(node.store, CLUSTER).recover(Target(snapshot=node.snapshot.id))
+    assert [each.id for each in restored.machine.tokens] == [token.id]
+
+
+@pytest.mark.parametrize("level", [12, 13])
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
-    tmp_path: Path, is_rolled_back
+    tmp_path, is_rolled_back, level
 ) -> None:
-    node, original = (Node(tmp_path / name, Store(f"file:///{name}")) for name in "ab")
+    node, original = (Node(tmp_path / name, Store(f"file:///{name}"), level=level) for name in "ab")
     copies = tmp_path / "copies"
 
     def save(writer: Node, writes: int, day: int) -> str:
@@ -231,6 +245,7 @@ def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
         return run("backup", "download", "latest", str(copies), f"--from={source.url}").stderr
 
     save(original if is_rolled_back else node, 10, day=1)
+    node.level = 13
     node.restart()
     assert ("another history" in save(node, 1, day=2)) == is_rolled_back
     assert run("snapshot", "prune", "--keep=1", f"--from={copies}").exit_code == 0
