@@ -6,6 +6,9 @@ since retried on another node. If the outcome stored under an idempotency key ha
 applied twice. So the server resets every connection opened before the pause ended, including those not yet
 accepted. A reset is not a response: the client doesn't know whether its write happened.
 
+A gRPC client has no idempotency keys, and its keepalive gives up sooner. So after a shorter gap, a *stall*,
+the server also resets each HTTP/2 connection that its client has closed meanwhile.
+
 After a pause, either a timer or a socket event may run first, so both must call `PauseDetector.period`.
 
 Peer connections stay open. Old messages are harmless there, because each carries its term and read
@@ -25,10 +28,12 @@ from raftkv.system.clock import now_s
 # Well below the 120 s for which the outcomes of idempotency keys are kept, and well above scheduling delays
 # on a busy machine.
 PAUSE_THRESHOLD_S = 20.0
+STALL_THRESHOLD_S = 2.0  # An idle server looks at the clock every second.
 
 KERNEL_STEP_S = 0.01  # the kernel counts in ticks, so a new connection may appear one tick old
 
 _TCP_LAST_DATA_SENT = struct.Struct("=44xI")  # struct tcp_info in linux/tcp.h: tcpi_last_data_sent, in ms
+_TCP_ESTABLISHED = b"\1"  # tcpi_state, the first field
 _NO_LINGER = struct.pack("ii", 1, 0)  # struct linger: on, for 0 seconds, which makes `close` send RST
 
 
@@ -41,6 +46,7 @@ class PauseDetector:
     ) -> None:
         self.away_s = away_s  # A longer gap between two calls of `period` is a pause.
         self.seen_at = clock()  # the last of those calls
+        self.stalls = 0  # It is current after a call of `period`.
         self._on_resume = on_resume
         self._clock = clock
         self._period = 1
@@ -50,6 +56,8 @@ class PauseDetector:
         """Returns the number of the current period. Call this on every event."""
         now = self._clock()
         away_s, self.seen_at = now - self.seen_at, now
+        if away_s > STALL_THRESHOLD_S:
+            self.stalls += 1
         if away_s > self.away_s:
             self._period += 1
             self._resumed_at = now
@@ -78,6 +86,15 @@ def waited_s(transport: asyncio.BaseTransport) -> float:
         return float(waited_ms) / 1000
     except (AttributeError, OSError, struct.error):
         return 0.0
+
+
+def is_abandoned(transport: asyncio.BaseTransport) -> bool:
+    """Returns whether the kernel knows that the client has closed the connection, even with data unread."""
+    try:
+        connection = transport.get_extra_info("socket")
+        return bool(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _TCP_ESTABLISHED)
+    except (AttributeError, OSError):  # macOS has no TCP_INFO.
+        return False
 
 
 def reset(transport: asyncio.WriteTransport) -> None:

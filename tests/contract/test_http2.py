@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import socket
 import struct
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -393,6 +394,20 @@ async def test_requests_buffered_during_a_pause_are_dropped(node: Node, client: 
     with pytest.raises(ConnectionError):
         await client.request(request_headers("PUT", "/v1/kv/a"), b"late")
     assert node.consensus.proposed == []
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_INFO"), reason="the kernel doesn't report a closed connection")
+@pytest.mark.parametrize("has_given_up", [False, True])
+async def test_a_request_whose_client_left_during_a_stall_is_dropped(node, client, has_given_up) -> None:
+    assert (await client.request(request_headers("GET", "/v1/kv/a"))).status == 404
+    node.api.pauses.seen_at -= 5
+    stream = client.open(request_headers("PUT", "/v1/kv/a"), ends=True)
+    if has_given_up:
+        client.writer.write_eof()
+        await until(lambda: not node.api.connections)
+    else:
+        assert (await client.response(stream)).status == 201
+    assert bool(node.consensus.proposed) != has_given_up
 
 
 # --- gRPC ------------------------------------------------------------------------------------------------
