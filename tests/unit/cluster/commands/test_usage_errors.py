@@ -112,6 +112,7 @@ def test_a_node_that_stops_does_not_repeat_a_private_key(capfd):
     ("line", "hidden", "advice"),
     [
         ("incr stock -1000", "1000", "Put -- before a negative number"),
+        ("list -o name -0", "dash", "Use --null"),
         ("put level -0.25", "0.25", "Put -- before a negative number"),
         ("put delay -750ms", "750", "an argument begins with a dash"),
         ("get a Zq7", "Zq7", "takes only KEY."),
