@@ -6,8 +6,8 @@ another one, in order, and with the context variables of the call that logged it
 That other thread starts with the first record, and lasts as long as the client's, because a handler may keep
 state for each thread.
 
-Under gevent, nothing is relayed. A greenlet runs only while its hub does, and with another real thread, the
-process occasionally crashed at exit.
+Under gevent or eventlet, nothing is relayed. A greenlet runs only while its hub does, and with another
+real thread, the process occasionally crashed at exit.
 """
 
 from __future__ import annotations
@@ -112,8 +112,11 @@ class LogRelay:
 
 
 def _is_relayed() -> bool:
-    """This can't be decided in advance, because gevent may patch after the client has started."""
-    return hasattr(_thread, "relay") and not threads_are_greenlets()
+    """This can't be decided in advance, because a server may patch after the client has started."""
+    if not hasattr(_thread, "relay") or threads_are_greenlets():
+        return False
+    eventlet = sys.modules.get("eventlet.patcher")
+    return eventlet is None or not eventlet.is_monkey_patched("thread")
 
 
 def call_like_a_handler(callback: _Job) -> None:

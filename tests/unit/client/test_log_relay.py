@@ -114,6 +114,20 @@ def test_the_connections_of_django_are_closed_after_each_record(client, handler,
     assert events == [(event, events[0][1]) for event in ("handled", "closed")[: 1 + is_configured] * 2]
 
 
+@pytest.mark.parametrize("is_patched", [False, True])
+def test_nothing_is_relayed_once_eventlet_has_patched_threads(
+    client, handler, monkeypatch, is_patched
+) -> None:
+    names = []
+    handler.before = lambda _: names.append(threading.current_thread().name)
+    client.run(asyncio.sleep(0))
+    monkeypatch.setitem(
+        sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched=lambda _: is_patched)
+    )
+    client.run(warn("a"))
+    assert names == ["raftkv-client" if is_patched else "raftkv-log"]
+
+
 def test_the_stack_names_the_origin_of_a_record(client, handler) -> None:
     """That is where loguru looks for it."""
 
