@@ -90,10 +90,12 @@ def waited_s(transport: asyncio.BaseTransport) -> float:
 
 def is_abandoned(transport: asyncio.BaseTransport) -> bool:
     """Returns whether the kernel knows that the client has closed the connection, even with data unread."""
+    if not hasattr(socket, "TCP_INFO"):  # as on macOS
+        return False
     try:
         connection = transport.get_extra_info("socket")
         return bool(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _TCP_ESTABLISHED)
-    except (AttributeError, OSError):  # macOS has no TCP_INFO.
+    except (AttributeError, OSError):
         return False
 
 
