@@ -6,8 +6,8 @@ since retried on another node. If the outcome stored under an idempotency key ha
 applied twice. So the server resets every connection opened before the pause ended, including those not yet
 accepted. A reset is not a response: the client doesn't know whether its write happened.
 
-A gRPC client has no idempotency keys, and its keepalive gives up sooner. So after a shorter gap, a *stall*,
-the server also resets each HTTP/2 connection that its client has closed meanwhile.
+A gRPC client has no idempotency keys, and its keepalive gives up sooner. So after a short pause, the server
+also resets each HTTP/2 connection that its client has closed meanwhile.
 
 After a pause, either a timer or a socket event may run first, so both must call `PauseDetector.period`.
 
@@ -28,7 +28,7 @@ from raftkv.system.clock import now_s
 # Well below the 120 s for which the outcomes of idempotency keys are kept, and well above scheduling delays
 # on a busy machine.
 PAUSE_THRESHOLD_S = 20.0
-STALL_THRESHOLD_S = 2.0  # An idle server looks at the clock every second.
+SHORT_PAUSE_S = 2.0  # An idle server looks at the clock every second.
 
 KERNEL_STEP_S = 0.01  # the kernel counts in ticks, so a new connection may appear one tick old
 
@@ -46,7 +46,7 @@ class PauseDetector:
     ) -> None:
         self.away_s = away_s  # A longer gap between two calls of `period` is a pause.
         self.seen_at = clock()  # the last of those calls
-        self.stalls = 0  # It is current after a call of `period`.
+        self.short_pauses = 0  # It is current after a call of `period`.
         self._on_resume = on_resume
         self._clock = clock
         self._period = 1
@@ -56,8 +56,8 @@ class PauseDetector:
         """Returns the number of the current period. Call this on every event."""
         now = self._clock()
         away_s, self.seen_at = now - self.seen_at, now
-        if away_s > STALL_THRESHOLD_S:
-            self.stalls += 1
+        if away_s > SHORT_PAUSE_S:
+            self.short_pauses += 1
         if away_s > self.away_s:
             self._period += 1
             self._resumed_at = now

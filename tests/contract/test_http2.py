@@ -398,7 +398,7 @@ async def test_requests_buffered_during_a_pause_are_dropped(node: Node, client: 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_INFO"), reason="the kernel doesn't report a closed connection")
 @pytest.mark.parametrize("has_given_up", [False, True])
-async def test_a_request_whose_client_left_during_a_stall_is_dropped(node, client, has_given_up) -> None:
+async def test_a_request_whose_client_left_during_a_pause_is_dropped(node, client, has_given_up) -> None:
     assert (await client.request(request_headers("GET", "/v1/kv/a"))).status == 404
     node.api.pauses.seen_at -= 5
     stream = client.open(request_headers("PUT", "/v1/kv/a"), ends=True)
