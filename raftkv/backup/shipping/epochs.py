@@ -21,7 +21,6 @@ ends before that, or one that is older than level 13, so `history_check.py` also
 from __future__ import annotations
 
 import time
-from bisect import bisect_right
 from collections.abc import Callable
 from typing import Final, Literal
 
@@ -31,7 +30,7 @@ from raftkv.backup.shipping.position import Position
 from raftkv.backup.shipping.worker import LONG_AGO
 from raftkv.errors import StoreUnavailable
 from raftkv.kv import machine
-from raftkv.model import Epoch, StoreIdentity
+from raftkv.model import Epoch, StoreIdentity, epoch_at
 
 Trouble = Literal["fails", "differs"]
 
@@ -61,9 +60,7 @@ class Ancestry:
 
     def epoch_at(self, index: int) -> str:
         """Returns "" for an entry from before the first epoch that is listed."""
-        epochs = self._epochs
-        begun = bisect_right(epochs, index, key=lambda each: each.first)
-        return epochs[begun - 1].id if begun else ""
+        return epoch_at(self._epochs, index) or ""
 
     def objection(
         self,
