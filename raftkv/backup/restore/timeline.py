@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import pairwise, product
+from typing import NamedTuple
 
 from raftkv.backup.comparison import StoreContents
 from raftkv.backup.layout import ranges
@@ -39,7 +40,12 @@ from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.operations import Command, CreateToken
 from raftkv.model import BOOTSTRAP_INDEX, Epoch, Membership, epoch_at
-from raftkv.snapshot.codec import time_of
+from raftkv.snapshot.codec import Manifest, time_of
+
+
+class Abandoned(NamedTuple):
+    manifest: Manifest
+    superseded_by: str  # the ID of the later snapshot
 
 
 class Timeline:
@@ -108,14 +114,10 @@ class Timeline:
 
     def is_other_history(self, epochs: Sequence[Epoch], index: int) -> bool:
         """Whether the state with these epochs at this index is known to have diverged from the log or,
-        without one, from the newest snapshot."""
+        without one, from an `abandoned_snapshot`."""
         if self.newest is None:
-            upload = self.catalogue.newest_intact
-            if upload is None or index >= upload.index or (epoch := epoch_at(epochs, index)) is None:
-                return False
-            with suppress(SnapshotDamaged, SnapshotMissing):
-                return self.snapshots.manifest(upload.snapshot).epoch_at(index) not in (None, epoch)
-            return False
+            abandoned = self.abandoned_snapshot
+            return abandoned is not None and _differs(abandoned.manifest, epoch_at(epochs, index), index)
         index = min(index, self.newest.last)
         if (epoch := epoch_at(epochs, index)) is None:
             return False
@@ -131,6 +133,20 @@ class Timeline:
             with suppress(SnapshotDamaged, SnapshotMissing):
                 if self.is_other_history(self.snapshots.manifest(upload.snapshot).epochs or (), upload.index):
                     return upload
+        return None
+
+    @cached_property
+    def abandoned_snapshot(self) -> Abandoned | None:
+        """In a store without a log, the snapshot that is furthest in the log, if one from another history was
+        taken later. A directory of copies is in this state after a rollback of the cluster's disks."""
+        if self.newest is not None or (furthest := self.catalogue.newest_intact) is None:
+            return None
+        for later in sorted((each.snapshot for each in self.catalogue.intact), key=time_of, reverse=True):
+            if time_of(later) > time_of(furthest.snapshot):
+                with suppress(SnapshotDamaged, SnapshotMissing):
+                    manifest, other = map(self.snapshots.manifest, (furthest.snapshot, later))
+                    if _differs(manifest, other.epoch, other.index):
+                        return Abandoned(manifest, later)
         return None
 
     def last_membership(self) -> Membership | None:
@@ -353,6 +369,11 @@ class Timeline:
         before = [point for point in points if point.time_ms <= time_ms]
         after = [point for point in points if point.time_ms > time_ms]
         return before[-1:] + after[:1]
+
+
+def _differs(manifest: Manifest, epoch: str | None, index: int) -> bool:
+    """Whether the snapshot is known to have another epoch than this one at this index."""
+    return epoch is not None and index < manifest.index and manifest.epoch_at(index) not in (None, epoch)
 
 
 def has_client_writes(revision: int, has_only_first_token: Callable[[], bool]) -> bool:

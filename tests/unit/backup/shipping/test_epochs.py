@@ -215,16 +215,19 @@ def test_a_restore_takes_no_tokens_from_the_other_history(tmp_path: Path, writes
     assert valid(history.newest_tokens()) == valid(history.state(Target()).machine.tokens)
 
 
-def test_a_restore_from_a_directory_of_copies_takes_no_tokens_from_the_other_history(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("writes", "restores_later"), [(1, True), (20, True), (20, False)])
+def test_a_directory_of_copies_has_the_tokens_from_after_a_rollback(tmp_path, writes, restores_later) -> None:
     bucket, token = Store("file:///copies"), make_token(("admin", b"")).record
     node, original = (Node(tmp_path / name, bucket) for name in "ab")
     node.restart()
     node.append(b"\0" + encode_entry(1, [encode(CreateToken(token))]))
-    for each, writes in ((original, 10), (node, 1)):
-        each.write(writes)
+    for day, (each, count) in enumerate(((original, 10), (node, writes))):
+        each.local._clock = lambda day=day: 1_700_000_000 + day * 86_400
+        each.write(count)
         each.save(node.store)
 
-    restored = History(node.store, CLUSTER).recover(Target(snapshot=node.snapshot.id))
+    target = Target(snapshot=(node if restores_later else original).snapshot.id)
+    restored = History(node.store, CLUSTER).recover(target)
     assert [each.id for each in restored.machine.tokens] == [token.id]
 
 
@@ -248,6 +251,8 @@ def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
     node.level = 13
     node.restart()
     assert ("another history" in save(node, 1, day=2)) == is_rolled_back
+    suspended = tmp_path / "source-1"
+    assert run("backup", "download", "latest", str(copies), f"--from={suspended}").exit_code == 0
     assert run("snapshot", "prune", "--keep=1", f"--from={copies}").exit_code == 0
     kept = BackupStore(DirectoryBucket(copies)).catalogue(CLUSTER).snapshots
     assert (kept[0].snapshot, len(kept)) == (node.snapshot.id, 1 + is_rolled_back)
