@@ -17,6 +17,9 @@ class ValueEditor extends Part {
     const formats = Object.entries(FORMATS).map(([value, label]) => make('option', { value }, label));
     this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: (event) => this.afterInput(event) });
     this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
+    this.area.oncopy = this.area.oncut = () => {
+      this.copiedText = this.area.value.slice(this.area.selectionStart, this.area.selectionEnd);
+    };
     this.format = make('select', { onchange: () => this.convert() }, formats);
     this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
     this.indentButton = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
@@ -48,6 +51,7 @@ class ValueEditor extends Part {
   show(bytes, type, readOnly) {
     const text = textOf(bytes);
     this.detected = languageOf('', '', text ?? ''); // It stays in force while an edit breaks the syntax.
+    this.copiedText = null;
     this.typeField.value = type;
     this.area.readOnly = this.typeField.readOnly = readOnly;
     this.print(text === null ? 'hex' : 'text', bytes);
@@ -56,20 +60,20 @@ class ValueEditor extends Part {
   print(format, bytes) {
     this.shownAs = this.format.value = format;
     this.crlf = format === 'text' && textOf(bytes).includes('\r\n'); // a text field drops the \r
-    this.replacedText = this.cutText = null;
+    this.replacedText = null;
     this.area.value = print(format, bytes);
     this.edited();
   }
 
-  /** Deleting the whole value, or pasting LF text over it, discards its CRLF line endings. Typing keeps them, and
-   * pasting CRLF text or what was cut brings them back. */
+  /** Only pasting over the whole of a CRLF value changes its line endings, to those of the pasted text. Text that
+   * was copied from this field has lost its own, and so changes nothing. */
   beforeInput({ inputType, data }) {
     const { selectionStart, selectionEnd, value } = this.area;
-    const replacesAll = selectionEnd - selectionStart === value.length && !inputType.startsWith('history');
+    const replacesAll = selectionEnd - selectionStart === value.length;
     const isTypedEdit = inputType === 'insertText' && data !== value;
-    if (!replacesAll || isTypedEdit) return;
-    if (data && (data.includes('\r\n') || data === this.cutText)) this.crlf ||= this.replacedText !== null;
-    else if (this.crlf) Object.assign(this, { crlf: false, replacedText: value, cutText: inputType === 'deleteByCut' ? value : null });
+    if (!replacesAll || isTypedEdit || !data?.includes('\n') || data === this.copiedText) return;
+    if (data.includes('\r\n')) this.crlf ||= this.replacedText !== null;
+    else if (this.crlf) Object.assign(this, { crlf: false, replacedText: value });
   }
 
   afterInput({ inputType }) {
