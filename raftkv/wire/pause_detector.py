@@ -6,8 +6,8 @@ since retried on another node. If the outcome stored under an idempotency key ha
 applied twice. So the server resets every connection opened before the pause ended, including those not yet
 accepted. A reset is not a response: the client doesn't know whether its write happened.
 
-A gRPC client has no idempotency keys, and its keepalive gives up sooner. So after a short pause, the server
-also resets each HTTP/2 connection that its client has closed meanwhile.
+A gRPC client has no idempotency keys, and its keepalive gives up sooner. So while the server catches up
+after a short pause, it also resets each HTTP/2 connection that its client has closed.
 
 After a pause, either a timer or a socket event may run first, so both must call `PauseDetector.period`.
 
@@ -46,7 +46,8 @@ class PauseDetector:
     ) -> None:
         self.away_s = away_s  # A longer gap between two calls of `period` is a pause.
         self.seen_at = clock()  # the last of those calls
-        self.short_pauses = 0  # It is current after a call of `period`.
+        self.is_catching_up = False  # whether a short pause had just ended at that call
+        self._catching_up_until = -math.inf
         self._on_resume = on_resume
         self._clock = clock
         self._period = 1
@@ -57,7 +58,8 @@ class PauseDetector:
         now = self._clock()
         away_s, self.seen_at = now - self.seen_at, now
         if away_s > SHORT_PAUSE_S:
-            self.short_pauses += 1
+            self._catching_up_until = now + SHORT_PAUSE_S
+        self.is_catching_up = now < self._catching_up_until
         if away_s > self.away_s:
             self._period += 1
             self._resumed_at = now

@@ -23,6 +23,7 @@ from raftkv.net.tls.credentials import Security
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.grpc_calls import Grpc
 from raftkv.wire.http2.streams import Stream
+from raftkv.wire.pause_detector import PauseDetector
 from raftkv.wire.problems import PROBLEM
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import assert_freed
@@ -408,6 +409,11 @@ async def test_a_request_whose_client_left_during_a_pause_is_dropped(node, clien
     else:
         assert (await client.response(stream)).status == 201
     assert bool(node.consensus.proposed) != has_given_up
+
+
+def test_the_server_catches_up_only_briefly_after_a_short_pause() -> None:
+    pauses = PauseDetector(20, on_resume=pytest.fail, clock=iter([0, 1, 6, 7, 8]).__next__)
+    assert [pauses.period() and pauses.is_catching_up for _ in range(4)] == [False, True, True, False]
 
 
 # --- gRPC ------------------------------------------------------------------------------------------------
