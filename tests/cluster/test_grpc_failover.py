@@ -16,7 +16,7 @@ from cluster.local import LocalCluster
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.methods import HEALTH_WATCH, PUT, RANGE
 from tests.campaigns.network import Network, both_ways
-from tests.etcd.test_grpc_clients import QUORUM, SERVICE_CONFIG
+from tests.etcd.test_grpc_clients import QUORUM, RETRYING_WRITES
 from tests.support.waiting import HANG_S, wait_settled, wait_until
 
 pytestmark = pytest.mark.needs("namespaces")
@@ -69,7 +69,7 @@ class Load:
     """Writes each key once, and reads it back."""
 
     def __init__(self, target: str) -> None:
-        channel = grpc.insecure_channel(target, [("grpc.service_config", SERVICE_CONFIG), NO_PROXY])
+        channel = grpc.insecure_channel(target, [("grpc.service_config", RETRYING_WRITES), NO_PROXY])
         self.get = channel.unary_unary(RANGE, pb.RangeRequest.SerializeToString, pb.RangeResponse.FromString)
         self.acknowledged: set[bytes] = set()
         self._put = channel.unary_unary(PUT, pb.PutRequest.SerializeToString)
