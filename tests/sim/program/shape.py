@@ -134,7 +134,8 @@ class Shape:
         if "small_memory" in plot:
             limits = replace(limits, memory_available_bytes_min=20_000)
         if scenario == "bursts":
-            limits = replace(limits, connections_max=30, writes_in_flight_max=8, reads_in_flight_max=16)
+            # Five witnesses must fit, although the first etcd write of each also extends the history.
+            limits = replace(limits, connections_max=30, writes_in_flight_max=10, reads_in_flight_max=16)
         return cls(
             scenario=scenario,
             archive_interval_s=rng.choice((0.1, 0.5)),
