@@ -231,6 +231,30 @@ def test_a_directory_of_copies_has_the_tokens_from_after_a_rollback(tmp_path, wr
     assert [each.id for each in restored.machine.tokens] == [token.id]
 
 
+def save_copy(copies: Path, writer: Node, writes: int, day: int) -> str:
+    writer.local._clock = lambda: 1_700_000_000 + day * 86_400
+    writer.write(writes)
+    source = DirectoryBucket(copies.with_name(f"source-{day}"))
+    source.prepare()
+    writer.save(BackupStore(source))
+    return run("backup", "download", "latest", str(copies), f"--from={source.url}").stderr
+
+
+def test_a_prune_after_a_rollback_does_not_count_a_damaged_copy(tmp_path: Path) -> None:
+    node, original = (Node(tmp_path / name, Store(f"file:///{name}")) for name in "ab")
+    copies, names = tmp_path / "copies", []
+    save_copy(copies, original, 10, day=1)
+    node.restart()
+    for day in (2, 3, 4):
+        save_copy(copies, node, 1, day)
+        names.append(node.snapshot.id)
+    (chunk,) = copies.rglob(f"*{names[-1]}*.0")
+    chunk.write_bytes(chunk.read_bytes()[:-1])
+
+    assert run("snapshot", "prune", "--keep=1", f"--from={copies}").exit_code == 0
+    assert BackupStore(DirectoryBucket(copies)).catalogue(CLUSTER).snapshots[0].snapshot == names[1]
+
+
 @pytest.mark.parametrize("level", [12, 13])
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
@@ -239,18 +263,10 @@ def test_a_directory_of_copies_keeps_and_reports_those_after_a_rollback(
     node, original = (Node(tmp_path / name, Store(f"file:///{name}"), level=level) for name in "ab")
     copies = tmp_path / "copies"
 
-    def save(writer: Node, writes: int, day: int) -> str:
-        writer.local._clock = lambda: 1_700_000_000 + day * 86_400
-        writer.write(writes)
-        source = DirectoryBucket(tmp_path / f"source-{day}")
-        source.prepare()
-        writer.save(BackupStore(source))
-        return run("backup", "download", "latest", str(copies), f"--from={source.url}").stderr
-
-    save(original if is_rolled_back else node, 10, day=1)
+    save_copy(copies, original if is_rolled_back else node, 10, day=1)
     node.level = 13
     node.restart()
-    assert ("another history" in save(node, 1, day=2)) == is_rolled_back
+    assert ("another history" in save_copy(copies, node, 1, day=2)) == is_rolled_back
     suspended = tmp_path / "source-1"
     assert run("backup", "download", "latest", str(copies), f"--from={suspended}").exit_code == 0
     assert run("snapshot", "prune", "--keep=1", f"--from={copies}").exit_code == 0
