@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import json
+import logging
 import math
 import ssl
 from collections.abc import Callable, Mapping, Sequence
@@ -19,10 +20,11 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from raftkv.client.log_relay import log
 from raftkv.errors import ConfigError
 from raftkv.net.tls.contexts import client_context
 from raftkv.system.text_files import NotText, name_of, read_text, strip_comments
+
+log = logging.getLogger("raftkv.client")
 
 CHECK_INTERVAL_S: Final = 1.0
 

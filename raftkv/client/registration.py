@@ -11,6 +11,7 @@ instance has taken over. Every write is a compare-and-swap, and `_may_replace` d
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 from contextlib import suppress
@@ -26,13 +27,14 @@ from raftkv.client.coordination import (
 )
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of
-from raftkv.client.log_relay import log
 from raftkv.client.reads import Reads
 from raftkv.client.responses import ClientError, Item, NotFound, PreconditionFailed, Unavailable, transient
 from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import requests_of
 from raftkv.client.writes import Writes
 from raftkv.system.threads import FORKED
+
+log = logging.getLogger("raftkv.client")
 
 CHECK_INTERVAL_S_MAX: Final = 3.0  # A deleted key is restored within this time, however long the TTL is.
 # If the key disappears, an instance that was superseded waits this long, so that the newer instance can

@@ -16,6 +16,7 @@ The client follows this rule, and so does a node that forwards a write to the le
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
@@ -25,7 +26,6 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from raftkv.client.log_relay import log
 from raftkv.client.responses import (
     NO_STATUS,
     ClientError,
@@ -43,6 +43,8 @@ from raftkv.client.responses import (
 )
 from raftkv.client.waiting import on_retry
 from raftkv.errors import Outcome
+
+log = logging.getLogger("raftkv.client")
 
 IN_FLIGHT_MAX = 256  # the API's limit on one client's concurrent writes with idempotency keys
 SPAN_MAX = 1000  # the cluster keeps a client's last 1,024 outcomes: no write may lag further behind than this

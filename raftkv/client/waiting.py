@@ -1,16 +1,15 @@
 """Callbacks through which the command line learns why a call is still waiting. They are not public.
 
-A callback hears from every client of the process, because one command may create several.
+A callback hears from every client of the process, because one command may create several. It runs on
+the client's event loop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Final
 
-from raftkv.client.log_relay import call_like_a_handler
 from raftkv.client.responses import Problem
 
 
@@ -28,7 +27,7 @@ class Callbacks:
 
     def notify(self, problem: Problem) -> None:
         for callback in tuple(self._callbacks):
-            call_like_a_handler(partial(callback, problem))
+            callback(problem)
 
 
 on_retry: Final = Callbacks()  # An attempt has failed, and another will follow.

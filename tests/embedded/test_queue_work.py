@@ -120,7 +120,7 @@ def test_a_handler_that_would_not_run_completes_no_job(queue: SyncQueue, handler
     assert states(queue) == [(1, "ready", 0)]
 
 
-def test_no_log_handler_runs_on_the_thread_that_renews(queue: SyncQueue, monkeypatch) -> None:
+def test_the_error_of_a_job_is_logged_on_the_thread_that_ran_it(queue: SyncQueue, monkeypatch) -> None:
     stop, threads = threading.Event(), {}
 
     def note(record: logging.LogRecord) -> bool:
@@ -128,18 +128,13 @@ def test_no_log_handler_runs_on_the_thread_that_renews(queue: SyncQueue, monkeyp
         return True
 
     def handle(job: Job) -> None:
-        if job.value == b"fail":
-            raise ValueError
-        queue.delete(job.id)
         stop.set()
+        raise ValueError
 
-    monkeypatch.setattr("raftkv.client.log_relay.WAIT_S", 100)
     monkeypatch.setattr(log := logging.getLogger("raftkv.client"), "filters", [*log.filters, note])
-    for value in ("fail", "lose"):
-        queue.put(value)
+    queue.put("fail")
     queue.work(handle, stop=stop)
     assert threads["handler_failed"] == (threading.current_thread(), None)
-    assert threads["job_lost"][1] is None
 
 
 @pytest.mark.team("mail/", proxy=True)

@@ -1,6 +1,5 @@
 """What a command says while its client retries, and after a request fails."""
 
-import asyncio
 import logging
 from dataclasses import replace
 from random import Random
@@ -8,14 +7,10 @@ from random import Random
 import pytest
 
 from cluster.commands import failures
-from raftkv.client import ClientError, SyncClient
+from raftkv.client import ClientError
 from raftkv.client.responses import deadline_exceeded, transient
 from raftkv.client.retry import Attempts
-from raftkv.client.waiting import on_retry
 from raftkv.raft.core.quorum import missing_quorum
-from tests.support.waiting import wait_until
-from tests.unit.cluster.commands.running import node
-from tests.unit.fake_node import problem, written
 
 
 def test_a_retry_is_reported_with_the_advice_for_its_cause(monkeypatch, capsys) -> None:
@@ -32,19 +27,6 @@ def test_a_retry_is_reported_with_the_advice_for_its_cause(monkeypatch, capsys) 
 
     attempts.refused(refusal, {})
     assert not capsys.readouterr().err
-
-
-def test_a_blocking_client_reports_retries_on_another_thread_than_its_own() -> None:
-    """That thread renews leases, and a write to stderr may block."""
-    loops = []
-    with (
-        node(problem(503, "no_leader", retryable=True), written()) as fake,
-        on_retry.calling(lambda _: loops.append(asyncio._get_running_loop())),
-        SyncClient(fake.url, timeout_s=100) as client,
-    ):
-        client.put("a", "")
-        wait_until(lambda: loops)
-    assert loops == [None]
 
 
 @pytest.mark.parametrize(
