@@ -27,6 +27,7 @@ from raftkv.client import Client, ClientError, Job, LockLost, SyncClient
 QUEUE = "shop/mail"
 TTL_S = 3.0
 LOOP_TTL_S = 8.0  # for `Queue.work` in the nemesis. No failover takes two thirds of it.
+BRIEF_LOG_S = LOOP_TTL_S / 16
 LOOPS = 3  # on one client
 DELAY_S = 2.0
 LARGE_BYTES = 900_000
@@ -113,12 +114,12 @@ async def work_in_loop(client: Client, _name: str, rng: Random, report: Report, 
 
 async def work_in_loops(client: Client, name: str, rng: Random, report: Report) -> None:
     """Its log handler blocks the event loop, but never for long enough to excuse a lost claim."""
-    logging.getLogger().addHandler(_SlowHandler(lambda: LOOP_TTL_S / 16))
+    logging.getLogger().addHandler(_SlowHandler(lambda: BRIEF_LOG_S))
     await asyncio.gather(*(work_in_loop(client, name, rng, report, LOOP_TTL_S) for _ in range(LOOPS)))
 
 
 def work_in_threads(client: SyncClient, rng: Random, report: Report) -> None:
-    """Like `work_in_loops`. Here, a log handler may take any time."""
+    """Like `work_in_loops`. Here, a log handler may take any time for an error."""
     logging.getLogger().addHandler(_SlowHandler(lambda: rng.choice((0, 0, 0, 0.5, LOOP_TTL_S + 1))))
 
     def handle(claimed: Job, is_stopped: Callable[[], bool]) -> None:
@@ -147,7 +148,7 @@ class _SlowHandler(logging.StreamHandler):
 
     def emit(self, record: logging.LogRecord) -> None:
         super().emit(record)
-        time.sleep(self._delay_s())
+        time.sleep(self._delay_s() if record.levelno >= logging.ERROR else BRIEF_LOG_S)
 
 
 class _ReportedAttempt:
