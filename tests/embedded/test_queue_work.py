@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import signal
 import sys
 import threading
@@ -21,9 +22,14 @@ pytestmark = [pytest.mark.team("mail/"), pytest.mark.usefixtures("patient_take")
 
 
 @pytest.fixture
-def queue(raftkv_node, team_run) -> Iterator[SyncQueue]:
+def sync_client(raftkv_node, team_run) -> Iterator[SyncClient]:
     with SyncClient(None if team_run else raftkv_node.url, timeout_s=100) as client:
-        yield client.queue("mail", ttl_s=HOUR_S, backoff_s=HOUR_S)
+        yield client
+
+
+@pytest.fixture
+def queue(sync_client: SyncClient) -> SyncQueue:
+    return sync_client.queue("mail", ttl_s=HOUR_S, backoff_s=HOUR_S)
 
 
 def states(queue: SyncQueue) -> list[tuple[int, str, int]]:
@@ -135,6 +141,27 @@ def test_the_error_of_a_job_is_logged_on_the_thread_that_ran_it(queue: SyncQueue
     queue.put("fail")
     queue.work(handle, stop=stop)
     assert threads["handler_failed"] == (threading.current_thread(), None)
+
+
+def test_a_log_handler_that_raises_on_the_event_loop_ends_no_worker(sync_client, monkeypatch, capsys) -> None:
+    queue, stop = sync_client.queue("mail", ttl_s=HOUR_S, attempts_max=1), threading.Event()
+
+    def like_django(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.INFO and asyncio._get_running_loop():
+            raise RuntimeError(f"cannot store {record.msg}")
+        return True
+
+    def handle(job: Job) -> None:
+        if job.value == b"fail":
+            raise ValueError
+        queue.delete(job.id)
+        stop.set()
+
+    monkeypatch.setattr(log := logging.getLogger("raftkv.client"), "filters", [*log.filters, like_django])
+    for value in ("fail", "lose"):
+        queue.put(value)
+    queue.work(handle, stop=stop)
+    assert re.findall(r"Error: cannot store (\w+)", capsys.readouterr().err) == ["dead_letter", "job_lost"]
 
 
 @pytest.mark.team("mail/", proxy=True)
