@@ -17,9 +17,7 @@ class ValueEditor extends Part {
     const formats = Object.entries(FORMATS).map(([value, label]) => make('option', { value }, label));
     this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: (event) => this.afterInput(event) });
     this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
-    this.area.oncopy = this.area.oncut = () => {
-      this.copiedText = this.area.value.slice(this.area.selectionStart, this.area.selectionEnd);
-    };
+    this.area.oncopy = this.area.oncut = (event) => this.copy(event);
     this.format = make('select', { onchange: () => this.convert() }, formats);
     this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
     this.indentButton = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
@@ -51,7 +49,6 @@ class ValueEditor extends Part {
   show(bytes, type, readOnly) {
     const text = textOf(bytes);
     this.detected = languageOf('', '', text ?? ''); // It stays in force while an edit breaks the syntax.
-    this.copiedText = null;
     this.typeField.value = type;
     this.area.readOnly = this.typeField.readOnly = readOnly;
     this.print(text === null ? 'hex' : 'text', bytes);
@@ -65,13 +62,21 @@ class ValueEditor extends Part {
     this.edited();
   }
 
-  /** Only pasting over the whole of a CRLF value changes its line endings, to those of the pasted text. Text that
-   * was copied from this field has lost its own, and so changes nothing. */
+  /** Copies a CRLF value with its line endings, so that pasting it back changes nothing. */
+  copy(event) {
+    const text = this.area.value.slice(this.area.selectionStart, this.area.selectionEnd);
+    if (!this.crlf || !text.includes('\n')) return;
+    event.clipboardData.setData('text/plain', text.replaceAll('\n', '\r\n'));
+    event.preventDefault();
+    if (event.type === 'cut') document.execCommand('delete'); // Nothing else can be undone.
+  }
+
+  /** Only pasting over the whole of a CRLF value changes its line endings, to those of the pasted text. */
   beforeInput({ inputType, data }) {
     const { selectionStart, selectionEnd, value } = this.area;
     const replacesAll = selectionEnd - selectionStart === value.length;
     const isTypedEdit = inputType === 'insertText' && data !== value;
-    if (!replacesAll || isTypedEdit || !data?.includes('\n') || data === this.copiedText) return;
+    if (!replacesAll || isTypedEdit || !data?.includes('\n')) return;
     if (data.includes('\r\n')) this.crlf ||= this.replacedText !== null;
     else if (this.crlf) Object.assign(this, { crlf: false, replacedText: value });
   }
