@@ -525,3 +525,26 @@ def test_a_new_store_gets_a_snapshot_whose_epoch_is_still_listed(tmp_path: Path,
     node.run()
 
     assert History(node.store, CLUSTER).state(Target()).machine.state_hash == node.machine.state_hash
+
+
+@pytest.mark.parametrize("has_epochs", [False, True])
+def test_a_download_lists_all_epochs_or_none(tmp_path: Path, has_epochs: bool) -> None:
+    """A list without its beginning would make earlier copies look like another history."""
+    source, copies = DirectoryBucket(tmp_path / "store"), tmp_path / "copies"
+    source.prepare()
+    node = Node(tmp_path / "node", source)
+    node.write(3)
+    node.run()
+    node.machine.epochs, epochs = node.machine.epochs if has_epochs else (), node.machine.epochs
+    node.write(1)
+    node.save(node.store)
+    node.machine.epochs = epochs
+    node.restart()
+    node.append(b"\0" + encode_entry(node.machine.log_time_ms, [encode(Put(b"later", b""))]))
+    node.run()
+
+    assert run("backup", "download", "latest", str(copies), f"--from={source.url}").exit_code == 0
+    downloaded = PublishedSnapshots(BackupStore(DirectoryBucket(copies)), CLUSTER)
+    manifest = downloaded.manifest(downloaded.catalogue().snapshots[-1].snapshot)
+    assert manifest.index == node.machine.applied_index
+    assert (manifest.epochs or ()) == (node.machine.epochs if has_epochs else ())
