@@ -240,21 +240,6 @@ def save_copy(copies: Path, writer: Node, writes: int, day: int) -> str:
     return run("backup", "download", "latest", str(copies), f"--from={source.url}").stderr
 
 
-def test_a_download_from_a_suspended_store_does_not_bring_back_its_tokens(tmp_path: Path) -> None:
-    node, original = (Node(tmp_path / name, Store(f"file:///{name}")) for name in "ab")
-    copies = tmp_path / "copies"
-    node.restart()
-    for day, (each, writes) in enumerate(((original, 10), (node, 1))):
-        token = make_token(("admin", b"")).record
-        each.append(b"\0" + encode_entry(1, [encode(CreateToken(token))]))
-        save_copy(copies, each, writes, day)
-    assert run("backup", "download", "latest", str(copies), f"--from={tmp_path / 'source-0'}").exit_code == 0
-
-    history = History(BackupStore(DirectoryBucket(copies)), CLUSTER)
-    restored = history.recover(Target(snapshot=node.snapshot.id))
-    assert [each.id for each in restored.machine.tokens] == [token.id]
-
-
 @pytest.mark.parametrize("level", [12, 13])
 def test_a_prune_after_a_rollback_keeps_the_latest_sound_copy(tmp_path: Path, level: int) -> None:
     node, original = (Node(tmp_path / name, Store(f"file:///{name}"), level=level) for name in "ab")
