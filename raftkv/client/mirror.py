@@ -18,6 +18,7 @@ from typing import Any, Final, Self
 from raftkv.client.durations import Duration
 from raftkv.client.iterators import LikeAsyncGenerator
 from raftkv.client.lineage import Lineage
+from raftkv.client.log_errors import despite_log_errors
 from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.retry import cause_of
 from raftkv.client.transport.requests import Mixin, Requests
@@ -234,12 +235,14 @@ class Mirror:
                         self._apply(update)
             except ClientError as error:
                 if self._error is None or cause_of(error) != cause_of(self._error):
-                    log.warning("mirror_interrupted prefix=%r reason=%s", self.prefix, error)
+                    with despite_log_errors():
+                        log.warning("mirror_interrupted prefix=%r reason=%s", self.prefix, error)
                 self._error = error
                 self._notify()
                 await asyncio.sleep(RETRY_S)
             except Exception as error:  # noqa: BLE001 (such as a closed client; readers find it in `error`)
-                log.warning("mirror_stopped prefix=%r reason=%s", self.prefix, error)
+                with despite_log_errors():
+                    log.warning("mirror_stopped prefix=%r reason=%s", self.prefix, error)
                 self._error = error
                 return
 

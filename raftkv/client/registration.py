@@ -27,6 +27,7 @@ from raftkv.client.coordination import (
 )
 from raftkv.client.durations import Duration, seconds
 from raftkv.client.encoding import bytes_of
+from raftkv.client.log_errors import despite_log_errors
 from raftkv.client.reads import Reads
 from raftkv.client.responses import ClientError, Item, NotFound, PreconditionFailed, Unavailable, transient
 from raftkv.client.retry import cause_of
@@ -270,7 +271,8 @@ class Registration:
 
     def _report_success(self, revision: int) -> None:
         if self._error is not None:
-            log.info("registration_restored key=%r", self.key)
+            with despite_log_errors():
+                log.info("registration_restored key=%r", self.key)
         self._written_revision, self._is_superseded, self._error = revision, False, None
         self._notify()
 
@@ -282,9 +284,11 @@ class Registration:
         if self._error is None or cause not in ("", self._logged_cause):
             self._logged_cause = cause
             if self._written_revision:
-                log.warning("registration_lost key=%r reason=%s", self.key, error)
+                with despite_log_errors():
+                    log.warning("registration_lost key=%r reason=%s", self.key, error)
             elif not self._wait:  # Otherwise, entering the block raises the error.
-                log.warning("registration_delayed key=%r reason=%s", self.key, error)
+                with despite_log_errors():
+                    log.warning("registration_delayed key=%r reason=%s", self.key, error)
         self._error = error
         self._notify()
 

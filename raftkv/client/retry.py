@@ -26,6 +26,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from raftkv.client.log_errors import despite_log_errors
 from raftkv.client.responses import (
     NO_STATUS,
     ClientError,
@@ -209,7 +210,8 @@ class Attempts:
             return Fail(OutcomeUnknown(problem) if problem.outcome == "unknown" else Unavailable(problem))
         ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_FIRST * 2**self._retries)
         self._retries = min(self._retries + 1, BACKOFF_DOUBLINGS_MAX)
-        log.debug("retry code=%s reason=%s", problem.code, problem.detail)
+        with despite_log_errors():
+            log.debug("retry code=%s reason=%s", problem.code, problem.detail)
         on_retry.notify(problem)
         return Again(max(delay_s_min, ceiling * self._random.uniform(0.5, 1.0)))
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -195,6 +197,20 @@ async def test_an_error_long_after_a_rejected_write_still_becomes_lock_lost() ->
     with pytest.raises(asyncio.CancelledError):
         await asyncio.sleep(600)
     with pytest.raises(LockLost, match="fenced write"):
+        await lock.__aexit__(ValueError, ValueError(), None)
+
+
+@in_virtual_time
+async def test_a_log_handler_that_raises_does_not_hide_the_loss_of_a_lock() -> None:
+    cluster = Cluster(grants=(ok(token=7), refusal(409, "lock_lost")))
+    lock = await cluster.client.lock("a", ttl_s=TTL_S).__aenter__()
+    with mock.patch.object(logging.getLogger("raftkv.client"), "handle", side_effect=RuntimeError) as handle:
+        with pytest.raises(LockLost):
+            await cluster.client.put("k", "", lock=lock)
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.sleep(600)
+    assert handle.called
+    with pytest.raises(LockLost):
         await lock.__aexit__(ValueError, ValueError(), None)
 
 
