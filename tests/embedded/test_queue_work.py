@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import re
 import signal
 import sys
 import threading
+import weakref
 from collections.abc import Iterator
 
 import pytest
@@ -124,6 +126,25 @@ def test_a_handler_that_would_not_run_completes_no_job(queue: SyncQueue, handler
     with pytest.raises(TypeError, match="handler"):
         queue.work(handler)
     assert states(queue) == [(1, "ready", 0)]
+
+
+async def test_the_data_of_a_failed_job_is_freed_without_a_collection(client: Client, monkeypatch) -> None:
+    queue, stop, references = client.queue("mail", ttl_s=HOUR_S, backoff_s=HOUR_S), asyncio.Event(), []
+
+    async def handle(job: Job) -> None:
+        data = set()
+        references.append(weakref.ref(data))
+        stop.set()
+        raise ValueError
+
+    monkeypatch.setattr(logging.getLogger("raftkv.client"), "disabled", True)  # pytest keeps the records.
+    await queue.put("fail")
+    gc.disable()
+    try:
+        await queue.work(handle, stop=stop)
+        assert [each() for each in references] == [None]
+    finally:
+        gc.enable()
 
 
 def test_the_error_of_a_job_is_logged_on_the_thread_that_ran_it(queue: SyncQueue, monkeypatch) -> None:
