@@ -142,6 +142,7 @@ def test_typing_continues_with_the_value_of_a_new_key(nodes, admin, open_page) -
         ("", ["Control+a", "Control+c", "Control+v", "c"], b"a\r\nb\r\nc"),
         ("", ["Control+a", "Control+x", "c", "Enter", "Control+v"], b"c\r\na\r\nb\r\n"),
         ("", ["Control+a", "Control+x", "Control+z", "Control+End", "c"], b"a\r\nb\r\nc"),
+        ("", ["Control+a", "Control+x", "c", "Control+z", "Control+End", "d"], b"d"),
         ("", ["Control+a", "Delete", "c", "Enter"], b"c\r\n"),
         ("c\n", ["Control+a", "Control+v", "Control+z", "Control+End", "d"], b"a\r\nb\r\nd"),
         ("c\n", ["Control+End", "Control+v"], b"a\r\nb\r\nc\r\n"),
