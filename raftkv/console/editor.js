@@ -7,7 +7,8 @@ import { imageUrl } from './files.js';
 import { inspect, languageOf, problemOffset } from './syntax.js';
 import { FORMATS, indent, isJsonType, jsonProblem, parse, print, same, textOf } from './values.js';
 
-const CRLF_MARK = 'application/x-raftkv-crlf'; // Firefox on Linux reads its own clipboard back as LF.
+// Only Chromium is known to keep the line endings of pasted text. Firefox on Linux turns CRLF into LF.
+const PASTES_EXACTLY = navigator.userAgent.includes('Chrome/');
 const TYPES = ['application/json', 'text/plain', 'application/yaml', 'application/octet-stream'];
 
 /** Set `key` before showing a value. Sends the event `edit` after each change. */
@@ -17,11 +18,10 @@ class ValueEditor extends Part {
     const plain = { spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off' };
     const formats = Object.entries(FORMATS).map(([value, label]) => make('option', { value }, label));
     this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: (event) => this.afterInput(event) });
-    this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
-    this.area.oncopy = this.area.oncut = (event) => this.copy(event);
-    this.area.onpaste = ({ clipboardData }) => {
-      this.pastesCrlf = clipboardData.types.includes(CRLF_MARK);
-    };
+    if (PASTES_EXACTLY) {
+      this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
+      this.area.oncopy = this.area.oncut = (event) => this.copy(event);
+    }
     this.format = make('select', { onchange: () => this.convert() }, formats);
     this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
     this.indentButton = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
@@ -71,7 +71,6 @@ class ValueEditor extends Part {
     const text = this.area.value.slice(this.area.selectionStart, this.area.selectionEnd);
     if (!this.crlf || !text.includes('\n')) return;
     event.clipboardData.setData('text/plain', text.replaceAll('\n', '\r\n'));
-    event.clipboardData.setData(CRLF_MARK, '1');
     event.preventDefault();
     if (event.type !== 'cut') return;
     document.execCommand('delete'); // Nothing else can be undone.
@@ -85,7 +84,7 @@ class ValueEditor extends Part {
     const replacesAll = selectionEnd - selectionStart === value.length;
     const isTypedEdit = inputType === 'insertText' && data !== value;
     if (!replacesAll || isTypedEdit || !data?.includes('\n')) return;
-    if (this.pastesCrlf || data.includes('\r\n')) this.crlf ||= this.replacedText !== null;
+    if (data.includes('\r\n')) this.crlf ||= this.replacedText !== null;
     else if (this.crlf) Object.assign(this, { crlf: false, replacedText: value });
   }
 
