@@ -15,6 +15,6 @@ def despite_log_errors() -> Iterator[None]:
     It surrounds each call, because a wrapper would change the record's origin."""
     try:
         yield
-    except Exception:  # noqa: BLE001
+    except Exception:  # noqa: BLE001 (the program's handlers and filters can raise anything)
         with suppress(Exception):  # stderr may be closed
             traceback.print_exc()
