@@ -34,8 +34,8 @@ class Operator:
 
     def run(self, *arguments: object) -> str:
         """Runs a `raftkv` command, which must succeed."""
-        endpoints = {"RAFTKV_ENDPOINTS": ",".join(self.cluster.api_urls())}
-        result = CliRunner().invoke(cli, list(map(str, arguments)), env=endpoints, catch_exceptions=False)
+        env = {"RAFTKV_ENDPOINTS": ",".join(self.cluster.api_urls()), "RAFTKV_TOKEN": self.cluster.token}
+        result = CliRunner().invoke(cli, list(map(str, arguments)), env=env, catch_exceptions=False)
         assert result.exit_code == 0, result.output
         return result.output
 

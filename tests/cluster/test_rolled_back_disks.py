@@ -11,6 +11,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cluster.cli import cli
+from raftkv.backup.restore.recovery import History
+from raftkv.backup_restore.restore import open_store
 from tests.cluster.advice import operating
 from tests.support.waiting import wait_until
 
@@ -61,6 +63,45 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         operator.finds_all_well()
         assert backup("verify", "--strict").exit_code == 0
         assert files_in(store) == before
+
+
+@pytest.mark.parametrize("writes", [0, 30], ids=["behind the store", "ahead of the store"])
+def test_a_download_applies_only_the_revocations_of_its_own_history(tmp_path: Path, writes: int) -> None:
+    store = (tmp_path / "store").as_uri()
+    with operating(tmp_path, "--snapshots", store, auth=True) as operator, operator.client() as client:
+        cluster = operator.cluster
+
+        def tokens_in_download(name: str, directory: str) -> set[str]:
+            operator.run("backup", "download", name, tmp_path / directory)
+            with open_store((tmp_path / directory).as_uri(), ()) as copies:
+                history = History(copies, client.status()["cluster_id"], print)
+                return {token.name for token in history.newest_tokens()} - {"bootstrap"}
+
+        for name in ("kept", "revoked"):
+            client.create_token(name, [("read", "")])
+        shared = client.create_snapshot()["id"]
+        client.revoke_token("revoked")
+        cluster.stop("n1")
+        shutil.copytree(cluster.node_dir("n1"), tmp_path / "copy")
+        operator.restart()
+        for number in range(10):
+            client.put("later", str(number))
+        client.create_token("later", [("read", "")])
+        cluster.stop("n1")
+        shutil.rmtree(cluster.node_dir("n1"))
+        (tmp_path / "copy").rename(cluster.node_dir("n1"))
+        operator.restart()
+        wait_until(lambda: client.status()["archive"]["diverged"])
+        for number in range(writes):
+            client.put("after the rollback", str(number))
+
+        assert tokens_in_download(shared, "shared") == {"kept"}
+        assert tokens_in_download("latest", "latest") == {"kept", "later"}
+
+        client.create_token("live", [("read", "")])
+        operator.run("backup", "create", tmp_path / "both")
+        client.revoke_token("live")
+        assert tokens_in_download("latest", "both") == ({"kept"} if writes else {"kept", "later"})
 
 
 @pytest.mark.parametrize(("nodes", "order"), [(1, "together"), (3, "together"), (3, "leader last")])
