@@ -101,7 +101,7 @@ def test_a_download_applies_only_the_revocations_of_its_own_history(tmp_path: Pa
         client.create_token("live", [("read", "")])
         operator.run("backup", "create", tmp_path / "both")
         client.revoke_token("live")
-        assert tokens_in_download("latest", "both") == ({"kept"} if writes else {"kept", "later"})
+        assert tokens_in_download("latest", "both") == {"kept"}
 
 
 @pytest.mark.parametrize(("nodes", "order"), [(1, "together"), (3, "together"), (3, "leader last")])
