@@ -132,7 +132,7 @@ async def test_the_data_of_a_failed_job_is_freed_without_a_collection(client: Cl
     queue, stop, references = client.queue("mail", ttl_s=HOUR_S, backoff_s=HOUR_S), asyncio.Event(), []
 
     async def handle(job: Job) -> None:
-        data = set()
+        data = {asyncio.current_task()}  # An AnyIO scope or a timeout refers to the task too.
         references.append(weakref.ref(data))
         stop.set()
         raise ValueError
