@@ -65,43 +65,35 @@ def test_the_later_history_survives_a_run_without_backups_and_the_advice(tmp_pat
         assert files_in(store) == before
 
 
-@pytest.mark.parametrize("writes", [0, 30], ids=["behind the store", "ahead of the store"])
-def test_a_download_applies_only_the_revocations_of_its_own_history(tmp_path: Path, writes: int) -> None:
+def test_a_download_after_a_rollback_says_how_to_keep_the_later_tokens(tmp_path: Path) -> None:
     store = (tmp_path / "store").as_uri()
     with operating(tmp_path, "--snapshots", store, auth=True) as operator, operator.client() as client:
         cluster = operator.cluster
 
-        def tokens_in_download(name: str, directory: str) -> set[str]:
-            operator.run("backup", "download", name, tmp_path / directory)
+        def download(directory: str, *flags: str) -> tuple[set[str], bool]:
+            output = operator.run("backup", "download", "latest", tmp_path / directory, *flags)
             with open_store((tmp_path / directory).as_uri(), ()) as copies:
-                history = History(copies, client.status()["cluster_id"], print)
-                return {token.name for token in history.newest_tokens()} - {"bootstrap"}
+                tokens = History(copies, client.status()["cluster_id"], print).newest_tokens()
+            return {token.name for token in tokens} - {"bootstrap"}, "--from into a new directory" in output
 
         for name in ("kept", "revoked"):
             client.create_token(name, [("read", "")])
-        shared = client.create_snapshot()["id"]
-        client.revoke_token("revoked")
+        client.create_snapshot()
+        assert download("healthy") == ({"kept", "revoked"}, False)
         cluster.stop("n1")
         shutil.copytree(cluster.node_dir("n1"), tmp_path / "copy")
         operator.restart()
-        for number in range(10):
-            client.put("later", str(number))
         client.create_token("later", [("read", "")])
+        client.revoke_token("revoked")
         cluster.stop("n1")
         shutil.rmtree(cluster.node_dir("n1"))
         (tmp_path / "copy").rename(cluster.node_dir("n1"))
         operator.restart()
         wait_until(lambda: client.status()["archive"]["diverged"])
-        for number in range(writes):
-            client.put("after the rollback", str(number))
+        client.revoke_token("kept")
 
-        assert tokens_in_download(shared, "shared") == {"kept"}
-        assert tokens_in_download("latest", "latest") == {"kept", "later"}
-
-        client.create_token("live", [("read", "")])
-        operator.run("backup", "create", tmp_path / "both")
-        client.revoke_token("live")
-        assert tokens_in_download("latest", "both") == {"kept"}
+        assert download("through a node") == (set(), True)
+        assert download("from the store", "--from", store) == ({"kept", "later"}, False)
 
 
 @pytest.mark.parametrize(("nodes", "order"), [(1, "together"), (3, "together"), (3, "leader last")])
