@@ -21,6 +21,9 @@ class ValueEditor extends Part {
     if (PASTES_EXACTLY) {
       this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
       this.area.oncopy = this.area.oncut = (event) => this.copy(event);
+      this.area.onpointerdown = this.area.onkeydown = ({ button }) => {
+        this.isMiddleClick = button === 1; // It pastes the selection, which always has LF.
+      };
     }
     this.format = make('select', { onchange: () => this.convert() }, formats);
     this.typeField = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
@@ -53,6 +56,7 @@ class ValueEditor extends Part {
   show(bytes, type, readOnly) {
     const text = textOf(bytes);
     this.detected = languageOf('', '', text ?? ''); // It stays in force while an edit breaks the syntax.
+    this.replacedText = null; // the CRLF text over which LF text was pasted
     this.typeField.value = type;
     this.area.readOnly = this.typeField.readOnly = readOnly;
     this.print(text === null ? 'hex' : 'text', bytes);
@@ -61,7 +65,6 @@ class ValueEditor extends Part {
   print(format, bytes) {
     this.shownAs = this.format.value = format;
     this.crlf = format === 'text' && textOf(bytes).includes('\r\n'); // a text field drops the \r
-    this.replacedText = null;
     this.area.value = print(format, bytes);
     this.edited();
   }
@@ -83,7 +86,7 @@ class ValueEditor extends Part {
     const { selectionStart, selectionEnd, value } = this.area;
     const replacesAll = selectionEnd - selectionStart === value.length;
     const isTypedEdit = inputType === 'insertText' && data !== value;
-    if (!replacesAll || isTypedEdit || !data?.includes('\n')) return;
+    if (!replacesAll || isTypedEdit || this.isMiddleClick || !data?.includes('\n')) return;
     if (data.includes('\r\n')) this.crlf ||= this.replacedText !== null;
     else if (this.crlf) Object.assign(this, { crlf: false, replacedText: value });
   }
@@ -113,11 +116,12 @@ class ValueEditor extends Part {
 
   /** The contents of the fields, valid or not, for `resume`. */
   get state() {
-    return { format: this.shownAs, text: this.area.value, type: this.typeField.value, crlf: this.crlf };
+    const { crlf, replacedText } = this;
+    return { format: this.shownAs, text: this.area.value, type: this.typeField.value, crlf, replacedText };
   }
 
-  resume({ format, text, type, crlf }) {
-    Object.assign(this, { shownAs: format, crlf });
+  resume({ format, text, type, crlf, replacedText }) {
+    Object.assign(this, { shownAs: format, crlf, replacedText });
     this.format.value = format;
     this.area.value = text;
     this.typeField.value = type;

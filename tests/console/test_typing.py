@@ -161,3 +161,42 @@ def test_only_a_replacement_changes_the_line_endings(nodes, admin, open_page, pa
     save(page)
     expect(page.get_by_text("Saved as revision")).to_be_visible()
     assert admin.get("app/lines").value == stored
+
+
+def test_a_middle_click_keeps_the_line_endings(nodes, admin, open_page) -> None:
+    admin.put("app/lines", "a\r\nb\r\n")
+    page = open_page(nodes.api_url("n1"), key="app/lines")
+    sign_in(page, nodes.token)
+    field = page.get_by_role("textbox", name="Value")
+    field.press("Control+a")
+    field.press("Delete")
+    field.click(button="middle")
+    field.press("c")
+    save(page)
+    expect(page.get_by_text("Saved as revision")).to_be_visible()
+    assert admin.get("app/lines").value == b"a\r\nb\r\nc"
+
+
+def test_a_resumed_edit_can_return_to_its_line_endings(nodes, admin, open_page) -> None:
+    admin.put("app/lines", "a\r\nb\r\n")
+    page = open_page(nodes.api_url("n1"), key="app/lines")
+    page.context.grant_permissions(["clipboard-write"])
+
+    def paste_over(text: str) -> None:
+        page.get_by_role("textbox", name="Value").click()
+        page.evaluate("text => navigator.clipboard.writeText(text)", text)
+        page.keyboard.press("Control+a")
+        page.keyboard.press("Control+v")
+
+    created = admin.create_token("pasting", [("read", "app/"), ("write", "app/")])
+    sign_in(page, created["token"])
+    paste_over("c\n")
+    admin.revoke_token(created["id"])
+    expect(page.get_by_role("textbox", name="Token")).to_be_focused()
+    sign_in(page, nodes.token)
+    for shown_as in ("hex", "text"):
+        page.get_by_label("Show as").select_option(shown_as)
+    paste_over("d\r\n")
+    save(page)
+    expect(page.get_by_text("Saved as revision")).to_be_visible()
+    assert admin.get("app/lines").value == b"d\r\n"
