@@ -112,10 +112,10 @@ class KeyPage extends Part {
     return revision;
   }
 
-  /** Once the key has loaded, lets the user type its value, unless it exists already. */
+  /** Once the key has loaded, lets the user type its value, unless it exists or the user is typing elsewhere. */
   focusIfNew() {
     this.awaitsFocus = !this.base;
-    if (this.base?.revision === 0) this.editor.area.focus();
+    if (this.base?.revision === 0 && !document.activeElement?.matches('input')) this.editor.area.focus();
   }
 
   async current() {

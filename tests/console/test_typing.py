@@ -11,6 +11,7 @@ from tests.console.browser import choose_from_menu, sign_in, visit
 from tests.console.test_keys import save
 from tests.console.test_sign_in import admin, nodes
 from tests.console.test_views import find_violations
+from tests.support.waiting import wait_until
 
 __all__ = ["admin", "nodes"]
 
@@ -129,6 +130,20 @@ def test_typing_continues_with_the_value_of_a_new_key(nodes, admin, open_page) -
         page.keyboard.type(name)
         page.keyboard.press("Enter")
         expect(page.get_by_role("textbox", name="Value")).to_be_focused()
+
+
+def test_a_new_key_that_loads_late_does_not_interrupt_a_search(nodes, admin, open_page) -> None:
+    page, held = open_page(nodes.api_url("n1"), key="app/limits"), []
+    sign_in(page, nodes.token)
+    page.route(lambda url: "key=late" in url and "format=json" in url, lambda route: held.append(route))
+    page.get_by_role("button", name="New key").click()
+    page.get_by_role("textbox", name="Name").fill("late")
+    page.keyboard.press("Enter")
+    wait_until(lambda: page.evaluate("true") and held)  # Playwright calls handlers only during a call.
+    page.get_by_role("searchbox").click()
+    held.pop().continue_()
+    expect(page.get_by_role("textbox", name="Value")).to_be_visible()
+    expect(page.get_by_role("searchbox")).to_be_focused()
 
 
 @pytest.mark.parametrize(
