@@ -22,7 +22,7 @@ class ValueEditor extends Part {
       this.area.addEventListener('beforeinput', (event) => this.beforeInput(event));
       this.area.oncopy = this.area.oncut = (event) => this.copy(event);
       this.area.onpointerdown = this.area.onkeydown = ({ button }) => {
-        this.isMiddleClick = button === 1; // It pastes the selection, which always has LF.
+        this.isMiddleClick = button === 1; // It pastes the selection, which has LF if it is from this field.
       };
     }
     this.format = make('select', { onchange: () => this.convert() }, formats);
@@ -86,9 +86,9 @@ class ValueEditor extends Part {
     const { selectionStart, selectionEnd, value } = this.area;
     const replacesAll = selectionEnd - selectionStart === value.length;
     const isTypedEdit = inputType === 'insertText' && data !== value;
-    if (!replacesAll || isTypedEdit || this.isMiddleClick || !data?.includes('\n')) return;
+    if (!replacesAll || isTypedEdit || !data?.includes('\n')) return;
     if (data.includes('\r\n')) this.crlf ||= this.replacedText !== null;
-    else if (this.crlf) Object.assign(this, { crlf: false, replacedText: value });
+    else if (this.crlf && !this.isMiddleClick) Object.assign(this, { crlf: false, replacedText: value });
   }
 
   afterInput({ inputType }) {
