@@ -62,8 +62,7 @@ class Cluster(ABC):
         base = find_base_port(len(NODES))
         self.ports = [base + PORTS_PER_NODE * node for node in NODES]
         self.addresses = [f"{HOST}:{port}" for port in self.ports]
-        self._generator: Generator | None = None
-        self._prepared: set[object] = set()
+        self._generators: dict[object, Generator] = {}  # by load
 
     @abstractmethod
     def version(self) -> str: ...
@@ -88,8 +87,8 @@ class Cluster(ABC):
 
     def stop(self) -> None:
         """Kills the nodes and deletes their data."""
-        if self._generator is not None:
-            self._generator.close()
+        while self._generators:
+            self._generators.popitem()[1].close()
         self._children.kill()
         shutil.rmtree(self._children.directory, ignore_errors=True)
 
@@ -129,19 +128,17 @@ class Cluster(ABC):
         """Returns that of the largest node."""
         return max(memory_bytes(self.pids))
 
-    def prepare(self, case: Requests, side: str) -> list[str]:
-        """Opens the connections and writes the keys, unless that is done. Returns the addresses to load."""
-        addresses = self.addresses if case.at_all_nodes else [self.addresses[self.leader()]]
-        if self._generator is None or self._generator.is_closed:
-            self._generator, self._prepared = Generator(), set()
-        if (load := (case, side, *addresses)) not in self._prepared:
-            self.run(case, side, addresses, 0)
-            self._prepared.add(load)
-        return addresses
+    def generator(self, case: Requests, side: str) -> Generator:
+        """Returns the generator of this load, and starts it if necessary.
 
-    def run(self, case: Requests, side: str, addresses: Sequence[str], seconds: float) -> Report:
-        assert self._generator is not None
-        return self._generator.run(case, self.protocols[side], addresses, seconds)
+        Each load has its own process. One that also held the connections of other loads would have a larger
+        heap, which Go collects less often. That would favor the cluster that takes part in the most cases.
+        """
+        addresses = self.addresses if case.at_all_nodes else [self.addresses[self.leader()]]
+        load = (case, side, *addresses)
+        if load not in self._generators or self._generators[load].is_closed:
+            self._generators[load] = Generator.for_requests(case, self.protocols[side], addresses)
+        return self._generators[load]
 
 
 class EtcdApi(Cluster):
@@ -171,7 +168,7 @@ class EtcdApi(Cluster):
         """Turns on the authentication of a deployed cluster, and writes the keys as a user."""
         password = secrets.token_hex(16)
         self._add_users(password)
-        self._generator = Generator.for_deployment(
+        self._generators[Traffic] = Generator.for_deployment(
             endpoints=self._urls,
             ca_file=str(self._children.directory / "ca.pem"),
             user=USER,
@@ -195,9 +192,9 @@ class EtcdApi(Cluster):
             self.wait_until_serving(node)
 
     def send(self, case: Traffic, seconds: float) -> Report:
-        if self._generator is None:
+        if Traffic not in self._generators:
             raise Failed(f"{self.name} has not been filled")
-        return self._generator.send(case, seconds).checked()
+        return self._generators[Traffic].send(case, seconds).checked()
 
     def post(self, node: int, path: str, timeout_s: float = TIMEOUT_S, **fields: object) -> Any:
         address, body = self.addresses[node], json.dumps(fields)

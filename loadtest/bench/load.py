@@ -61,6 +61,20 @@ class Generator:
         self._orders, self._reports = self._process.stdin, self._process.stdout
 
     @classmethod
+    def for_requests(cls, case: Requests, protocol: str, addresses: Sequence[str]) -> Generator:
+        """Returns once the connections are open and the keys are written."""
+        generator = cls()
+        load = {
+            "protocol": protocol,
+            "endpoints": addresses,
+            "operation": case.operation,
+            "value_bytes": case.value_bytes,
+            "clients": case.clients,
+        }
+        generator._order(load, TURN_OVERRUN_S_MAX)
+        return generator
+
+    @classmethod
     def for_job(cls, job: Job, address: str, keys: int) -> Generator:
         """Returns once the job is prepared. `finish` then runs it, or ends it if it is the probe."""
         generator = cls(f"-job={job.name}", f"-endpoint={address}", f"-keys={keys}", f"-count={job.count}")
@@ -91,17 +105,8 @@ class Generator:
     def is_closed(self) -> bool:
         return self._reports.closed
 
-    def run(self, case: Requests, protocol: str, addresses: Sequence[str], seconds: float) -> Report:
-        """The first run of a load also connects and writes the keys, before its clock starts."""
-        order = {
-            "protocol": protocol,
-            "endpoints": addresses,
-            "operation": case.operation,
-            "value_bytes": case.value_bytes,
-            "clients": case.clients,
-            "seconds": seconds,
-        }
-        return Report(**json.loads(self._order(order, seconds + TURN_OVERRUN_S_MAX)))
+    def run(self, seconds: float) -> Report:
+        return Report(**json.loads(self._order({"seconds": seconds}, seconds + TURN_OVERRUN_S_MAX)))
 
     def run_python(self, case: Program, seconds: float) -> PythonReport:
         order = {"operation": case.operation, "clients": case.clients, "seconds": seconds}

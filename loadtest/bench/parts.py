@@ -206,15 +206,15 @@ def _sides(case: Requests, clusters: Sequence[Cluster]) -> Iterator[tuple[str, C
 
 def _warm_up(cluster: Cluster) -> None:
     for case, share in ((cases.PUT, 0.75), (cases.STALE_GET, 0.25)):
-        cluster.run(case, cluster.name, cluster.prepare(case, cluster.name), cluster.warm_up_s * share)
+        cluster.generator(case, cluster.name).run(cluster.warm_up_s * share)
 
 
 def _load(case: Requests, side: str, cluster: Cluster, clusters: Sequence[Cluster], figures: Figures) -> None:
     """The CPU time includes the work that the turn leaves behind, such as a snapshot."""
-    addresses = cluster.prepare(case, side)
+    generator = cluster.generator(case, side)
     settle(clusters, snapshots_of=[cluster])
     before = cluster.cpu_seconds()
-    report = cluster.run(case, side, addresses, case.turn_s).checked()
+    report = generator.run(case.turn_s).checked()
     if case in cases.CPU_CASES:
         settle([cluster], snapshots_of=[])
     figures |= _figures_of(report, cluster, before)

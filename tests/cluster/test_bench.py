@@ -50,6 +50,19 @@ def test_every_small_request_gets_the_right_response(run: parts.Run) -> None:
 
 @pytest.mark.soak
 @pytest.mark.needs("go")
+def test_each_load_has_its_own_generator_until_the_cluster_stops(tmp_path: Path) -> None:
+    cluster = Raftkv(cases.GRPC)
+    loads = [(cases.PUT, cases.GRPC), (cases.PUT, cases.HTTP), (cases.STALE_GET, cases.GRPC)]
+    with running([cluster], tmp_path):
+        generators = [cluster.generator(*load) for load in loads]
+        assert len(set(generators)) == len(loads)
+        for (case, _), generator in zip(loads, generators, strict=True):
+            assert generator.run(0).checked().requests == case.clients
+    assert all(generator.is_closed for generator in generators)
+
+
+@pytest.mark.soak
+@pytest.mark.needs("go")
 def test_every_heavy_job_gets_the_right_response(run: parts.Run) -> None:
     parts.heavy_jobs(run, [Raftkv(cases.GRPC)], PASSED_DEADLINE)
     assert run.results.failed() == []

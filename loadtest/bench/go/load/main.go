@@ -1,6 +1,7 @@
 // The benchmark's load generator.
 //
-// It reads one order from each line of its input, carries it out, and prints a report as one line of JSON.
+// The first line of its input describes a load. It connects, writes the keys, and sends one request from each
+// client. Each further line orders a turn of that load. It answers every line with a report, as one line of JSON.
 // Connections stay open between orders, so that a turn of a fraction of a second measures only requests.
 // With -job, it runs one heavy job instead: see jobs.go. With -deployed, it takes the orders of deployed.go.
 package main
@@ -34,10 +35,7 @@ type load struct {
 	Clients    int      `json:"clients"`
 }
 
-// The first order for a load also connects, and writes the keys. An order of zero seconds does only that,
-// and sends one request from each client.
 type order struct {
-	load
 	Seconds float64 `json:"seconds"`
 }
 
@@ -109,40 +107,26 @@ func parallel(count, workers int, work func(int)) {
 // Each size of value has its own keys, so that loads with different sizes can take turns.
 func storedKey(number, size int) string { return fmt.Sprintf("%d-%04d", size, number%storedKeys) }
 
-type generator struct {
-	stores   map[string][]store   // by protocol and endpoint
-	requests map[string][]request // by load, one for each client
-	stored   map[int]bool         // the sizes of value whose keys are written
-}
-
-func (g *generator) connect(protocol, endpoint string) []store {
-	name := protocol + " " + endpoint
-	for len(g.stores[name]) < connections {
-		g.stores[name] = append(g.stores[name], dial(protocol, endpoint))
-	}
-	return g.stores[name]
-}
-
-func (g *generator) prepare(l load) []request {
-	name := fmt.Sprint(l)
-	if g.requests[name] != nil {
-		return g.requests[name]
+// prepare connects, writes the keys, and returns the request of each client.
+func prepare(l load) (requests []request) {
+	stores := make([][connections]store, len(l.Endpoints))
+	for at, endpoint := range l.Endpoints {
+		for number := range connections {
+			stores[at][number] = dial(l.Protocol, endpoint)
+		}
 	}
 	value := make([]byte, l.ValueBytes)
 	rand.Read(value)
-	if l.Operation != "update" && !g.stored[len(value)] {
-		stores := g.connect(l.Protocol, l.Endpoints[0])
+	if l.Operation != "update" {
 		parallel(storedKeys, 64, func(number int) {
-			check(stores[number%connections].put(context.Background(), storedKey(number, len(value)), value))
+			check(stores[0][number%connections].put(context.Background(), storedKey(number, len(value)), value))
 		})
-		g.stored[len(value)] = true
 	}
 	for client := range l.Clients {
-		stores := g.connect(l.Protocol, l.Endpoints[client%len(l.Endpoints)])
-		own := stores[client/len(l.Endpoints)%connections]
-		g.requests[name] = append(g.requests[name], requestOf(l, client, own, value))
+		own := stores[client%len(stores)][client/len(stores)%connections]
+		requests = append(requests, requestOf(l, client, own, value))
 	}
-	return g.requests[name]
+	return requests
 }
 
 func requestOf(l load, client int, s store, value []byte) request {
@@ -195,14 +179,18 @@ func main() {
 		runJob()
 		return
 	}
-	g := generator{stores: map[string][]store{}, requests: map[string][]request{}, stored: map[int]bool{}}
-	for orders := json.NewDecoder(os.Stdin); ; {
+	orders := json.NewDecoder(os.Stdin)
+	var l load
+	check(orders.Decode(&l))
+	requests := prepare(l)
+	run(requests, 0)
+	for {
 		var next order
 		err := orders.Decode(&next)
 		if err == io.EOF {
 			return
 		}
 		check(err)
-		run(g.prepare(next.load), time.Duration(next.Seconds*float64(time.Second)))
+		run(requests, time.Duration(next.Seconds*float64(time.Second)))
 	}
 }
