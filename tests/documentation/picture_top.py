@@ -34,8 +34,8 @@ READS = Requests("get", 16, ())
 
 
 def send_load(url: str, case: Requests) -> None:
-    with closing(Generator()) as generator:
-        generator.run(case, "http", [url.removeprefix("http://")], SECONDS)
+    with closing(Generator.for_requests(case, "http", [url.removeprefix("http://")])) as generator:
+        generator.run(SECONDS)
 
 
 async def render_svg(cluster: LocalCluster) -> str:
