@@ -380,6 +380,7 @@ class ZooKeeper(Cluster):
             *("tickTime=2000", "initLimit=10", "syncLimit=5"),  # as in its sample file
             *(f"dataDir={data}", f"clientPort={self.ports[node]}", f"clientPortAddress={HOST}"),
             "admin.enableServer=false",
+            "maxClientCnxns=0",  # Each load keeps its own connections, and the default allows only 60.
             *(f"server.{at + 1}={HOST}:{port + 1}:{port + 2}" for at, port in enumerate(self.ports)),
         ]
         (data / "myid").write_text(str(node + 1))
