@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
+from random import Random
 from typing import Any, Self
 from unittest import mock
 
@@ -17,8 +18,10 @@ from yarl import URL
 from raftkv.client import Client, coordination, mirror
 from raftkv.client.responses import Response
 from raftkv.client.retry import ATTEMPT_TIMED_OUT
+from raftkv.client.transport import requests
 from raftkv.client.transport.connections import NoResponse
 from raftkv.client.transport.requests import requests_of
+from tests.support.seeds import seeds
 
 N1, N2, N3 = (f"http://127.0.0.1:{port}" for port in (1, 2, 3))  # Nothing connects to them.
 NEVER_S = 3600.0
@@ -38,12 +41,15 @@ class _SkippingSelector(selectors.SelectSelector):
 
 @contextmanager
 def virtual_runner() -> Iterator[asyncio.Runner]:
+    """Also seeds the jitter of each new client, so that `TEST_FIRST_SEED` determines a test's timing."""
+    random = Random(seeds(1).start)
     selector = _SkippingSelector()
     loop = asyncio.SelectorEventLoop(selector)
     loop.time = lambda: selector.now_s
     with (
         mock.patch.object(coordination, "now_s", loop.time),
         mock.patch.object(mirror, "now_s", loop.time),
+        mock.patch.object(requests, "Random", side_effect=lambda: Random(random.random())),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):
         yield runner
