@@ -16,6 +16,7 @@ from tests.support.seeds import seeds
 from tests.unit.client.virtual import Attempt, Nodes, in_virtual_time, now_s, ok, refusal
 
 GONE, HELD = refusal(404, "lease_not_found"), refusal(409, "lock_held")
+PROXY_PAGES = [Response(404, {}, b"not found"), Response(200, {}, b'{"status": "down"}')]
 TTL_S = 9
 
 
@@ -121,15 +122,19 @@ async def test_leases_are_listed_to_the_last_page() -> None:
     assert [dict(attempt.url.query) for attempt in nodes.attempts] == [{}, {"cursor": "1"}]
 
 
-@pytest.mark.parametrize("page", [Response(404, {}, b"not found"), Response(200, {}, b'{"status": "down"}')])
+@pytest.mark.parametrize("page", PROXY_PAGES)
 @in_virtual_time
-async def test_a_waiter_outlasts_a_proxy_without_nodes_until_the_client_timeout(page: Response) -> None:
+async def test_a_waiter_outlasts_a_proxy_without_nodes(page: Response) -> None:
     async with Cluster(grants=(HELD, *[page] * 20) * 3).client.lock("a") as lock:
         assert lock.token == 7
-    began = now_s()
+
+
+@pytest.mark.parametrize("page", PROXY_PAGES)
+@in_virtual_time
+async def test_a_waiter_gives_up_on_a_proxy_without_nodes_at_the_client_timeout(page: Response) -> None:
     with pytest.raises(ClientError):
         await Cluster(grants=(page,) * 100).client.lock("a").__aenter__()
-    assert 15 <= now_s() - began < 16
+    assert 15 <= now_s() < 16
 
 
 @pytest.mark.parametrize("other_waiters", [0, 1000], ids=["short polls", "long polls"])

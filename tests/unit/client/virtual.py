@@ -65,6 +65,7 @@ def in_virtual_time(test: Callable[..., Coroutine]) -> Callable[..., None]:
 
 
 def now_s() -> float:
+    """Rounds to milliseconds, for comparisons with a constant. Arithmetic on the result is not exact."""
     return round(asyncio.get_running_loop().time(), 3)
 
 
