@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Benchmarks the compiled build beside etcd, NATS KV and ZooKeeper, in short paired turns.
 
-    scripts/bench.py                    measures every published figure, in 36 minutes or more
+    scripts/bench.py                    measures every published figure, in about 35 minutes
     scripts/bench.py --matrix           only idle nodes, failover and small requests
     scripts/bench.py --jobs [KEYS]      only the heavy jobs
     scripts/bench.py --parts deployed   only clusters with TLS, users and data, under load that lasts
