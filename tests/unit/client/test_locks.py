@@ -132,9 +132,10 @@ async def test_a_waiter_outlasts_a_proxy_without_nodes(page: Response) -> None:
 @pytest.mark.parametrize("page", PROXY_PAGES)
 @in_virtual_time
 async def test_a_waiter_gives_up_on_a_proxy_without_nodes_at_the_client_timeout(page: Response) -> None:
+    await asyncio.sleep(100)  # The timeout must count from the call, and not from the clock's origin.
     with pytest.raises(ClientError):
         await Cluster(grants=(page,) * 100).client.lock("a").__aenter__()
-    assert 15 <= now_s() < 16
+    assert 115 <= now_s() < 116
 
 
 @pytest.mark.parametrize("other_waiters", [0, 1000], ids=["short polls", "long polls"])
