@@ -41,7 +41,7 @@ class _SkippingSelector(selectors.SelectSelector):
 
 @contextmanager
 def virtual_runner() -> Iterator[asyncio.Runner]:
-    """Also seeds the jitter of each new client, so that `TEST_FIRST_SEED` determines a test's timing."""
+    """Also seeds the jitter of the clients that are created inside it, from `TEST_FIRST_SEED`."""
     random = Random(seeds(1).start)
     selector = _SkippingSelector()
     loop = asyncio.SelectorEventLoop(selector)
