@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from functools import partial
 from random import Random
 from unittest import mock
 
@@ -130,12 +131,20 @@ async def test_a_waiter_outlasts_a_proxy_without_nodes(page: Response) -> None:
 
 
 @pytest.mark.parametrize("page", PROXY_PAGES)
+@pytest.mark.parametrize(
+    ("wait_s", "other_answered_at", "ends_at"),
+    [(None, 0, 115), (5, 0, 105), (None, 108, 123)],
+    ids=["at the client timeout", "at its own deadline", "later if another waiter got a response"],
+)
 @in_virtual_time
-async def test_a_waiter_gives_up_on_a_proxy_without_nodes_at_the_client_timeout(page: Response) -> None:
+async def test_a_waiter_gives_up_on_a_proxy_without_nodes(page, wait_s, other_answered_at, ends_at) -> None:
+    client = Cluster(grants=(page,) * 100).client
+    answer_other = partial(setattr, client, "_long_poll_answered_at", other_answered_at)
+    asyncio.get_running_loop().call_at(other_answered_at, answer_other)
     await asyncio.sleep(100)  # The timeout must count from the call, and not from the clock's origin.
     with pytest.raises(ClientError):
-        await Cluster(grants=(page,) * 100).client.lock("a").__aenter__()
-    assert 115 <= now_s() < 116
+        await client.lock("a", wait_s=wait_s).__aenter__()
+    assert ends_at <= now_s() < ends_at + 1
 
 
 @pytest.mark.parametrize("other_waiters", [0, 1000], ids=["short polls", "long polls"])
