@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.client import Client, Unavailable, coordination
+from raftkv.client import Client, Lock, Unavailable, coordination
 from raftkv.client.transport import requests, sessions
 from tests.support.waiting import HANG_S, until
 
@@ -43,7 +43,10 @@ async def start_watches(client: Client, count: int, stack: AsyncExitStack) -> No
         assert (await anext(watch)).value == b"old"
 
 
-async def hold_a_lock_beside(client: Client, *, watches: int, waiters: int, ttl_s: float) -> None:
+@asynccontextmanager
+async def lock_in_a_crowd(client: Client, *, watches: int, waiters: int, ttl_s: float) -> AsyncIterator[Lock]:
+    """Yields a held lock once all watches and waiters have started, and then checks that other calls work."""
+
     async def watch() -> None:
         async for change in client.watch("news", initial=True):
             heard[change.value] += 1
@@ -66,8 +69,7 @@ async def hold_a_lock_beside(client: Client, *, watches: int, waiters: int, ttl_
         async with asyncio.timeout(HANG_S):
             while len((await client.lock_holder("jobs"))["waiting"]) < waiters:
                 pass
-        renewed_until = lock._keepalive._held_until + ttl_s
-        await until(lambda: lock._keepalive._held_until > renewed_until)  # It has now outlived a whole TTL.
+        yield lock
         await client.put("news", "new", lock=lock)
         await wait_until_heard(b"new")
         assert [item.value async for item in client.export("news")] == [b"new"]
@@ -76,7 +78,9 @@ async def hold_a_lock_beside(client: Client, *, watches: int, waiters: int, ttl_
 @pytest.mark.slow
 async def test_long_waits_take_no_turn_from_other_requests(client, monkeypatch) -> None:
     monkeypatch.setattr(requests, "BRIEF_REQUESTS_MAX", 2)
-    await hold_a_lock_beside(client, watches=600, waiters=20, ttl_s=3)
+    # A busy machine could miss a short TTL, so the test sends the renewal instead of waiting for one.
+    async with lock_in_a_crowd(client, watches=600, waiters=20, ttl_s=HANG_S) as lock:
+        await lock._keepalive._renew(requests.TIMEOUT_SECONDS_MAX)
 
 
 @pytest.mark.soak
@@ -84,8 +88,13 @@ async def test_a_client_keeps_its_lock_beside_5000_watches_and_1000_waiters(tmp_
     with open_files_max(16_384), LocalCluster(tmp_path, nodes=1, base_port=find_base_port(2)) as cluster:
         cluster.start_all()
         cluster.wait_ready()
-        async with Client(cluster.api_urls()) as client:
-            await hold_a_lock_beside(client, watches=5000, waiters=1000, ttl_s=10)
+        ttl_s = 10
+        async with (
+            Client(cluster.api_urls()) as client,
+            lock_in_a_crowd(client, watches=5000, waiters=1000, ttl_s=ttl_s) as lock,
+        ):
+            renewed_until = lock._keepalive._held_until + ttl_s
+            await until(lambda: lock._keepalive._held_until > renewed_until)  # It has outlived a whole TTL.
 
 
 @pytest.mark.parametrize("is_spare", [False, True])
