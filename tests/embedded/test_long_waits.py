@@ -52,7 +52,7 @@ async def lock_in_a_crowd(client: Client, *, watches: int, waiters: int, ttl_s: 
             heard[change.value] += 1
 
     async def wait() -> None:
-        async with client.lock("jobs", ttl_s=60):
+        async with client.lock("jobs", ttl_s=HANG_S):
             pass
 
     async def wait_until_heard(news: bytes) -> None:
@@ -78,9 +78,11 @@ async def lock_in_a_crowd(client: Client, *, watches: int, waiters: int, ttl_s: 
 @pytest.mark.slow
 async def test_long_waits_take_no_turn_from_other_requests(client, monkeypatch) -> None:
     monkeypatch.setattr(requests, "BRIEF_REQUESTS_MAX", 2)
-    # A busy machine could miss a short TTL, so the test sends the renewal instead of waiting for one.
+    # A busy machine could miss a short TTL, so the test sends the renewal instead of waiting for one. The
+    # waiters' requests outlast its timeout, so it fails if it has to wait for one of them.
+    monkeypatch.setattr(coordination, "WAIT_S", 90)
     async with lock_in_a_crowd(client, watches=600, waiters=20, ttl_s=HANG_S) as lock:
-        await lock._keepalive._renew(requests.TIMEOUT_SECONDS_MAX)
+        await lock._keepalive._renew(60)
 
 
 @pytest.mark.soak
