@@ -76,6 +76,7 @@ async def lock_in_a_crowd(client: Client, *, watches: int, waiters: int, ttl_s: 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("raftkv_settings", [{"timeout_seconds_max": 100}])  # The default is 60.
 async def test_long_waits_take_no_turn_from_other_requests(client, monkeypatch) -> None:
     monkeypatch.setattr(requests, "BRIEF_REQUESTS_MAX", 2)
     # A busy machine could miss a short TTL, so the test sends the renewal instead of waiting for one. The
