@@ -2,9 +2,9 @@ apiVersion: v2
 name: raftkv
 description: A durable, linearizable, Raft-replicated key-value store with a plain HTTP API
 type: application
-version: 0.11.0
+version: 0.12.0
 # The image's tag if image.tag is empty. scripts/generate/chart.py copies both versions from pyproject.toml.
-appVersion: "0.11.0"
+appVersion: "0.12.0"
 kubeVersion: ">=1.25.0-0"
 keywords: [raft, key-value, database, consensus]
 # icon.svg, written by scripts/generate/chart.py
@@ -14,5 +14,5 @@ annotations:
   artifacthub.io/license: MIT
   artifacthub.io/images: |
     - name: raftkv
-      image: raftkv:0.11.0
+      image: raftkv:0.12.0
       platforms: [linux/amd64, linux/arm64]
